@@ -19,10 +19,7 @@ async def join_pages(
     limit: int | None = None,
     **filters: object,
 ) -> Rows:
-    """Return the first `limit` rows after a name, by default all. `request` sends one request.
-
-    A node may end a page early, so only an empty page is the last.
-    """
+    """Return the first `limit` rows after a name, by default all. `request` sends one request."""
     row = REQUESTS[name]
     found: Rows = []
     while not limit or len(found) < limit:
@@ -36,9 +33,9 @@ async def join_pages(
             released = row.level_position + 1 if row.has_level else 0
             page = await request(name, _arguments(row, given, released))
             page = [each for each in page if each[row.paged_by] > (after or "")]
-        if not page:
-            break
         found += page
+        if not page or (len(page) != size and not row.ends_pages_early):
+            break
         after = page[-1][row.paged_by]
     return found[: limit or None]
 

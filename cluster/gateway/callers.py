@@ -46,6 +46,8 @@ VERIFICATIONS_MAX: Final = 32
 for an identity provider that is down."""
 VERIFICATIONS_WAITING_MAX: Final = 1_024
 """Tokens that are being verified or wait for their turn, as when many tenants arrive at once."""
+CAPACITY_WAIT_S: Final = 2.0
+"""How long a new token waits while the clients of all others are in use."""
 CLEANUP_INTERVAL_S: Final = 30.0
 REFUSAL_CACHE_S: Final = 1.0
 """How long a refusal is cached, because a page sends many requests at once."""
@@ -63,6 +65,7 @@ class Caller:
         self.fetch_sessions = FetchSessions(client)
         self.users = 0  # running requests and streams
         self.is_evicted = False  # evicted: it is closed when its last user is done
+        self.is_new = True  # the request that it was opened for has not started yet
         self.was_used = True  # since the last `close_unused`
 
     async def check(self, name: str, *arguments: Any) -> Any:
@@ -108,7 +111,7 @@ class CallerLease:
             self._report_refusal()
             raise
         caller.users += 1
-        caller.was_used = True
+        caller.was_used, caller.is_new = True, False
         self._caller = caller
         return caller
 
@@ -139,6 +142,7 @@ class Callers:
         self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
         self._closing: set[asyncio.Task[None]] = set()
         self._renewals = 0
+        self._released = asyncio.Event()
 
     def is_known(self, token: str, certificate: Certificate = None) -> bool:
         """Return whether the nodes have accepted this token before."""
@@ -170,6 +174,7 @@ class Callers:
         if is_refused:
             self._evict(key, caller)
         caller.users -= 1
+        self._released.set()
         if caller.is_evicted and not caller.users:
             self._close(caller.client)
 
@@ -241,7 +246,7 @@ class Callers:
         client = await asyncio.to_thread(open_client, token)
         try:
             await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
-            self._ensure_capacity(is_ticket=token.startswith(TICKET_PREFIX))
+            await self._wait_for_capacity(is_ticket=token.startswith(TICKET_PREFIX))
         except Unauthorized as error:
             self._close(client)
             refusal = Unauthorized(_UNKNOWN) if token else error
@@ -256,17 +261,27 @@ class Callers:
         else:  # it may have the old list of nodes, so `admit` opens another
             self._close(client)
 
-    def _ensure_capacity(self, *, is_ticket: bool) -> None:
+    async def _wait_for_capacity(self, *, is_ticket: bool) -> None:
         """Tickets have their own limit, so that open pages cannot lock out tokens."""
         limit, noun = (self._tickets_max, "tickets") if is_ticket else (self._callers_max, "tokens")
+        try:
+            async with asyncio.timeout(CAPACITY_WAIT_S):
+                while not self._make_room(limit, is_ticket=is_ticket):
+                    self._released.clear()
+                    await self._released.wait()
+        except TimeoutError:
+            raise Overloaded(f"the gateway's list of {noun} in use", limit) from None
+
+    def _make_room(self, limit: int, *, is_ticket: bool) -> bool:
+        """Evict an idle client if necessary, and return whether another one fits."""
         alike = [each for each in self._callers.items() if each[1].is_ticket == is_ticket]
         if len(alike) < limit:
-            return
+            return True
         for key, caller in alike:
-            if not caller.users:
+            if not (caller.users or caller.is_new):
                 self._evict(key, caller)
-                return
-        raise Overloaded(f"the gateway's list of {noun} in use", limit)
+                return True
+        return False
 
     def _evict(self, key: bytes, caller: Caller) -> None:
         if self._callers.get(key) is caller:

@@ -12,7 +12,7 @@ import apsw
 
 from cluster.errors import Overloaded
 from cluster.findings import Finding, format_seconds
-from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, age_s
+from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, age_s, furthest_behind
 from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import CountBacklog, OpenIndex, backlog_counter, group_backlog
@@ -51,7 +51,7 @@ def group_findings(
     for pattern, group in retention.held_back(connection, steady_ms):
         patterns_by_group.setdefault(group, []).append(pattern)
     found: list[Finding] = []
-    resident, awake = [*groups.patterns(connection)], sorted(sleeping.awake(connection))
+    resident, awake = [*groups.patterns(connection)], furthest_behind(connection)
     first = (each[:GROUPS_SHOWN_MAX] for each in ([*patterns_by_group], resident, awake))
     losers = losses.losers(connection, steady_ms - LOSS_REPORTED_MS, GROUPS_SHOWN_MAX)
     with backlog_counter(connection, open_index) as count_backlog:

@@ -76,7 +76,15 @@ def token_revoke(name: str) -> Changed:
     """Revoke a token."""
 
 
-@Request("token.list", SEARCH, "cluster.server.listings:tokens", "admin", BOUNDED, paged_by="name")
+@Request(
+    "token.list",
+    SEARCH,
+    "cluster.server.listings:tokens",
+    "admin",
+    BOUNDED,
+    paged_by="name",
+    ends_pages_early=True,
+)
 def token_list(
     after: AfterName | None = None,
     level: Level | None = None,

@@ -97,6 +97,7 @@ class _Columns(NamedTuple):
     also: str = ""  # further grants that depend on the state (cluster/access/permissions.py)
     for_owner: str = ""  # how a webhook's owner may send it (cluster/access/owner_permissions.py)
     paged_by: str = ""  # the field of a list's rows that is the `after` of the next page
+    ends_pages_early: bool = False  # a page of this list is also limited in bytes
     redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
     is_local: bool = False  # a task on this node alone, which needs no leader
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal

@@ -107,6 +107,7 @@ def schedule_run(name: str, from_ms: Count | None = None, to_ms: Count | None = 
     BOUNDED,
     redact="schedules",
     paged_by="name",
+    ends_pages_early=True,
 )
 def schedule_list(
     after: AfterName | None = None,

@@ -6,6 +6,7 @@ is marked as local. Results are plain values.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
@@ -178,11 +179,9 @@ async def trigger(
 
 def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, Any]:
     definition, registration = handler.definition, handler.registration
-    described = [
-        found
-        for group in handler.groups_in_use
-        if (found := groups.describe(service.port.connection, group)) is not None
-    ]
+    is_elsewhere = handler.is_on_demand and service.lane_of(handler.name) is None
+    describe = partial(groups.describe, service.port.connection, slowest_only=is_elsewhere)
+    described = list(filter(None, map(describe, handler.groups_in_use)))
     partitions = [partition for group in described for partition in group["partitions"]]
     nodes = {member["member"].rpartition("/")[0] for g in described for member in g["members"]}
     return {

@@ -93,8 +93,11 @@ def test_a_client_that_was_opened_before_a_renewal_is_not_cached() -> None:
     run(main())
 
 
-def test_streams_keep_their_client_and_an_idle_one_is_evicted() -> None:
-    """If all clients are in use, the next caller must retry."""
+def test_streams_keep_their_client_and_an_idle_one_is_evicted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If all clients stay in use, the next caller must retry."""
+    monkeypatch.setattr("cluster.gateway.callers.CAPACITY_WAIT_S", 0.01)
 
     async def main() -> None:
         nodes = Nodes()
@@ -110,6 +113,26 @@ def test_streams_keep_their_client_and_an_idle_one_is_evicted() -> None:
         assert nodes.opened["good-stream"] == 1
         await callers.aclose()
         assert not nodes.open
+
+    run(main())
+
+
+def test_more_tenants_than_clients_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """None is refused, and none loses its client before it has used it."""
+    monkeypatch.setattr("cluster.gateway.callers.CAPACITY_WAIT_S", 60)
+    monkeypatch.setattr("cluster.gateway.callers.VERIFY_TIMEOUT_MS", 60_000)
+
+    async def main() -> None:
+        nodes = Nodes()
+        callers = Callers(nodes.client, 2, 1)
+
+        async def request(token: str) -> None:
+            async with callers.caller(token):
+                await asyncio.sleep(0)
+
+        await asyncio.gather(*(request(f"good{n}") for n in range(3 * VERIFICATIONS_MAX)))
+        assert set(nodes.opened.values()) == {1}
+        await callers.aclose()
 
     run(main())
 

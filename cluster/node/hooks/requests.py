@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import apsw
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from cluster.node.node import Node
 
 T = TypeVar("T")
+_ROWS_PER_STEP: Final = 20  # of handlers: about 5 ms
 PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request examines
 
 
@@ -155,10 +157,10 @@ async def _count_lags(node: Node, handlers: set[str] | None) -> control_queries.
 
 
 async def _collect(rows: Iterator[T]) -> list[T]:
-    """Build the rows of handlers, and let the event loop run between two: each takes 0.5 ms."""
-    collected = []
-    for row in rows:
-        collected.append(row)
+    """Build the rows of handlers, and let the event loop run between the steps."""
+    collected: list[T] = []
+    while step := list(islice(rows, _ROWS_PER_STEP)):
+        collected += step
         await trio.lowlevel.checkpoint()
     return collected
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from heapq import nsmallest
+from operator import itemgetter
 from typing import Final
 
 import apsw
@@ -20,6 +22,7 @@ from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import backlog_counter
 from hooks.execution.runtime import HookRuntime
+from hooks.limits import HOOKS_MAX
 
 HANDLER_LAG: Final = "tremula_handler_lag_events"
 Position = tuple[str, str, int]
@@ -55,6 +58,8 @@ def _positions(node_name: str, hooks: HookRuntime) -> dict[str, list[Position]]:
             label = definition.name if definition.name in found else groups.OTHERS
             position = definition.group_of(node_name), definition.pattern.text, min(floors)
             found.setdefault(label, []).append(position)
+    if groups.OTHERS in found:  # counting thousands of backlogs would take seconds
+        found[groups.OTHERS] = nsmallest(HOOKS_MAX, found[groups.OTHERS], key=itemgetter(2))
     return found
 
 

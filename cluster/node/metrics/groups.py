@@ -61,9 +61,10 @@ def collect(
     resident = [*groups.patterns(connection)]
     shown = _shown(connection, resident)
     active = {*resident, *sleeping.awake(connection)}
+    described_names = dict.fromkeys((*shown, *resident, *furthest_behind(connection)))
     # By metric and then by name, the values of the groups that have no series of their own.
     others: dict[str, dict[str, float]] = {metric: {} for metric in NAMES}
-    for name in (*shown, *sorted(active.difference(shown))):
+    for name in described_names:
         described = groups.describe(connection, name, slowest_only=True)
         assert described is not None, "the connection reads one snapshot"
         lag, oldest_s = _backlog(connection, described, count_backlog, now_ms)
@@ -74,7 +75,9 @@ def collect(
                 found[metric][name,] = value
             else:
                 others[metric][name] = value
-    _add_sleepers(connection, shown, others)
+    _add_webhooks(connection, described_names, others)
+    for name in owned.keys() - described_names:
+        others["tremula_group_partitions_owned"][name] = owned[name]
     if any(others.values()):
         for metric in (_DEAD_LETTERS, _OLDEST):
             values = others[metric]
@@ -94,23 +97,41 @@ def _shown(connection: apsw.Connection, resident: list[str]) -> dict[str, None]:
     return dict.fromkeys([*dict.fromkeys((*resident, *existing))][:GROUPS_SHOWN_MAX])
 
 
-def _add_sleepers(
-    connection: apsw.Connection, shown: Iterable[str], others: dict[str, dict[str, float]]
-) -> None:
-    """Add the sleeping groups that are not shown: their dead letters by name, the rest in sum."""
-    hidden = (
-        "FROM group_sleepers CROSS JOIN consumer_groups ON id = group_id"
-        f" LEFT JOIN group_losses USING(group_id) WHERE state = {ASLEEP}"
-        " AND name NOT IN (SELECT value FROM json_each(?))"
+def furthest_behind(connection: apsw.Connection) -> list[str]:
+    """Return the awake groups of webhooks with the lowest floors. Thousands may be awake, and
+    counting all of their backlogs would take seconds."""
+    rows = connection.execute(
+        "SELECT name FROM group_sleepers AS s CROSS JOIN consumer_groups ON id = s.group_id"
+        f" WHERE state > {ASLEEP} ORDER BY coalesce((SELECT min(floor) FROM group_partitions AS p"
+        " WHERE p.group_id = id), s.revision), name LIMIT ?",
+        (GROUPS_SHOWN_MAX,),
     )
-    names = (json.dumps([*shown]),)
-    sums = f"count(*), sum(completed), total(events), max({is_stopped_sql('id')})"
-    totals = connection.execute(f"SELECT {sums} {hidden}", names).get
-    if totals[0]:
-        metrics = ("asleep", "completed_total", "lost_total", "paused")
-        for metric, total in zip(metrics, totals, strict=True):
+    return [str(name) for (name,) in rows]
+
+
+def _add_webhooks(
+    connection: apsw.Connection, described: Iterable[str], others: dict[str, dict[str, float]]
+) -> None:
+    """Add the webhooks that were not described: their dead letters by name, the rest in sum."""
+    rest = (
+        "FROM group_sleepers CROSS JOIN consumer_groups ON id = group_id"
+        " LEFT JOIN group_losses USING(group_id)"
+        " WHERE name NOT IN (SELECT value FROM json_each(?))"
+    )
+    sums = {
+        "asleep": f"sum(state = {ASLEEP})",
+        "members": "sum((SELECT count(*) FROM group_members AS m WHERE m.group_id = id))",
+        "completed_total": "sum(completed)",
+        "lost_total": "total(events)",
+        "paused": f"max({is_stopped_sql('id')})",
+    }
+    names = (json.dumps([*described]),)
+    query = f"SELECT count(*), {', '.join(sums.values())} {rest}"
+    count, *totals = connection.execute(query, names).get
+    if count:
+        for metric, total in zip(sums, totals, strict=True):
             others[f"tremula_group_{metric}"][OTHERS] = total
-        rows: Any = connection.execute(f"SELECT name, dead_held {hidden} AND dead_held", names)
+        rows: Any = connection.execute(f"SELECT name, dead_held {rest} AND dead_held", names)
         others[_DEAD_LETTERS].update(rows)
 
 
