@@ -242,10 +242,8 @@ class Node:
         leader_timers = self._make_leader_timers(engine.core)
         async with trio.open_nursery() as nursery:
             storage.run_in(nursery)
-            nursery.start_soon(engine.run)
-            nursery.start_soon(housekeeping.run)
-            nursery.start_soon(purger.run)
-            nursery.start_soon(leader_timers.run)
+            for component in (engine, housekeeping, purger, leader_timers):
+                nursery.start_soon(component.run)
             nursery.start_soon(self.disk_space.run, storage.sizes, engine.core, self.transport)
             nursery.start_soon(index.run)
             self.reporting.seed_capture(self.config.hooks.capture)
