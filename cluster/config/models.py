@@ -254,7 +254,7 @@ class NodeConfig:
     @property
     def etcd_port(self) -> EtcdSettings | None:
         """The settings of the etcd port, or None if it is off."""
-        return self.etcd and etcd_settings(self.etcd, self.tls, self.limits.gateway)
+        return etcd_settings(self.etcd, self.tls, self.limits.gateway) if self.etcd else None
 
 
 NODE_SECTIONS: Final = keys_of(NodeConfig)

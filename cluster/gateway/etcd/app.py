@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
+from time import monotonic
 from typing import Any, Final
 from urllib.parse import parse_qs
 
@@ -17,7 +18,13 @@ from cluster.gateway.etcd import errors, maintenance
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call, Peer
 from cluster.gateway.etcd.errors import Code, EtcdError
-from cluster.gateway.etcd.exchanges import Exchange, GrpcExchange, JsonExchange, send_page
+from cluster.gateway.etcd.exchanges import (
+    UNCOUNTED_BYTES_MAX,
+    Exchange,
+    GrpcExchange,
+    JsonExchange,
+    send_page,
+)
 from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.methods import METHODS, Method
 from cluster.gateway.etcd.view import ClusterView
@@ -130,8 +137,10 @@ class Application:
     async def _run(self, method: Method, exchange: Exchange, token: str) -> None:
         call = exchange.call
         if method.is_public:
-            request = await exchange.read(method.request)
-            return await exchange.respond(await method.handler(call, request))
+            exchange.body_bytes_max = UNCOUNTED_BYTES_MAX  # strangers get no share of the memory
+            with self._service.rate_limiter.slot(call.peer.address, monotonic(), is_stream=False):
+                request = await exchange.read(method.request)
+                return await exchange.respond(await method.handler(call, request))
         try:
             async with call.lease(token) as call.caller:
                 call.client = call.caller.client

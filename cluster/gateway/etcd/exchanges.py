@@ -18,6 +18,7 @@ from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import REQUEST_TOO_LARGE, TIMED_OUT, Code, EtcdError
 from cluster.gateway.etcd.http2 import Stream
+from cluster.gateway.etcd.http2_state import GRPC_HEADERS, GRPC_OK
 from cluster.gateway.etcd.json_mapping import from_json, to_json
 
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -28,8 +29,6 @@ STREAM_MESSAGE_BYTES_MAX: Final = 64 * 1024
 UNCOUNTED_BYTES_MAX: Final = 16 * 1024
 """Larger messages count toward the port's memory limit."""
 _PREFIX_BYTES: Final = 5  # of a gRPC message: a flag for compression, and the length
-_GRPC_HEADERS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
-_GRPC_OK: Final = [(b"grpc-status", b"0")]
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _HTTP_STATUSES: Final = {
     Code.INVALID_ARGUMENT: 400, Code.NOT_FOUND: 404, Code.PERMISSION_DENIED: 403,
@@ -78,7 +77,7 @@ class Exchange:
         raise NotImplementedError
 
     async def _read_body(self) -> bytes:
-        """Read the whole body, but stop once it exceeds `body_bytes_max`. Hot path."""
+        """Read the whole body. Hot path."""
         body, more = await self._receive()
         if not more and len(body) <= UNCOUNTED_BYTES_MAX:
             return body
@@ -86,13 +85,20 @@ class Exchange:
         try:
             async with self._transfer_timeout():
                 while True:
-                    self.call.reserve(len(body))
                     parts += body
-                    if not more or len(parts) > self.body_bytes_max:
+                    if len(parts) > self.body_bytes_max:
+                        self._refuse_large(parts)
+                    if len(parts) > UNCOUNTED_BYTES_MAX:
+                        self.call.reserve(len(parts) - self.call.reserved_bytes)
+                    if not more:
                         return bytes(parts)
                     body, more = await self._receive()
         except TimeoutError:
             raise EtcdError(*TIMED_OUT) from None
+
+    def _refuse_large(self, start: bytearray) -> None:
+        """Raise the error for a body that exceeds `body_bytes_max`."""
+        raise EtcdError(*REQUEST_TOO_LARGE)
 
     async def _send_large(self, data: bytes) -> None:
         """Send a unary response that counts as held memory until the client has taken it."""
@@ -133,9 +139,11 @@ class GrpcExchange(Exchange):
         return _parse(kind, body[_PREFIX_BYTES:])
 
     async def respond(self, response: pb.Message) -> None:
-        data = response.SerializeToString()
+        data = _framed(response)
+        if self._stream.respond_at_once(data):
+            return
         await (self._send_large(data) if len(data) > UNCOUNTED_BYTES_MAX else self._write(data))
-        self._stream.send_headers(_GRPC_OK, is_last=True)
+        self._stream.send_headers(GRPC_OK, is_last=True)
 
     async def read_stream(self, kind: Any) -> AsyncIterator[pb.Message]:
         buffer = bytearray()
@@ -148,26 +156,30 @@ class GrpcExchange(Exchange):
             raise EtcdError(Code.INTERNAL, "grpc: the stream ended inside a message")
 
     async def send(self, response: pb.Message) -> None:
-        await self._write(response.SerializeToString())
+        await self._write(_framed(response))
 
     async def end(self, error: EtcdError | None) -> None:
         if self._is_inside_message:
             raise ConnectionResetError
-        trailers = _GRPC_OK
+        trailers = GRPC_OK
         if error is not None:
             text = quote(error.text[:1024].strip(), _PRINTABLE, errors="replace").encode()
             trailers = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
-        headers = trailers if self._is_started else _GRPC_HEADERS + trailers
+        headers = trailers if self._is_started else GRPC_HEADERS + trailers
         self._stream.send_headers(headers, is_last=True)
+
+    def _refuse_large(self, start: bytearray) -> None:
+        _message_end(start, MESSAGE_BYTES_MAX)  # raises gRPC's own error
+        super()._refuse_large(start)
 
     async def _write(self, data: bytes) -> None:
         if self._is_inside_message:
             raise ConnectionResetError
         if not self._is_started:
             self._is_started = True
-            self._stream.send_headers(_GRPC_HEADERS)
+            self._stream.send_headers(GRPC_HEADERS)
         self._is_inside_message = True
-        await self._stream.send(len(data).to_bytes(_PREFIX_BYTES) + data)
+        await self._stream.send(data)
         self._is_inside_message = False
 
 
@@ -188,8 +200,6 @@ class JsonExchange(Exchange):
 
     async def read(self, kind: Any) -> pb.Message:
         body = await self._read_body()
-        if len(body) > JSON_BYTES_MAX:
-            raise EtcdError(*REQUEST_TOO_LARGE)
         return await decode_body(self.call.service, len(body), _parse_json, kind, body)
 
     async def respond(self, response: pb.Message) -> None:
@@ -252,6 +262,11 @@ async def send_page(send: Send, status: int, body: bytes, content_type: bytes = 
     headers = [(b"content-type", content_type), (b"content-length", b"%d" % len(body))]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
+
+
+def _framed(message: pb.Message) -> bytes:
+    data: bytes = message.SerializeToString()
+    return len(data).to_bytes(_PREFIX_BYTES) + data
 
 
 def _message_end(data: bytes | bytearray, bytes_max: int) -> int:

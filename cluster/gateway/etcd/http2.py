@@ -12,61 +12,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from time import perf_counter
 from typing import Any, Final
 
 from jh2 import events
-from jh2.config import H2Configuration
-from jh2.connection import H2Connection
 from jh2.errors import ErrorCodes
 from jh2.exceptions import H2Error
-from jh2.settings import SettingCodes
 
-from cluster.gateway.limits import MIB, GatewayLimits
+from cluster.gateway.etcd.http2_state import (
+    CONNECTION_CALLS_MAX,
+    WINDOW_BYTES,
+    Headers,
+    StateMachine,
+)
+from cluster.gateway.limits import GatewayLimits
 
-CONNECTION_CALLS_MAX: Final = 4_096
-"""Calls and streams on one connection. A gRPC client waits for a free slot."""
-WINDOW_BYTES: Final = 1 * MIB
-"""Data of one connection that its calls have not consumed yet. One call may use half of it."""
-TURN_S: Final = 0.002
-"""How long one connection parses before other work runs. Meanwhile, the node gets what is ready."""
-_PARSE_BYTES: Final = 2_048  # between two checks of the time
+TURN_BYTES: Final = 4_096
+"""Input that one connection parses before other work runs: some 30 calls, or 450 empty frames."""
 _BUFFER_BYTES: Final = 64 * 1024  # of input before reading pauses, and of output before a write
-_INITIAL_WINDOW_BYTES: Final = 65_535
-
-Headers = list[tuple[bytes, bytes]]
-
-
-class StateMachine(H2Connection):  # type: ignore[misc]
-    """jh2's connection, without a cost per call that grows with the number of open streams."""
-
-    MAX_CLOSED_STREAMS = CONNECTION_CALLS_MAX  # that are remembered; by default, megabytes of them
-    _count_again_at = 0
-
-    def __init__(self, head_bytes_max: int) -> None:
-        # The handlers look only at a few headers, and send only constant ones.
-        super().__init__(
-            H2Configuration(
-                client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False,
-                validate_outbound_headers=False, normalize_outbound_headers=False,
-            )
-        )  # fmt: skip
-        self.local_settings.update({
-            SettingCodes.MAX_CONCURRENT_STREAMS: CONNECTION_CALLS_MAX,
-            SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES // 2,
-            SettingCodes.MAX_HEADER_LIST_SIZE: head_bytes_max,
-        })  # fmt: skip
-        self.local_settings.acknowledge()  # so that the first SETTINGS frame has them
-        self.decoder.max_header_list_size = head_bytes_max
-        self.initiate_connection()
-        self.increment_flow_control_window(WINDOW_BYTES - _INITIAL_WINDOW_BYTES)
-
-    @property
-    def open_inbound_streams(self) -> int:
-        """Have jh2 scan for closed streams only now and then. The caller enforces the limit."""
-        if len(self.streams) >= self._count_again_at:
-            self._count_again_at = 2 * super().open_inbound_streams + 64
-        return 0
 
 
 class Stream:
@@ -118,6 +80,15 @@ class Stream:
             h2.send_data(self.id, piece)
             start += size
             connection.flush_soon(len(piece))
+
+    def respond_at_once(self, data: bytes) -> bool:
+        """Send a whole successful response, unless it would have to wait. Hot path."""
+        connection = self._connection
+        if self.is_reset or connection.is_paused or not self.is_ended:
+            return False
+        is_sent = connection.h2.send_response(self.id, data)
+        connection.flush_soon(len(data))
+        return is_sent
 
     def wake(self) -> None:
         """Wake the task that waits for data."""
@@ -225,23 +196,24 @@ class Http2Connection:
 
     def _parse(self) -> None:
         """Parse for one turn. Hot path."""
-        self._is_parse_due, deadline = False, perf_counter() + TURN_S
-        while self._input and not (self.is_paused or self._transport.is_closing()):
-            if perf_counter() > deadline:
-                return self._parse_soon()
-            piece = self._input[:_PARSE_BYTES]
-            del self._input[:_PARSE_BYTES]
-            try:
-                found = self.h2.receive_data(piece)
-            except Exception:  # not only H2Error: malformed input also trips jh2's assertions
-                return self._close()  # it has queued GOAWAY with the reason
-            self._eventless_bytes = 0 if found else self._eventless_bytes + len(piece)
-            if self._eventless_bytes > 2 * WINDOW_BYTES:
-                return self._close()
-            for event in found:
-                self._handle(event)
-            self.flush_soon()
-        if not (self._input or self._is_reading or self._transport.is_closing()):
+        self._is_parse_due = False
+        if self.is_paused or self._transport.is_closing():
+            return
+        piece = self._input[:TURN_BYTES]
+        del self._input[:TURN_BYTES]
+        try:
+            found = self.h2.receive_data(piece)
+        except Exception:  # not only H2Error: malformed input also trips jh2's assertions
+            return self._close()  # it has queued GOAWAY with the reason
+        self._eventless_bytes = 0 if found else self._eventless_bytes + len(piece)
+        if self._eventless_bytes > 2 * WINDOW_BYTES:
+            return self._close()
+        for event in found:
+            self._handle(event)
+        self.flush_soon()
+        if self._input:
+            self._parse_soon()
+        elif not (self._is_reading or self._transport.is_closing()):
             self._is_reading = True
             self._transport.resume_reading()
 

@@ -130,12 +130,18 @@ class _SharedConnection(Connection):
         return self._http2 is None and super().eof_received()
 
     def pause_writing(self) -> None:
-        (self._http2 or super()).pause_writing()
+        if self._http2 is None:
+            return super().pause_writing()
+        self._http2.pause_writing()
 
     def resume_writing(self) -> None:
-        (self._http2 or super()).resume_writing()
+        if self._http2 is None:
+            return super().resume_writing()
+        self._http2.resume_writing()
 
     def shutdown(self) -> None:
         """Close the connection once its calls have ended."""
         self._peer.end_streams(errors.STOPPED)
-        (self._http2 or super()).shutdown()
+        if self._http2 is None:
+            return super().shutdown()
+        self._http2.shutdown()

@@ -108,8 +108,6 @@ class GrpcClient:
                 self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             elif isinstance(event, events.StreamReset):
                 self._statuses.setdefault(event.stream_id, (-event.error_code, "reset"))
-            elif isinstance(event, events.ConnectionTerminated):
-                raise ConnectionResetError
             elif b"grpc-status" in (headers := dict(getattr(event, "headers", ()))):
                 text = unquote(headers.get(b"grpc-message", b""))
                 self._statuses[event.stream_id] = int(headers[b"grpc-status"]), text

@@ -6,10 +6,11 @@ import socket
 from contextlib import suppress
 
 import pytest
+from jh2.settings import SettingCodes
 
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.exchanges import MESSAGE_BYTES_MAX
-from cluster.gateway.etcd.http2 import WINDOW_BYTES
+from cluster.gateway.etcd.http2_state import WINDOW_BYTES
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort
 from tests.peers.grpc_wire import DATA, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame
@@ -37,6 +38,7 @@ def test_refused_uploads_return_their_window(grpc: GrpcClient) -> None:
     size = MESSAGE_BYTES_MAX + 1
     text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})"
     assert grpc.error("KV/Put", bytes(size)) == (8, text)
+    assert grpc.error("Auth/Authenticate", bytes(20_000)) == (3, "etcdserver: request is too large")
     for _ in range(6):
         assert grpc.error("KV/Unknown", bytes(WINDOW_BYTES))[0] == 12
     assert grpc.call("KV/Range", GET).count == 0
@@ -49,6 +51,20 @@ def test_cancelled_calls_leave_the_connection_usable(grpc: GrpcClient) -> None:
         grpc.send(stream, PUT)
         grpc.h2.reset_stream(stream, 8)
     assert grpc.call("KV/Range", pb.RangeRequest(key=b"incomplete")).count == 0
+
+
+def test_small_responses_obey_the_clients_settings(grpc: GrpcClient) -> None:
+    """They bypass jh2's encoder, but not the window or the size of the HPACK table."""
+    grpc.call("KV/Put", pb.PutRequest(key=b"small", value=bytes(10_000)))
+    for setting in (
+        {},
+        {SettingCodes.HEADER_TABLE_SIZE: 0},
+        {SettingCodes.INITIAL_WINDOW_SIZE: 4_000},
+    ):
+        grpc.h2.update_settings(setting)
+        for _ in range(10):
+            assert grpc.call("KV/Range", pb.RangeRequest(key=b"small")).count == 1
+        assert grpc.error("KV/Unknown", b"")[0] == 12
 
 
 def test_client_that_does_not_read_delays_nobody_else(port: LivePort, grpc: GrpcClient) -> None:

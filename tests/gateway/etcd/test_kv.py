@@ -44,10 +44,10 @@ def test_both_apis_see_the_same_keys(port: LivePort, grpc: GrpcClient) -> None:
 
 def test_nested_transaction_has_one_revision(port: LivePort) -> None:
     """JSON takes enums and integers in both forms, and inner responses have the revision."""
-    key = b64("txn/a")
+    key = b64("nested/a")
     inner = {
         "compare": [{"key": key, "target": 0, "result": "GREATER", "version": "0"}],
-        "failure": [{"requestPut": {"key": b64("txn/b")}}, {"request_range": {"key": key}}],
+        "failure": [{"requestPut": {"key": b64("nested/b")}}, {"request_range": {"key": key}}],
     }
     response = port.etcd(
         "kv/txn", unknown=1, compare=[{"key": key, "target": "CREATE", "create_revision": 0}],

@@ -1,0 +1,90 @@
+"""The etcd port's configuration, and its process while nodes fail and stop."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from cluster.config import ConfigError, load
+from cluster.config.etcd import missing_packages
+from cluster.gateway.etcd import messages as pb
+from tests.gateway.etcd.grpc_client import GrpcClient
+from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
+from tests.gateway.etcd.test_access import OK, eventually, put, watch
+from tests.real.processes import RealCluster
+
+NODE = '[node]\nname = "a"\ndata_dir = "data"\n'
+TLS = '[tls]\nca = "ca"\ncertificate = "crt"\nkey = "key"\n'
+
+
+@pytest.mark.parametrize(
+    ("settings", "key"),
+    [
+        ('listen = "10.0.0.1:2379"', "listen"),
+        ('listen = "127.0.0.1:7470"', "listen"),
+        ('listen = "0.0.0.0:2379"\ninsecure = true', "advertise_url"),
+        ('advertise_url = "a.example:2379"', "advertise_url"),
+        ('certificate = "crt"', "key"),
+        ('certificate = "crt"\nkey = "key"\nclient_ca = "ca"', "client_ca"),
+    ],
+)
+def test_unsafe_or_incomplete_settings_are_refused(tmp_path: Path, settings: str, key: str) -> None:
+    """Plaintext stays on loopback, and the member list has a URL that clients can reach."""
+    with pytest.raises(ConfigError, match=rf"etcd\.{key}"):
+        load(tmp_path / "a.toml", {}, text=f"{NODE}[etcd]\n{settings}")
+
+
+@pytest.mark.parametrize(
+    ("settings", "url", "requires_token"),
+    [
+        ("[etcd]", "http://127.0.0.1:2379", False),
+        (f"{TLS}[etcd]", "https://127.0.0.1:2379", True),
+        (f"{TLS}[etcd]\ninsecure = true", "http://127.0.0.1:2379", True),
+        ('[etcd]\nlisten = "10.0.0.1:1"\ncertificate = "c"\nkey = "k"', "https://10.0.0.1:1", True),
+    ],
+)
+def test_port_inherits_the_nodes_tls(
+    tmp_path: Path, settings: str, url: str, requires_token: bool
+) -> None:
+    """It is never more open than the client port, unless the configuration says so."""
+    port = load(tmp_path / "a.toml", {}, text=NODE + settings).etcd_port
+    assert (port.url, port.requires_token) == (url, requires_token)
+
+
+def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The message has the command that installs it."""
+    assert missing_packages() is None
+    monkeypatch.setitem(sys.modules, "jh2", None)
+    assert "pip install 'tremula[etcd]'" in missing_packages()
+
+
+@pytest.mark.slow
+async def test_port_follows_the_cluster(tmp_path: Path) -> None:
+    """It is restarted, reports the loss of the leader, and ends its streams when its node stops."""
+    cluster = RealCluster(tmp_path, ["a", "b"])
+    port = add_etcd_ports(cluster)["a"]
+    async with cluster:
+        json = JsonClient(port)
+        await eventually(json.is_healthy)
+        first = (await cluster.status("a"))["etcd"]["process"]
+        os.kill(first, signal.SIGKILL)
+        await eventually(lambda: not Path(f"/proc/{first}").exists() and json.is_healthy())
+        assert all(each["clientURLs"] for each in json("cluster/member/list")["members"])
+        with GrpcClient(port) as client:
+            assert put(client) == OK
+            strict, patient = watch(client, hasleader="true"), watch(client)
+            await cluster.kill("b")
+            no_leader = 14, "etcdserver: no leader"
+            assert client.status(strict) == no_leader == put(client, hasleader="true")
+            unhealthy = 503, {"health": "false", "reason": "RAFT NO LEADER"}
+            assert json.exchange("GET", "/health") == unhealthy
+            assert [*client.call("Maintenance/Status", pb.StatusRequest()).errors] == [no_leader[1]]
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cluster.stop, "a")
+                status = await trio.to_thread.run_sync(client.status, patient)
+            assert status == (14, "etcdserver: server stopped")
