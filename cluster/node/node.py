@@ -239,10 +239,9 @@ class Node:
         self._publish_metrics(self.server)
         housekeeping = self._make_housekeeping(storage, raft_log, engine)
         purger = self._make_purger(housekeeping)
-        leader_timers = self._make_leader_timers(engine.core)
         async with trio.open_nursery() as nursery:
             storage.run_in(nursery)
-            for component in (engine, housekeeping, purger, leader_timers):
+            for component in (engine, housekeeping, purger, self._make_leader_timers(engine.core)):
                 nursery.start_soon(component.run)
             nursery.start_soon(self.disk_space.run, storage.sizes, engine.core, self.transport)
             nursery.start_soon(index.run)

@@ -16,6 +16,7 @@ AUDIT_EXCEPTIONS = {
     "hook.settings": "audited by the state machine, which separates files from operators",
     "hooks.trigger": "audited by the event that it emits",
     "erasure.start": "emits its own audit event, whose revision is its id",
+    "etcd.raise_revision": "emits its own audit event, which is the first after the gap",
     "dlq.redrive": "audited by the events that it emits",
     "replay.start": "audited by the events that it emits",
     "webhook.resend": "audited by the events that it emits",
