@@ -44,7 +44,7 @@ ETCD_MUTANTS = [
     Mutant(
         edit("a_read_splits_a_transaction", history.read, "operation != changes[-1].operation",
              "revision != changes[-1].revision"),
-        "got a transaction in two responses", pinned=ETCD,
+        "got a transaction in two responses", pinned=ETCD, begin=4,
     ),
     Mutant(
         edit("a_transaction_has_many_revisions", history.Recorder.record, "self.shared or ", ""),
