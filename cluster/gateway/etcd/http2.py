@@ -26,8 +26,9 @@ from cluster.gateway.etcd.http2_state import (
 )
 from cluster.gateway.limits import GatewayLimits
 
-TURN_BYTES: Final = 4_096
-"""Input that one connection parses before other work runs: some 30 calls, or 450 empty frames."""
+TURN_BYTES: Final = 1_024
+"""Input that one connection parses before other work runs: up to some 20 calls, which the node
+serves while the next ones are parsed. Inside a large frame, a turn takes four times as much."""
 _BUFFER_BYTES: Final = 64 * 1024  # of input before reading pauses, and of output before a write
 
 
@@ -199,8 +200,8 @@ class Http2Connection:
         self._is_parse_due = False
         if self.is_paused or self._transport.is_closing():
             return
-        piece = self._input[:TURN_BYTES]
-        del self._input[:TURN_BYTES]
+        piece = self._input[: 4 * TURN_BYTES if self._eventless_bytes else TURN_BYTES]
+        del self._input[: len(piece)]
         try:
             found = self.h2.receive_data(piece)
         except Exception:  # not only H2Error: malformed input also trips jh2's assertions
