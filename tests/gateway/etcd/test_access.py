@@ -108,9 +108,11 @@ async def test_certificates_and_tokens_get_their_own_grants(tmp_path: Path) -> N
             stream = watch(app)
             await admin.tokens.revoke_certificate("app", key_id(files[0]))
             assert app.status(stream) == DENIED == put(app)
-            assert put(app, b"other/k", token=token) == INVALID_TOKEN
+            # A read, because a write that meets the closing connection has an unknown outcome.
+            read = pb.RangeRequest(key=b"other/k")
+            assert app.error("KV/Range", read, token=token) == INVALID_TOKEN
             await admin.tokens.revoke("other")
-            assert put(bare, b"other/k", token=token) == INVALID_TOKEN
+            assert bare.error("KV/Range", read, token=token) == INVALID_TOKEN
 
         # Only a node may vouch for a certificate.
         options = ClientOptions(for_others=True, caller_certificate=("tests", ""))
