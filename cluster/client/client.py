@@ -474,7 +474,8 @@ async def open_client(
     try:
         async with trio.open_nursery() as outer:
             # Even a cancelled program commits its consumers' acks and leaves its groups.
-            nursery = outer if network is not None else await outer.start(_shielded_nursery)
+            with trio.CancelScope(shield=True):  # a cancelled `start` waits for its task to end
+                nursery = outer if network is not None else await outer.start(_shielded_nursery)
             client = make_client(
                 nursery,
                 addresses,

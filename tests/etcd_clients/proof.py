@@ -201,9 +201,9 @@ async def prove(folder: Path, duration_s: float, seed: int, bars: Bars) -> Outco
                 faults = await inject_faults(store, network, duration_s, random, bar)
             writers.is_stopping = True
         checks = await check(kubernetes, Etcdctl(store.urls, folder), watcher, writers)
-        watching.cancel_scope.cancel()
         await kubernetes.server.stop()
         state = await cluster.until_converged()
+        watching.cancel_scope.cancel()
     acknowledged = len(writers.acknowledged) + writers.deleted
     statistics = [
         ("writes", f"{acknowledged:,} acknowledged, {writers.failed} failed"),

@@ -130,6 +130,8 @@ def _put(request: pb.Message) -> list[Any]:
 
 
 def _delete(request: pb.Message) -> list[Any]:
+    if not request.key:
+        raise EtcdError(*errors.EMPTY_KEY)
     return ["delete", request.key, request.range_end, request.prev_kv]
 
 
@@ -142,6 +144,8 @@ def _branches(request: pb.Message) -> list[Any]:
 
 
 def _compare(compare: pb.Message) -> list[Any]:
+    if not compare.key:
+        raise EtcdError(*errors.EMPTY_KEY)
     if compare.target not in _COMPARE_TARGETS or compare.result not in _OPERATORS:
         raise Malformed("a compare has an unknown target or result")
     target, field = _COMPARE_TARGETS[compare.target]

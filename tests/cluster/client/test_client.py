@@ -234,6 +234,14 @@ async def test_an_unserializable_request_fails_alone(unsendable: Any) -> None:
         assert cluster.listeners[0].accepted == 1
 
 
+async def test_a_client_can_be_opened_in_a_cancelled_scope() -> None:
+    """The block is cancelled, and the client's shielded tasks end with it."""
+    with trio.move_on_after(0) as scope:
+        async with open_client("127.0.0.1:1"):
+            await trio.sleep_forever()
+    assert scope.cancelled_caught
+
+
 async def test_a_cancelled_request_does_not_affect_others() -> None:
     """Its late response is discarded."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
