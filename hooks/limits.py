@@ -166,7 +166,7 @@ class HookLimits:
     floor_checkpoint_ms: int = limit(5_000, "Interval at which idle positions advance.")
     webhook_idle_ms: int = limit(5_000, "Time without events after which a webhook sleeps.")
     disabled_retention_ms: int = limit(
-        7 * 86_400_000, "How long a disabled webhook holds back retention."
+        7 * 86_400_000, "How long a disabled webhook holds back retention. 0 means forever."
     )
 
     # The node's session as a group member. Kafka's defaults, 45 s and 3 s, make a takeover slow.

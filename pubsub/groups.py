@@ -386,6 +386,12 @@ def memberships(connection: apsw.Connection, member: str) -> list[str]:
     return [name for (name,) in rows]
 
 
+def membership_counts(connection: apsw.Connection) -> dict[str, int]:
+    """Return the number of groups that each member is in."""
+    rows = connection.execute("SELECT member, count(*) FROM group_members GROUP BY member")
+    return {str(member): int(count) for member, count in rows}
+
+
 def completions(connection: apsw.Connection, group: str, partition: int) -> list[int]:
     """Return the completed revisions above a partition's floor, in order.
 

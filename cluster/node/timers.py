@@ -171,7 +171,8 @@ class LeaderTimers:
     def _abandon_arguments(self, steady_ms: int) -> list[object] | None:
         """Return the arguments of `webhook.abandon` if that is due."""
         machine, limit_ms = self._machine(), self._disabled_retention_ms
-        if steady_ms < self._abandon_due_ms or machine.entry_version < abandoned.SINCE:
+        is_enabled = limit_ms and machine.entry_version >= abandoned.SINCE
+        if not is_enabled or steady_ms < self._abandon_due_ms:
             return None
         since_ms, names = max(0, steady_ms - limit_ms), self._file_webhooks()
         if abandoned.overdue(machine.connection, since_ms, names):

@@ -73,6 +73,7 @@ class OnDemandLanes:
         self._joining: list[Lane] = []
         self._absent: set[str] = set()  # nodes that have not joined their groups
         self._watched: dict[str, tuple[int, int]] = {}  # group -> (completed, sweeps unserved)
+        self._membership_counts: dict[str, int] = {}  # by member, at the last sweep
         self._sweep_ms: int | None = None
 
     @property
@@ -170,7 +171,7 @@ class OnDemandLanes:
         """Queue the groups that are busy or that nobody has joined. Return whether any is awake."""
         awake = sleeping.runnable(self._port.connection)
         before, self._watched = self._watched, {}
-        nodes = self._present_nodes()
+        nodes, joining = self._present_nodes(), self._joining_nodes()
         for each in awake:
             if handler_of(each.name) in self._lanes.by_name:
                 continue
@@ -179,13 +180,22 @@ class OnDemandLanes:
             self._watched[each.name] = completed, unserved
             if each.completed - completed >= SHARED_AFTER_EVENTS:
                 self._shared[each.name] = None
-            elif unserved > 1:
-                if (home := _home(each.name, nodes)) not in (self._port.node, *self._absent):
+            elif unserved > 1 and each.name not in self._wanted:
+                home, own = _home(each.name, nodes), self._port.node
+                if home != own and home not in joining:
                     self._absent.add(home)
-                    nodes = self._present_nodes()
-                if unserved > 2 or _home(each.name, nodes) == self._port.node:
+                    home = _home(each.name, (node for node in nodes if node != home))
+                if home != own and home in joining:  # it is working through a backlog
+                    self._watched[each.name] = completed, 0
+                elif home == own or unserved > 2:
                     self._wanted[each.name] = None
         return bool(awake)
+
+    def _joining_nodes(self) -> set[str]:
+        """Return the nodes that are in more groups than at the last call."""
+        before = self._membership_counts
+        counts = self._membership_counts = groups.membership_counts(self._port.connection)
+        return {each.rpartition("/")[0] for each in counts if counts[each] > before.get(each, 0)}
 
     def _next_sweep_ms(self, now_ms: int) -> int:
         return now_ms + 1 + self._limits.webhook_idle_ms // SWEEPS_PER_IDLE_TIME

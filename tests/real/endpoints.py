@@ -16,7 +16,7 @@ from cluster.net.descriptors import raise_limit
 
 SETTINGS: Final = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\n'
 _FIRST_ADDRESS: Final = IPv4Address("127.1.0.1")
-_CONCURRENT_ACTIONS: Final = 32
+_CONCURRENT_ACTIONS: Final = 64
 
 
 def loopback_socket() -> socket.socket:

@@ -1,8 +1,8 @@
 """`./dev proof-webhooks`: deliveries to 10,000 endpoints while the leader is killed repeatedly.
 
-Each endpoint gets a few events in each pass and sleeps in between, so kills hit every stage:
-waking, joining, sending, checkpointing and leaving. A few endpoints get events all the time, and
-some requests fail. An event may arrive twice after a kill.
+The endpoints get a few events each, one after another, and some get another one at a growing delay.
+So kills and new events hit every stage: waking, joining, sending, checkpointing and leaving. A few
+endpoints get events all the time, and some requests fail. An event may arrive twice after a kill.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
 
-KEYS: Final = ("a", "b", "a")  # of an endpoint's events in one pass
+KEYS: Final = ("a", "b", "a")  # of an endpoint's first events
 BUSY_ENDPOINTS: Final = 5
 BATCH: Final = 200
 UNDELIVERED_SHARE: Final = 0.15  # publishing waits, so that the kills are spread over the work
@@ -41,8 +41,7 @@ class Options:
     """The size of the run."""
 
     endpoints: int = 10_000
-    passes: int = 2
-    kill_interval_s: float = 8.0
+    kills: int = 6
 
 
 class Event(NamedTuple):
@@ -87,18 +86,18 @@ def plan(options: Options) -> list[Event]:
     """Return the events to publish, in order."""
 
     def targets() -> Iterator[tuple[int, str]]:
-        for _ in range(options.passes):
-            for endpoint in range(options.endpoints):
-                yield from ((endpoint, key) for key in KEYS)
-                if endpoint % 4 == 0:
-                    yield endpoint % min(BUSY_ENDPOINTS, options.endpoints), f"k{endpoint % 7}"
+        for endpoint in range(options.endpoints):
+            yield from ((endpoint, key) for key in KEYS)
+            if endpoint % 2 == 0:
+                yield endpoint // 2, KEYS[0]
+                yield endpoint % min(BUSY_ENDPOINTS, options.endpoints), f"k{endpoint % 7}"
 
     return [Event(*target, number) for number, target in enumerate(targets())]
 
 
 async def prove(folder: Path, options: Options, bars: Bars) -> Outcome:
     """Run the proof in an empty folder. Raises AssertionError if it fails before the checks."""
-    receiver, events, killed = Receiver(), plan(options), list[str]()
+    receiver, events = Receiver(), plan(options)
     async with trio.open_nursery() as servers:
         port = await servers.start(serve_endpoints, receiver.respond)
         cluster = RealCluster(folder, settings=SETTINGS)
@@ -111,11 +110,10 @@ async def prove(folder: Path, options: Options, bars: Bars) -> Outcome:
                     bar.update(number)
 
                 await for_each(range(options.endpoints), create)
-            began, published = trio.current_time(), trio.Event()
+            began = trio.current_time()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_kill_leaders, cluster, options, published, killed)
+                nursery.start_soon(_kill_leaders, cluster, receiver, len(events), options.kills)
                 await _publish(client, events, receiver, bars)
-                published.set()
             with bars.phase("deliver the rest"):
                 await receiver.wait_for(len(events))
             seconds = trio.current_time() - began
@@ -129,7 +127,7 @@ async def prove(folder: Path, options: Options, bars: Bars) -> Outcome:
     again = len(receiver.arrivals) - len(receiver.delivered)
     outcome.statistics = [
         ("events", f"{len(events):,} to {options.endpoints:,} endpoints in {seconds:.0f} s"),
-        ("faults", f"{len(killed)} leaders killed, {receiver.refused:,} requests refused"),
+        ("faults", f"{options.kills} leaders killed, {receiver.refused:,} requests refused"),
         ("duplicates", f"{again:,}"),
     ]
     return outcome
@@ -147,15 +145,11 @@ async def _publish(client: Client, events: Sequence[Event], receiver: Receiver, 
             assert await receiver.wait_for(batch[-1].number - undelivered_max), "deliveries stopped"
 
 
-async def _kill_leaders(
-    cluster: RealCluster, options: Options, published: trio.Event, killed: list[str]
-) -> None:
-    """Kill and restart the leader at intervals, and once more when all events are published."""
-    while not published.is_set():
-        with trio.move_on_after(options.kill_interval_s):
-            await published.wait()
+async def _kill_leaders(cluster: RealCluster, receiver: Receiver, events: int, kills: int) -> None:
+    """Kill and restart the leader after equal shares of the deliveries."""
+    for number in range(1, kills + 1):
+        await receiver.wait_for(events * number // (kills + 1))
         await cluster.kill(leader := await cluster.leader())
-        killed.append(leader)
         await cluster.leader(other_than=leader)
         await cluster.start(leader)
 
@@ -177,7 +171,7 @@ def check(events: Sequence[Event], arrivals: Sequence[Event]) -> list[Check]:
 
 def main(
     endpoints: Annotated[int, typer.Option("--endpoints", min=1, help="Webhook count.")] = 10_000,
-    passes: Annotated[int, typer.Option("--passes", min=1, help="Bursts per endpoint.")] = 2,
+    kills: Annotated[int, typer.Option("--kills", min=0, help="Leaders to kill.")] = 6,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the folder with the nodes' data and logs.")
     ] = False,
@@ -188,7 +182,7 @@ def main(
     """
 
     async def proof(folder: Path, bars: Bars) -> Outcome:
-        return await prove(folder, Options(endpoints=endpoints, passes=passes), bars)
+        return await prove(folder, Options(endpoints=endpoints, kills=kills), bars)
 
     run_proof("three nodes and many endpoints, the leader killed repeatedly", proof, keep=keep)
 

@@ -17,7 +17,7 @@ from tests.real.proof_webhooks import Event, Options, check, prove
 @pytest.mark.slow
 async def test_events_arrive_in_order_although_the_leader_is_killed(tmp_path: Path) -> None:
     """The leader dies while the endpoints' events are on their way."""
-    options = Options(endpoints=60, passes=1, kill_interval_s=0.05)
+    options = Options(endpoints=60, kills=1)
     outcome = await prove(tmp_path, options, Bars(Console(), None))
     assert outcome.passed, outcome.checks
 
