@@ -39,10 +39,9 @@ from cluster.client.leases.renewer import Renewer
 from cluster.client.leases.requests import LeaseOrId, Leases, ttl_of
 from cluster.client.locks import Locking
 from cluster.client.options import ClientOptions
-from cluster.client.paging import join_pages
 from cluster.client.publishing import Meta, Publishing, trace_of, with_defaults
 from cluster.client.request_reply import RequestReply
-from cluster.client.requesting import TimeoutOptions, in_ms, with_veto_override
+from cluster.client.requesting import TimeoutOptions, in_ms, join_pages, with_veto_override
 from cluster.client.results import (
     Decided,
     Entry,

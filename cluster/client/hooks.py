@@ -14,8 +14,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, Unpack
 
-from cluster.client.paging import join_pages
-from cluster.client.requesting import Requesting, TimeoutOptions, wait_for
+from cluster.client.requesting import Requesting, TimeoutOptions, join_pages, wait_for
 from cluster.client.subscription import Start
 
 PENDING: Final = "pending"

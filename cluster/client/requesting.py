@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
 from random import Random
@@ -15,8 +15,9 @@ from cluster.client.call import Done
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.leases.renewer import Renewer
 from cluster.errors import Malformed, Timeout
-from cluster.requests import REQUESTS
+from cluster.requests import REQUESTS, Request
 from pubsub import durations
+from pubsub.limits import READ_ROWS_MAX
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -118,3 +119,39 @@ async def wait_for(
             raise Timeout(timeout_ms) from None  # report the whole wait, not its last request
         if is_finished(response):
             return response
+
+
+async def join_pages(
+    request: Callable[[str, list[Any]], Awaitable[Any]],
+    name: str,
+    after: str | None = None,
+    limit: int | None = None,
+    **filters: object,
+) -> list[dict[str, Any]]:
+    """Return the first `limit` rows after a name, by default all. `request` sends one request."""
+    row = REQUESTS[name]
+    found: list[dict[str, Any]] = []
+    while not limit or len(found) < limit:
+        size = min(limit - len(found), READ_ROWS_MAX) if limit else READ_ROWS_MAX
+        given = {**filters, "after": after or "", "limit": size}
+        try:
+            page = await request(name, _page_arguments(row, given, len(row.argument_names)))
+        except Malformed as error:  # an older node, which takes no arguments after the level
+            if any(value for key, value in filters.items() if key != "level"):
+                hint = "a search or an owner requires nodes of this release"
+                raise Malformed(f"{error.detail}; {hint}") from None
+            released = row.level_position + 1 if row.has_level else 0
+            page = await request(name, _page_arguments(row, given, released))
+            page = [each for each in page if each[row.paged_by] > (after or "")]
+        found += page
+        if not page or (len(page) != size and not row.ends_pages_early):
+            break
+        after = page[-1][row.paged_by]
+    return found[: limit or None]
+
+
+def _page_arguments(row: Request, given: dict[str, object], count: int) -> list[Any]:
+    values = [given.get(name) for name in row.argument_names[:count]]
+    while values and values[-1] is None:
+        values.pop()
+    return values

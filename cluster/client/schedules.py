@@ -12,8 +12,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Unpack
 
-from cluster.client.paging import join_pages
-from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from hooks.effects import Effect
 
 Details = dict[str, Any]

@@ -12,8 +12,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, Unpack
 
-from cluster.client.paging import join_pages
-from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from cluster.errors import Malformed
 
 Details = dict[str, Any]

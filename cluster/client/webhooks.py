@@ -13,8 +13,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Unpack
 
-from cluster.client.paging import join_pages
-from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from cluster.client.subscription import Start
 
 Details = dict[str, Any]

@@ -14,7 +14,7 @@ from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
-from cluster.client.paging import join_pages
+from cluster.client.requesting import join_pages
 from cluster.errors import TremulaError
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of

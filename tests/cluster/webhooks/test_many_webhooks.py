@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cluster.client import paging
+from cluster.client import requesting
 from cluster.errors import Malformed
 from cluster.node.metrics import groups as group_metrics
 from cluster.node.metrics import jobs as job_metrics
@@ -23,7 +23,7 @@ LISTS = [row for row in REQUESTS.values() if row.paged_by]
 @asynccontextmanager
 async def small_limits(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Tenants]:
     """Run a node with pages, steps and labels for only two objects."""
-    patch.setattr(paging, "READ_ROWS_MAX", 2)
+    patch.setattr(requesting, "READ_ROWS_MAX", 2)
     patch.setattr(server_caller, "ROWS_PER_STEP", 2)
     for module in (group_metrics, job_metrics):
         patch.setattr(module, "GROUPS_SHOWN_MAX", 2)
@@ -41,7 +41,7 @@ async def test_lists_and_metrics_stay_complete(
         await tenants.caller("observe")
 
         async def names(name: str, *page: Any, **filters: object) -> list[str]:
-            rows = await paging.join_pages(
+            rows = await requesting.join_pages(
                 lambda n, args: admin.do(n, *args), name, *page, **filters
             )
             return [each[REQUESTS[name].paged_by] for each in rows]
@@ -71,12 +71,12 @@ async def test_lists_and_metrics_stay_complete(
 async def test_the_client_pages_for_a_node_that_cannot() -> None:
     """The previous release takes only a level, and returns all webhooks. It cannot search."""
 
-    async def released(name: str, args: list[Any]) -> paging.Rows:
+    async def released(name: str, args: list[Any]) -> list[dict[str, Any]]:
         if len(args) > 1:
             raise Malformed("too many arguments")
         return [{"webhook": each} for each in "abc"]
 
-    assert await paging.join_pages(released, "webhook.list") == await released("", [])
-    assert await paging.join_pages(released, "webhook.list", "a", 1) == [{"webhook": "b"}]
+    assert await requesting.join_pages(released, "webhook.list") == await released("", [])
+    assert await requesting.join_pages(released, "webhook.list", "a", 1) == [{"webhook": "b"}]
     with pytest.raises(Malformed):
-        await paging.join_pages(released, "webhook.list", search="a")
+        await requesting.join_pages(released, "webhook.list", search="a")
