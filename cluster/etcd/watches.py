@@ -102,18 +102,20 @@ class Watches:
         if not self.held[connection]:
             del self.held[connection]
 
-    def scan(self, machine: Machine) -> None:
-        """Wake the watches that the changes since the last call may concern. Hot path."""
+    def scan(self, machine: Machine) -> bool:
+        """Wake the watches that new changes may concern, and return whether any do. Hot path."""
         bounds, first = machine.etcd_bounds, self.head + 1
         head = 0 if bounds is None else bounds.head
         if head == self.head:
-            return
+            return False
         self.head = head
         if not self.index:
-            return
+            return False
         keys = []
         if bounds is not None and bounds.intact_from <= first:
             keys = history.changed_keys(machine.connection, first, CHECKED_KEYS_MAX)
         is_complete = 0 < len(keys) < CHECKED_KEYS_MAX
-        for watch in self.index.find(keys) if is_complete else self.index.all():
+        woken = self.index.find(keys) if is_complete else self.index.all()
+        for watch in woken:
             watch.wake(first)
+        return bool(woken)

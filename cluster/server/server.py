@@ -180,11 +180,14 @@ class Server:
         await self._handshake.refuse(session, reason)
 
     def _send_responses(self) -> None:
-        """Send a tick's responses. A handover is one of them, so it does not wait for the fsync of
-        the next entry, as `on_applied` does."""
+        """Send a tick's responses. Handovers and the changes for etcd watches are among them, so
+        they do not wait for the fsync of the next entry, as `on_applied` does."""
         if self.locks.has_changes:
             self._review_rights()
             self.locks.wake()
+        if self.streams.watches.index and self.streams.watches.scan(self.node.machine):
+            self._review_rights()
+            self.streams.applied()
         self.callers.flush()
 
     def _review_rights(self) -> None:

@@ -17,7 +17,7 @@ WRONG_CHANGES = "the watch of .* got up to"
 ETCD_MUTANTS = [
     Mutant(
         edit("a_write_wakes_only_the_nearest_range", RangeIndex.find, "< started - ended", "< 1"),
-        WRONG_CHANGES, pinned=ETCD,
+        WRONG_CHANGES, pinned=ETCD, begin=1,
     ),
     Mutant(
         edit("a_lagging_watch_skips_ahead", StreamedWatch.wake, "self not in self.stream.lagging",
