@@ -43,7 +43,7 @@ IO_MODULES = {
     "cluster/raft": "dialer engine transport wal_tail",
     "cluster/schedules": "file_sync",
     "cluster/server": (
-        "caller connection fetching handshake membership reads replies server streams"
+        "caller connection fetching handshake idle_groups membership reads replies server streams"
     ),
     "cluster/space": "defrag scans",
     "cluster/storage": "datadir disk_space housekeeping indexing large_files stamp storage",

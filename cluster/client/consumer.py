@@ -94,8 +94,7 @@ class Consumer:
         self._may_share = True  # see `_renew_together`
         self._session_lost = trio.Event()
         self._loss_error: TremulaError | None = None
-        self.now: Callable[[], float] = float
-        """See `Host`. Thread-safe, and 0 before the consumer starts."""
+        self._now: Callable[[], float] = float  # 0 before the consumer starts
         self._scope: trio.CancelScope | None = None
         self._closed = False
 
@@ -141,7 +140,7 @@ class Consumer:
         if intake is None or self._closed:
             self._start()
             return None
-        if self.now() >= self._lease.until:
+        if self._now() >= self._lease.until:
             return None
         return intake.next_nowait()
 
@@ -189,6 +188,10 @@ class Consumer:
         """The time, on the client's clock, until which the session is certainly valid."""
         return self._lease.until
 
+    def now(self) -> float:
+        """See `Host`. Thread-safe."""
+        return self._now()
+
     def tell_news(self) -> None:
         """See `Host`."""
         self._changed.set()
@@ -221,7 +224,7 @@ class Consumer:
     def _start(self) -> None:
         if self._scope is None and not self._closed:
             self._scope = trio.CancelScope()
-            self.now = trio.lowlevel.current_clock().current_time
+            self._now = trio.lowlevel.current_clock().current_time
             self._requesting.nursery.start_soon(self._run)
             self._requesting.consumers[self] = None
 

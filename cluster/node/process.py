@@ -51,14 +51,15 @@ def settle(scheduling: Scheduling) -> dict[str, str]:
 
 
 async def collect_garbage() -> None:
-    """Collect young cycles now and then, until cancelled.
+    """Collect cycles now and then, until cancelled.
 
     A quiet node takes hours to reach the threshold, which counts objects. A few of those can hold
-    large buffers, such as the TLS session of a failed connection.
+    large buffers, such as the TLS session of a failed connection. All generations are collected,
+    because the old ones would reach their thresholds only after years.
     """
     while True:
         await trio.sleep(COLLECT_EVERY_S)
-        gc.collect(0)
+        gc.collect()
 
 
 def _try_setting(setting: Callable[[], None]) -> str | None:

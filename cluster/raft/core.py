@@ -231,6 +231,8 @@ class Core(Replicator):
         """Return whether the next tick has work that needs neither a peer nor a timer."""
         if self.commit_index > self.applied_index or self._after_fsync:
             return True
+        if self.commit_index < self.log.persisted_index and self.members.voters == (self.name,):
+            return self.is_leader  # a sole voter gets no reply that would cause the committing tick
         if not (self._new_reads or self.proposals.pending):
             return False
         if self.is_leader:

@@ -71,3 +71,9 @@ def test_a_follower_with_a_caller_is_notified_immediately() -> None:
     assert results == [(nodes.values("a")["x"][0], 0)]
     assert set(notified_followers(nodes)) == {"b"}
     assert "x" not in nodes.values("c")
+
+
+def test_a_sole_voter_commits_without_waiting_for_a_timer() -> None:
+    """No reply of a follower makes it run the commit rule again after its fsync."""
+    nodes = ensemble_with_leader("a")
+    assert nodes.propose("a", "x")

@@ -49,8 +49,10 @@ def _children(pid: int) -> Iterator[tuple[str, int]]:
 
 def _sample(pid: int) -> Sample:
     stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    # Pages of files are left out: the kernel drops and reloads them as it sees fit.
+    _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
     return Sample(
-        rss_mib=int(stat[21]) * os.sysconf("SC_PAGE_SIZE") / (1 << 20),
+        rss_mib=(resident - shared) * os.sysconf("SC_PAGE_SIZE") / (1 << 20),
         descriptors=len(os.listdir(f"/proc/{pid}/fd")),
         threads=int(stat[17]),
         cpu_s=sum(map(int, stat[11:15])) / os.sysconf("SC_CLK_TCK"),  # with its ended children
