@@ -31,6 +31,7 @@ import trio
 from cluster.client import Client, ClientOptions, open_client
 from cluster.errors import Vetoed
 from cluster.storage.datadir import LOCK
+from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
@@ -69,6 +70,8 @@ async def make(target: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         cluster = RealCluster(Path(folder), names=("a",), settings=HANDLER)
         node = cluster.nodes["a"]
+        # The key history exists only with the etcd port.
+        node.settings += f'\n[etcd]\nlisten = "127.0.0.1:{free_ports().client}"\n'
         clock_is_right = node.file.with_suffix(".clock")
         node.program = ("tests.real.wrong_clock", f"{-LATE_S}/{clock_is_right}")
         async with cluster:
@@ -94,6 +97,7 @@ async def make(target: Path) -> None:
                 await make_failure(client)
                 await make_webhook(client)
                 await make_leases(client)
+                await make_etcd(client)
                 operator = await make_access(client)
             options = ClientOptions(token=operator)
             async with open_client([cluster.endpoint("a")], options=options) as client:
@@ -219,6 +223,14 @@ async def make_webhook(client: Client) -> None:
         return bool(await client.webhooks.deliveries("tell"))
 
     await until(is_remembered, "the attempt is recorded")
+
+
+async def make_etcd(client: Client) -> None:
+    """Format 10: replace two keys in one etcd transaction, and create a webhook with an owner."""
+    for value in (b"first", b"second"):
+        puts = [["put", key, value, 0, False] for key in (b"etcd/a", b"etcd/b")]
+        await client.request("etcd.txn", [[], puts])
+    await client.webhooks.create("https://acme.example/hook", "acme.>", name="main", owner="acme")
 
 
 async def make_leases(client: Client) -> None:

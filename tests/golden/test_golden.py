@@ -36,7 +36,7 @@ CLUSTER_IDS = {
     "format-7": "252c26d948ce7ae9bf951d7521429d2c",
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
-    "format-10": "8933c9fc3c0b0ed304114d8bdfc7357a",
+    "format-10": "4d150b27468ed0711e099530ea75c55a",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -66,7 +66,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     taken = LOST_EVENTS if machine.entry_version >= 4 else 0
     assert len(events) == machine.revision - taken
     topics = [event.topic for event in events]
-    assert topics.count("hooks.kv.write_committed") == (34 if machine.entry_version >= 10 else 31)
+    assert topics.count("hooks.kv.write_committed") == (38 if machine.entry_version >= 10 else 31)
     assert topics.count("hooks.kv.delete_committed") == 5
     assert topics.count("orders.created") == 1
     assert all(isinstance(payload(event), dict) for event in events)
