@@ -508,7 +508,8 @@ def partly_applied_if(has_committed: bool) -> Iterator[None]:
     except DefiniteError as error:
         if not has_committed:
             raise
-        raise PartlyApplied(error.code, error.message()) from error
+        # A suggested name may be one that the caller must not learn.
+        raise PartlyApplied(error.code, split_hint(error.message())[0]) from error
 
 
 @dataclass(eq=False)

@@ -43,7 +43,7 @@ from hooks.webhooks.stored_settings import StoredWebhookSettings, content_keys
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
 from pubsub.consumer_groups.group_tables import load_group
-from pubsub.rejection import Rejection
+from pubsub.rejection import Rejection, split_hint
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
@@ -375,7 +375,7 @@ async def _verify_receiver(node: Node, principal: str, committed: StoredWebhook)
                     principal, "webhook.verified", [known.id, known.version]
                 )
         except DefiniteError as error:
-            problem = error.message()
+            problem, _ = split_hint(error.message())  # it may name another owner's webhook
         known = webhook_state.find(node.machine.connection, known.id) or known
     warning = await _blocked_reason(node, known.definition)
     return {**_details(node, known), "problem": problem, "warning": warning}

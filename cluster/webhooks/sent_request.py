@@ -14,6 +14,7 @@ from cluster.errors import Rejected
 from cluster.webhooks.admin import require_handler
 from hooks.configuration.definition import group_name
 from hooks.delivery import Delivery, to_delivery
+from hooks.registry import Refused
 from hooks.webhooks import attempt_log, formats, secret_files, signing
 from hooks.webhooks.settings import WebhookSettings
 from pubsub import log
@@ -45,6 +46,8 @@ async def rebuild(node: Node, webhook: str, number: int) -> dict[str, Any]:
     preview = partial(_format, delivery, node.machine.cluster_id, settings)
     try:
         headers, body = await node.blocking(preview)
+    except Refused as error:
+        raise Rejected("limit_exceeded", str(error)) from None
     except (OSError, ValueError):  # its text could quote the file
         raise Rejected("no_code", f"node {node.name} cannot read the body template") from None
     return {

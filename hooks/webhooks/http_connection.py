@@ -43,7 +43,8 @@ class Connection:
         with suppress(trio.BrokenResourceError):  # a server may respond and close without reading
             await self._stream.send_all(data)
         while not isinstance(event := await self._next_event(), h11.Response):
-            pass  # an informational response
+            if not isinstance(event, h11.InformationalResponse):  # after a 101, h11 stays paused
+                raise h11.RemoteProtocolError("the server switched to another protocol")
         return event
 
     async def read_body(self, into: bytearray, bytes_max: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler
 from itertools import count
 from typing import Any
 
@@ -13,12 +14,14 @@ from cluster.client import ClientOptions
 from cluster.client.blocking import BlockingClient, open_client
 from cluster.errors import Forbidden, Malformed, Rejected, TremulaError
 from hooks.webhooks import state as webhook_state
+from hooks.webhooks.signing import CHALLENGE, RESPONSE, challenge_response
 from tests.cluster.cli_node import running_node
 from tests.hooks.receiver import responding, running_receiver
 from tests.waiting import until_sync
 
 NETWORKS = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\nowner_networks = ["127.0.0.1/32"]\n'
 URL = "http://127.0.0.1:9/unused"
+SECRET = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD"
 Connect = Callable[..., BlockingClient]
 
 
@@ -91,6 +94,35 @@ def test_a_foreign_webhook_looks_like_one_that_does_not_exist(connect: Connect) 
             b.webhooks.create(URL, "b.>", owner="c")
         created = [b.webhooks.create(URL, "b.>", name=name)["webhook"] for name in names[:3:2]]
         assert created == ["ep_b--prod", "ep_b--c--prod"]
+
+
+def test_a_deletion_during_verification_suggests_no_foreign_webhook(connect: Connect) -> None:
+    """The result quotes the rejection of the last step, which looks for similar ids."""
+    with tenant(connect, "k") as k, tenant(connect, "k") as second, tenant(connect, "l") as other:
+
+        def delete_and_pass(handler: BaseHTTPRequestHandler) -> None:
+            second.webhooks.delete("invoices")
+            signed = challenge_response(SECRET, handler.headers[CHALLENGE], "ep_k--invoices")
+            responding(204, **{RESPONSE: signed})(handler)
+
+        other.webhooks.create(URL, "l.>", name="invoices")
+        with running_receiver(delete_and_pass) as to:
+            created = k.webhooks.create(
+                to.url, "k.>", {"secret": SECRET}, name="invoices", verify=True
+            )
+        assert created["problem"] == 'unknown_webhook: there is no webhook "ep_k--invoices"'
+
+
+def test_a_request_that_is_too_large_to_rebuild_is_rejected(connect: Connect) -> None:
+    """A template can exceed the size limit of a body, which is not an internal fault."""
+    settings = {"body": '"' + "{text}" * 100 + '"'}
+    with connect("admin") as admin, tenant(connect, "m") as m, running_receiver() as to:
+        m.webhooks.create(to.url, "m.>", name="main")
+        admin.publish("m.large", "x" * 100_000)
+        until_sync(lambda: m.webhooks.deliveries("main"))
+        m.webhooks.update("main", settings)
+        with pytest.raises(Rejected, match="the filled template has more than"):
+            m.request("webhook.request", ["main", 1])
 
 
 def test_an_owner_subscribes_only_within_its_grants(connect: Connect) -> None:

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from trio.lowlevel import checkpoint
 
-from cluster.errors import NoLeader, PartlyApplied
+from cluster.errors import NoLeader, PartlyApplied, Rejected, partly_applied_if
 from cluster.webhooks import admin
+from pubsub.rejection import format_hint
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import add
 
@@ -59,3 +60,11 @@ async def test_interrupted_recover_reports_partial_progress(
     assert driver.do("group.checkpoint", "hook.ep_shop", "a/1", [progress], []) == []
     with pytest.raises(error):
         await admin.recover(node_that_loses_its_leader(driver, commits), "ann", "ep_shop", 0)
+
+
+def test_a_partial_result_suggests_no_other_name() -> None:
+    """The name was right for the first step, and a similar one may belong to another owner."""
+    detail = 'there is no webhook "ep_a--shop"'
+    with pytest.raises(PartlyApplied, match=detail) as raised, partly_applied_if(True):
+        raise Rejected("unknown_webhook", detail + format_hint("ep_b--shop"))
+    assert "ep_b--shop" not in repr(raised.value.to_wire())

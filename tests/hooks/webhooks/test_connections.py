@@ -117,6 +117,14 @@ async def test_invalid_characters_are_not_sent_or_quoted(path: str, value: str) 
     assert server.accepted == 0
 
 
+async def test_switching_protocols_fails_the_request() -> None:
+    """After a 101, h11 has no more events, and waiting for one would block the event loop."""
+    response = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: h2c\r\n\r\n"
+    async with serving(response) as server, aclosing(Sender(networks(LOOPBACK))) as sender:
+        with pytest.raises(NotSent, match="another protocol"):
+            await sender.post(server.url, {"Upgrade": "h2c"}, b"{}")
+
+
 @pytest.mark.slow
 async def test_hanging_receivers_do_not_use_up_the_descriptors_of_a_host() -> None:
     """A host that starts with a low soft limit raises it."""
