@@ -68,13 +68,9 @@ def applied_items(args: list[Any], succeeded: bool, results: list[Any]) -> Itera
             yield item
 
 
-def has_ranges(args: list[Any]) -> bool:
-    """Check whether a transaction may pass many rows: it has a range or a past revision."""
-    return any(
-        part[1] if kind == COMPARE else part[2] or (kind == RANGE and _has_revision(part[3]))
-        for kind, part in parts(args)
-        if kind not in (PUT, TXN)
-    )
+def is_costly(args: list[Any]) -> bool:
+    """Check whether a transaction has a range, a past revision, or a put that keeps the value."""
+    return any(_is_costly(kind, part) for kind, part in parts(args) if kind != TXN)
 
 
 def as_native(kind: str, part: list[Any]) -> tuple[str, list[Any]]:
@@ -161,12 +157,20 @@ def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
     groups += [({item[1]}, []) for item in branch if item[0] == PUT]
     for written, deleted in groups:
         if not puts.isdisjoint(written) or any(
-            start <= key < (end or start + b"\0") for start, end in deletes for key in written
+            start <= key < end if end else key == start for start, end in deletes for key in written
         ):
             return None
         puts |= written
         deletes += deleted
     return puts, deletes
+
+
+def _is_costly(kind: str, part: list[Any]) -> bool:
+    if kind == PUT:
+        return part[2] is None  # its event has the stored value, however small the request is
+    if kind == COMPARE:
+        return bool(part[1])
+    return bool(part[2]) or (kind == RANGE and _has_revision(part[3]))
 
 
 def _has_revision(options: Any) -> bool:

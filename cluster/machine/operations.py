@@ -28,7 +28,7 @@ from typing import Any, Final
 import msgpack
 
 from cluster.errors import RIGHTS_CHANGED
-from cluster.etcd.items import has_ranges
+from cluster.etcd.items import is_costly
 from cluster.limits import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
 from pubsub.arguments import is_count
 from pubsub.events import Meta, compress_meta
@@ -119,7 +119,7 @@ def reads_rows(payload: bytes) -> bool:
     if _ETCD_TXN in payload and not isinstance(operation := unpack(payload), Rejection):
         name, args = unwrapped(*operation[2:4])
         if name == "etcd.txn":  # most of its ranges are single keys
-            return has_ranges(args)
+            return is_costly(args)
     return _RANGE in payload or _REVOKE in payload or is_exclusive(payload)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
 import pytest
 
+from cluster.etcd.items import problem
 from cluster.limits import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.machine.operations import WITH_VERDICT, pack, reads_rows
 from tests.cluster.etcd.model import put, with_history
@@ -57,6 +59,17 @@ def test_both_branches_may_put_one_key() -> None:
     assert with_history().do("etcd.txn", [], [nested(put(b"k"), failure=[put(b"k")])])[2]
 
 
+def test_the_check_for_duplicates_does_not_copy_a_deleted_key() -> None:
+    """Such a key has no limit, and is compared with each put."""
+    items = [["delete", bytes(1 << 20), b"", False], put(b"k")]
+    tracemalloc.start()
+    try:
+        assert problem([], items, []) is None
+        assert tracemalloc.get_traced_memory()[1] < 1 << 19
+    finally:
+        tracemalloc.stop()
+
+
 @pytest.mark.slow
 def test_a_deleted_range_is_bounded() -> None:
     """A range with one key less is deleted at one revision."""
@@ -75,9 +88,11 @@ def test_a_deleted_range_is_bounded() -> None:
         ([[[b"a", b"b", "mod", "=", 0]], []], True),
         ([[], [nested(["delete", b"a", b"b", False])]], True),
         ([[], [["range", b"a", b"", {"revision": 1}]]], True),
+        ([[], [put(b"a", b"", None)]], False),
+        ([[], [], [nested(put(b"a", None))]], True),
     ],
 )
-def test_only_transactions_with_ranges_get_an_entry_each(args: list[Any], is_heavy: bool) -> None:
-    """Those of Kubernetes share entries."""
+def test_only_costly_transactions_get_an_entry_each(args: list[Any], is_heavy: bool) -> None:
+    """Those of Kubernetes share entries. Kept values could add up to more than SQLite stores."""
     for call in ("etcd.txn", args), (WITH_VERDICT, [1, [], [], "etcd.txn", args]):
         assert reads_rows(pack(1, 1, *call)) is is_heavy
