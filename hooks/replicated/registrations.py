@@ -21,12 +21,14 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from hooks.configuration.definition import HandlerType
+from hooks.configuration.definition import HandlerType, group_name
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups, settings
 from hooks.replicated.registration_report import ReportedHandler, parse
 from pubsub import groups
 from pubsub.apply import Apply
+from pubsub.consumer_groups import sleeping
+from pubsub.consumer_groups.group_tables import load_group
 from pubsub.events import HOOK_LOAD_FAILED, HOOK_REGISTERED, HOOK_REMOVED
 from pubsub.rejection import Rejection
 from pubsub.released_wording import for_entry
@@ -211,6 +213,8 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     ).fetchall()
     problems_before: dict[str, str | None] = {name: known for name, _, known in before}
     own_groups = handler_groups.by_handler(connection)
+    on_demand = [item.name for item in reported if _is_on_demand(connection, item.name)]
+    own_groups |= {name: handler_groups.of_handler(connection, name) for name in on_demand}
     names = (*problems_before, *(item.name for item in reported))
     used_before = handler_groups.usage_by_handler(connection, own_groups, names, node)
     connection.execute("INSERT OR IGNORE INTO hook_members VALUES(?)", (node,))
@@ -227,6 +231,10 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
         if item.problem is not None and item.problem != problems_before.get(item.name):
             data = (item.name, node, item.problem)
             apply.emit(HOOK_LOAD_FAILED, None, data, apply.meta)
+    for name in on_demand:  # a handler from a file may have replaced it, and those never sleep
+        group = load_group(connection, group_name(name))
+        if group is not None and not _is_on_demand(connection, name):
+            sleeping.withdraw(apply, group)
     if int(connection.execute(f"SELECT count(*) FROM {RESIDENT_SQL}").get) > HOOKS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {HOOKS_MAX} handlers")
     _remove_unreported(apply, node, problems_before)
@@ -350,6 +358,11 @@ def _remove_unreported(apply: Apply, node: str, names: Iterable[str]) -> None:
 def _is_stored_webhook(connection: apsw.Connection, name: str) -> bool:
     """Return whether the handler is a webhook created through the API, which no node defines."""
     return connection.execute("SELECT 1 FROM endpoints WHERE id = ?", (name,)).get is not None
+
+
+def _is_on_demand(connection: apsw.Connection, name: str) -> bool:
+    query = "SELECT scope FROM hooks WHERE name = ?"
+    return bool(connection.execute(query, (name,)).get == ON_DEMAND)
 
 
 def _is_outdated(apply: Apply, item: ReportedHandler) -> bool:

@@ -9,6 +9,7 @@ import apsw
 import pytest
 
 from cluster.machine import operations
+from hooks.configuration.definition import HandlerType
 from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, retention
@@ -206,3 +207,31 @@ def test_losses_are_counted_for_more_webhooks_than_other_groups() -> None:
     while retention.is_due(driver.connection, driver.machine.steady_ms):
         driver.do("retention.trim", 250)
     assert [events for _, events, _ in driver.rows()["group_losses"]] == [1] * count
+
+
+def file_policy(**keys: Any) -> dict[str, Any]:
+    """Return the policy of a handler from a file that has the webhook's name."""
+    return {**arguments()[2], "type": HandlerType.IN_PROCESS.value, **keys}
+
+
+def test_a_file_handler_that_replaces_it_misses_no_event() -> None:
+    """The group must not go on sleeping under the webhook's pattern."""
+    driver = Driver()
+    add(driver)
+    policy = file_policy(pattern="refunds.*")
+    assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "registered"
+    driver.do("group.define", GROUP, "refunds.*", policy["partitions"], "latest", 1)
+    checkpoint_all(driver)
+    driver.do("group.leave", "a/1")
+    waiting = publish(driver, "refunds.paid")
+    assert floor(driver) < waiting
+    assert groups.floor_min(driver.connection) == floor(driver)
+
+
+def test_a_file_handler_with_other_partitions_does_not_replace_it() -> None:
+    """Neither could run after that, because the group keeps its partitions."""
+    driver = Driver()
+    add(driver)
+    policy = file_policy(partitions=2 * file_policy()["partitions"])
+    assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "kept"
+    assert not is_awake(driver)
