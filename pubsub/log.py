@@ -410,6 +410,7 @@ class Tail:
 
     def forget(self, up_to_revision: int) -> None:
         """Drop every batch that begins at or below a revision that retention removed."""
+        self._recently_read.clear()
         batches = self._batches
         while batches and batches[0].first_revision <= up_to_revision:
             oldest = batches.popleft()
@@ -419,6 +420,7 @@ class Tail:
     def clear(self) -> None:
         """Drop all batches. Readers use the stored log until new ones arrive."""
         self._batches.clear()
+        self._recently_read.clear()
         self._events = self._bytes = 0
 
     def decoded(self, batch: Batch) -> Batch:

@@ -102,6 +102,7 @@ def test_every_row_names_a_function_that_takes_its_arguments(name: str) -> None:
     before += row.gets_caller
     state = row.kind is Kind.SEARCH
     arguments = row.logged_arguments if row.is_operation else row.arguments
+    arguments = [each for each in arguments if row.is_operation or each.name != "level"]
     signature = inspect.signature(function)
     signature.bind(*range(before + len(arguments) + state))
     if row.is_operation:

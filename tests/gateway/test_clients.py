@@ -21,11 +21,12 @@ import pytest
 import requests
 
 from cluster.gateway.call import PREFIX
+from cluster.limits import VALUE_BYTES_MAX
 from tests.gateway.live import LiveGateway
 
 PROGRAMS = Path(__file__).parent / "clients"
 BOUND_S = 300  # includes compiling
-VALUE = bytes(range(256)) * 4_096
+VALUE = bytes(range(256)) * (VALUE_BYTES_MAX // 256)
 """A value of the maximum size, which spans many packets."""
 
 

@@ -21,6 +21,7 @@ import pytest
 from websockets.sync.client import connect
 
 from cluster.gateway.call import PREFIX
+from cluster.limits import VALUE_BYTES_MAX
 from cluster.security.certs import create_ca, issue
 from cluster.security.identity import Kind
 from tests.cluster.cli_node import run, running_node
@@ -145,7 +146,7 @@ def check_requests_are_unchanged(through: ProxyClient) -> None:
         assert [each["key"] for each in listed] == [key]
     puts = [{"put": {"key": key, "value": "x" * MIB}} for key in ("one", "two")]
     assert through.request("POST", "/txn", json.dumps({"then": puts}).encode())[0] == 200
-    status, result = through.request("PUT", "/kv/large", b"x" * (MIB + 1))
+    status, result = through.request("PUT", "/kv/large", b"x" * (VALUE_BYTES_MAX + 1))
     assert (status, json.loads(result)["code"]) == (413, "limit_exceeded")
     assert b'"token:me"' in through.request("GET", "/whoami")[1]
 

@@ -223,7 +223,8 @@ def check_requests(machine: Machine) -> None:
 
 def check_webhooks(machine: Machine) -> None:
     """Check the webhook with two secrets, and another webhook's delivery attempts."""
-    (webhook,) = webhook_state.load(machine.connection)
+    *owned, webhook = sorted(webhook_state.load(machine.connection), key=lambda each: each.id)
+    assert [each.id for each in owned] == ["ep_acme--main"] * (machine.entry_version >= 10)
     assert (webhook.id, webhook.version, webhook.actor) == ("ep_shop", 2, "anonymous")
     (new, new_until_ms), (old, old_until_ms) = webhook.contents["secret_file"]
     assert new.startswith("whsec_")

@@ -27,7 +27,7 @@ def test_a_nacked_batch_is_redelivered_in_order() -> None:
     again = parked.due(1.0)
     assert [each.revision for each in again] == [1, 2, 3]
     assert [list(parked.settled(each)) for each in again] == [[], [], [follower]]
-    assert not parked
+    assert not parked.keys
 
 
 def test_an_earlier_events_longer_backoff_delays_a_later_event() -> None:
@@ -76,7 +76,7 @@ def test_dropping_a_partition_empties_the_queue() -> None:
     parked.hold_if_blocked(_delivery(2, attempt=1))
 
     assert [each.revision for each in parked.drop(0)] == [1, 2]
-    assert not parked
+    assert not parked.keys
     assert parked.due(9.0) == []
 
 
@@ -92,7 +92,7 @@ def test_a_key_stays_in_order(data: st.DataObject) -> None:
     ready, now = list(stream), 0.0
     done: list[Delivery] = []
     for _ in range(200):
-        if not ready and not parked:
+        if not ready and not parked.keys:
             break
         in_flight: list[Delivery] = []
         while ready and len(in_flight) < data.draw(st.integers(1, 5)):
@@ -117,7 +117,7 @@ def test_a_key_stays_in_order(data: st.DataObject) -> None:
                 ready = list(parked.settled(delivery)) + ready
         now += 1.0
         ready = parked.due(now) + ready
-        if parked and not ready:
+        if parked.keys and not ready:
             now = max(now, parked.next_at)
             ready = parked.due(now)
     assert sorted(each.revision for each in done) == list(range(1, 13))

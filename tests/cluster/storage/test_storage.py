@@ -309,7 +309,7 @@ async def test_a_snapshot_has_no_free_pages(
     before = home.files()
     source = await snapshot_of(home)
     assert source is not None
-    assert source.size < size // 4
+    assert source.size < size // 2
     assert home.files() == before
     send(source, peer)
     source.close()

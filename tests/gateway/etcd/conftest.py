@@ -10,9 +10,9 @@ from tests.gateway.etcd.grpc_client import GrpcClient
 from tests.gateway.etcd.ports import LivePort, live_port
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LivePort]:
-    """Run one node for all tests that need no tokens. Each test uses keys of its own."""
+    """Run one node for the tests of a module. It must be gone before a simulated run starts."""
     with live_port(tmp_path_factory.mktemp("etcd")) as live:
         yield live
 

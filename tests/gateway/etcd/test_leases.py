@@ -21,7 +21,9 @@ def test_both_apis_see_the_same_lease(port: LivePort) -> None:
     assert 0 < int(found["TTL"]) <= 600
     assert (found["grantedTTL"], found["keys"]) == ("600", [b64encode(b"leased").decode()])
     assert {"ID": granted["ID"]} in port.etcd("lease/leases")["leases"]
-    assert port.etcd("lease/revoke", ID=lease_id)["header"]["revision"] == str(revision + 1)
+    revoked_at = port.etcd("lease/revoke", ID=lease_id)["header"]["revision"]
+    assert int(revoked_at) > revision
+    assert port.etcd("maintenance/status")["header"]["revision"] == revoked_at
     assert port.client.get("leased") is None
     assert port.etcd("lease/timetolive", ID=lease_id)["TTL"] == "-1"
 

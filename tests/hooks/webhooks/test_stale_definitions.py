@@ -83,7 +83,7 @@ async def test_a_node_that_was_joining_a_deleted_webhook_serves_its_successor() 
     port = FakePort(cluster := FakeCluster(), "a")
     port.response_delay_s = 0.1
     async with serving(port, partitions=1) as receiver:
-        await until(lambda: ("a", "group.define") in cluster.submitted)
+        await until(lambda: ("a", "group.join") in cluster.submitted)
         cluster.do("delete", "ep_shop")
         port.responses_to_lose = 1
         cluster.do("define", *arguments(partitions=2))
