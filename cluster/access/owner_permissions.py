@@ -22,6 +22,7 @@ from hooks.replicated import registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
+from hooks.webhooks.settings import TOKEN
 from hooks.webhooks.stored_settings import FILE
 from pubsub.topics import validate_pattern
 
@@ -66,9 +67,12 @@ def needs_for_change(args: Args, connection: apsw.Connection) -> Needs:
     definition = _map(args, 1)
     if (pattern := definition.get("pattern")) is not None:
         yield from _pattern(pattern)
-    # Another URL would receive the stored credentials, and a test would show another body.
+    # Another URL would receive the stored credentials, and a test would show another body. A
+    # receiver may echo a header.
     if known is not None and (
-        "body" in definition or definition.get("url") not in (None, known.definition["url"])
+        "body" in definition
+        or definition.get("url") not in (None, known.definition["url"])
+        or TOKEN in str(definition.get("headers"))
     ):
         stored = (key for key in _CREDENTIALS if f"{key}{FILE}" in known.contents)
         if not all(key in definition for key in stored):

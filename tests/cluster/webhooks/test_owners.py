@@ -197,3 +197,12 @@ def test_owners_cannot_use_up_the_webhooks(
         with pytest.raises(Rejected, match="only an operator"):
             j.webhooks.create(URL, "j.>")
         admin.webhooks.create(URL, "i.>", owner="i")
+
+
+def test_an_owner_cannot_move_a_stored_token_into_a_header(connect: Connect) -> None:
+    """The receiver may echo that header, and the owner can read its responses."""
+    with connect("admin") as admin, tenant(connect, "h") as h:
+        admin.webhooks.create("https://h.example/", "h.>", {"token": "s3"}, name="m", owner="h")
+        with pytest.raises(Forbidden):
+            h.webhooks.update("m", {"headers": {"X-Request-Id": "{token}"}})
+        h.webhooks.update("m", {"headers": {"X-Request-Id": "{token}"}, "token": "own"})
