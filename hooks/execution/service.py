@@ -498,7 +498,7 @@ class HookService:
         if not self._flushing:
             self._flushing = True
             self._lanes.mark_stale(lanes)
-        elif not self._lanes.agenda.has_ready and all(lane.progress.is_settled for lane in lanes):
+        if not self._lanes.agenda.has_ready and all(lane.progress.is_settled for lane in lanes):
             self._checkpointed.set()
 
     def _stop_attempts(self) -> None:
