@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgpack
 
-from cluster.errors import VETO_REEVALUATE_CODES
+from cluster.errors import RIGHTS_CHANGED, VETO_REEVALUATE_CODES
 from cluster.machine import state
 from cluster.machine.machine import Machine
 from cluster.machine.operations import REGULAR
@@ -38,9 +38,8 @@ def committed_entries(world: Environment) -> dict[int, CommittedEntry]:
 def without_outdated_verdicts(
     world: Environment, entries: dict[int, CommittedEntry]
 ) -> dict[int, CommittedEntry]:
-    """Drop the operations that were not executed because veto rules had to be evaluated again."""
-    if "vetoes" not in world.options.workloads:
-        return entries
+    """Drop the operations that were not executed because their rules or rights had changed."""
+    codes = {RIGHTS_CHANGED, *VETO_REEVALUATE_CODES}
     found, machine = dict(entries), Machine(state.open_state(state.MEMORY))
     while logged := world.archive.commands.get(index := machine.applied_index + 1):
         term, command = logged
@@ -49,7 +48,7 @@ def without_outdated_verdicts(
             executed = (
                 operation
                 for operation, result in zip(msgpack.unpackb(command[1:])[3], results, strict=True)
-                if not (isinstance(result, Rejection) and result.code in VETO_REEVALUATE_CODES)
+                if not (isinstance(result, Rejection) and result.code in codes)
             )
             found[index] = found[index]._replace(operations=b"".join(executed))
     return found
