@@ -487,7 +487,9 @@ class Owner(LoopingClient[SharedState]):
         if with_status := [row for row in rows if "status" in row]:
             row = self.random.choice(with_status)
             body = await client.webhooks.answer(self._name, row["number"])
-            if not any(
+            # An erasure drops the headers and the body of a response that may quote the value.
+            may_be_erased = "headers" not in row and "erasures" in self.world.options.workloads
+            if (body or not may_be_erased) and not any(
                 each.response
                 and (each.headers["webhook-id"], each.response.body) == (row["id"], body)
                 for each in self.receiver.attempts
