@@ -23,7 +23,7 @@ WORLDS: dict[str, Callable[..., World]] = {
     "a disk that lies": partial(World, honest=False),
 }
 BEGIN = {
-    "AnyTermsAnswer": 14,
+    "AnyTermsAnswer": 65,
     "BelievesItsClock": 15,
     "ForgottenVotes": 7,
     "IdsStartAnew": 26,
