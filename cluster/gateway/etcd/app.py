@@ -137,7 +137,7 @@ class Application:
     async def _run(self, method: Method, exchange: Exchange, token: str) -> None:
         call = exchange.call
         if method.is_public:
-            exchange.body_bytes_max = UNCOUNTED_BYTES_MAX  # strangers get no share of the memory
+            exchange.body_bytes_max = UNCOUNTED_BYTES_MAX  # the limit before authentication
             with self._service.rate_limiter.slot(call.peer.address, monotonic(), is_stream=False):
                 request = await exchange.read(method.request)
                 return await exchange.respond(await method.handler(call, request))

@@ -1,4 +1,4 @@
-"""What the port knows of the cluster without a caller's credentials. Its node reports it."""
+"""The cluster status that the node reports to its port, which needs no credentials."""
 
 from __future__ import annotations
 

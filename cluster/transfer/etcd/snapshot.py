@@ -37,7 +37,7 @@ class Key(NamedTuple):
 
 
 class Snapshot:
-    """What will be imported. `problems` describes what was left out, as it cannot be stored."""
+    """The data to import. `problems` describes the items that cannot be stored."""
 
     def __init__(self) -> None:
         self._keys = apsw.Connection("")  # an unnamed file, which only this process can read

@@ -41,7 +41,7 @@ STEP_S = 0.1
 
 @dataclass(slots=True)
 class Observed:
-    """What one watch has received."""
+    """The responses that one watch has received."""
 
     key: bytes
     end: bytes

@@ -28,7 +28,7 @@ url = "{url}"
 
 
 class Population(NamedTuple):
-    """What a cluster contains. Each item has a pattern of its own."""
+    """The contents of a cluster. Each item has a pattern of its own."""
 
     webhooks: int = 0  # stored in the cluster
     handlers: int = 0  # in the configuration files
