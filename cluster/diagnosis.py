@@ -152,7 +152,7 @@ def _agreement_on(
 
 
 def _hold_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
-    """Report a data format that is held back, so that nobody forgets to confirm the upgrade."""
+    """Report a data format that is held back, as a reminder to confirm the upgrade."""
     for node in nodes:
         if held := node.get("held_entry_version"):  # older nodes omit it
             yield Finding(

@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 # Replicated state: the same on all nodes of one entry version. A policy is usually a few hundred
 # bytes; only a condition or the names of other handlers make it long.
-HOOKS_MAX: Final = 1_000  # resident ones, including removed ones: each has a group
+HOOKS_MAX: Final = 1_000  # excluding on-demand webhooks; removed handlers keep their groups
 POLICY_BYTES_MAX: Final = 32 * KIB
 POLICY_DEPTH_MAX: Final = 4  # nesting of maps and lists
 PROBLEM_BYTES_MAX: Final = 2 * KIB  # the stored reason why a node cannot run a handler
@@ -46,7 +46,7 @@ FIRED_BYTES_MAX: Final = 4 * MIB  # of their events; after that no further slot 
 # Webhooks created through the API, and their attempt history
 WEBHOOKS_MAX: Final = 20_000  # one entry may wake all of them, at 3 us each
 RESIDENT_WEBHOOKS_MAX: Final = 500  # those that cannot sleep: each is a handler on every node
-OWNER_WEBHOOKS_MAX: Final = 100  # that one owner can create; an operator can give it more
+OWNER_WEBHOOKS_MAX: Final = 100  # created by one owner; an operator can create more for it
 OPERATOR_WEBHOOKS_RESERVED: Final = 1_000  # the part of WEBHOOKS_MAX that owners cannot use
 OWNER_TIMEOUT_MS_MAX: Final = 30_000  # the longest that Standard Webhooks recommends
 OWNER_RETRIES_MAX: Final = 10  # one more than the default
@@ -93,7 +93,7 @@ SCHEMA_BYTES_MAX: Final = 8 * KIB  # as JSON without spaces
 SUBSCHEMAS_MAX: Final = 256  # subschemas, counted once for each reference
 SCHEMAS_CACHED_MAX: Final = VETOES_MAX  # compiled schemas per process
 
-assert RESIDENT_WEBHOOKS_MAX <= HOOKS_MAX, "each webhook is a handler"
+assert RESIDENT_WEBHOOKS_MAX <= HOOKS_MAX, "each resident webhook is a handler"
 assert HOOKS_MAX <= GROUPS_MAX, "each handler needs at least one group"
 assert HOOKS_MAX + WEBHOOKS_MAX <= CONDITIONS_CACHED_MAX, "each event would recompile conditions"
 assert VETO_TIMEOUT_MS_DEFAULT < VETO_BUDGET_MS, "one rule could use the whole time budget"

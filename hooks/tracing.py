@@ -64,7 +64,7 @@ class Span:
         if is_sampled(parent) or self._span.is_recording():
             self.traceparent = _format(self._span.get_span_context())
         else:
-            self._span = remote  # a new id would name a span that nobody exports
+            self._span = remote  # a new id would name a span that is never exported
 
     @contextmanager
     def as_current(self) -> Iterator[None]:

@@ -155,9 +155,8 @@ def from_structured(value: object) -> CloudEvent:
     if content_type is not None:
         is_text = isinstance(data, str) and not is_json(str(content_type))
     else:
-        is_text = (
-            isinstance(data, str) and event.is_from_tremula
-        )  # published without a content type
+        # It was published without a content type.
+        is_text = isinstance(data, str) and event.is_from_tremula
         if not event.is_from_tremula:
             event.attributes["datacontenttype"] = JSON_TYPE  # the specification's default
     return event._replace(data=_encoded(data, "data") if is_text else _from_json(data))

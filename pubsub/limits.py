@@ -70,7 +70,7 @@ REPORT_TEXT_BYTES_MAX: Final = 1024
 REPORT_TEXTS_MAX: Final = 64  # changes or problems in one report
 
 # Consumer groups. Kafka and JetStream leave these to the operator and pay with slow controllers.
-GROUPS_MAX: Final = 1_000  # without those that may sleep, which their owner limits
+GROUPS_MAX: Final = 1_000  # excluding those that may sleep, which WEBHOOKS_MAX limits
 GROUP_CHANGES_MAX: Final = 32_768  # recent changes whose group is remembered
 ADVANCED_GROUPS_MAX: Final = 128  # idle groups whose floors one operation moves
 RENEWED_MEMBERS_MAX: Final = 256  # sessions that one request renews

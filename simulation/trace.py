@@ -4,7 +4,7 @@ Equal runs have equal hashes, in any process. `columns` formats the last moments
 timeline.py renders all of them as a page, with the intervals that `spans` finds. `spans` parses the
 texts of moments as follows; `who` is a node unless stated otherwise:
 
-- A text that begins with one of `DEATHS`: the node is dead until a text that begins with "start".
+- Text that begins with one of `DEATHS`: the node is dead until text that begins with "start".
   If `who` is not a node and the text ends in "of all", all nodes are dead.
 - An election's "leads term N": the node leads until any node leads a newer term, until its own
   death or next election, or until `until_s`. It may have considered itself the leader for longer.

@@ -18,7 +18,7 @@ from hooks.replicated.authors import Authorship
 NAMES_LISTED_MAX: Final = 100
 """The most schedules or webhooks that one finding names."""
 FINDINGS_MAX: Final = 100
-"""The most findings of one kind. A further one counts the rest."""
+"""The most findings of one kind. One more finding reports how many were omitted."""
 _TOKEN: Final = "token:"
 _REMEDIES: Final = {
     authors.SCHEDULE: "Review each with `cluster schedule show NAME`. Then remove it, or add it"

@@ -67,8 +67,8 @@ def needs_for_change(args: Args, connection: apsw.Connection) -> Needs:
     definition = _map(args, 1)
     if (pattern := definition.get("pattern")) is not None:
         yield from _pattern(pattern)
-    # Another URL would receive the stored credentials, and a test would show another body. A
-    # receiver may echo a header.
+    # These changes could reveal the stored credentials: a new URL receives them, a test shows a
+    # new body, and a receiver may echo a header. So the caller must supply them again.
     if known is not None and (
         "body" in definition
         or definition.get("url") not in (None, known.definition["url"])
@@ -93,7 +93,7 @@ def _text(args: Args, position: int) -> str:
     return args[position] if len(args) > position and isinstance(args[position], str) else ""
 
 
-# --- whose webhooks a request is about ---
+# --- the owners of the webhooks that a request is about ---
 
 
 def _named(args: Args, connection: apsw.Connection) -> list[str | None]:
@@ -115,7 +115,7 @@ def _listed(args: Args, connection: apsw.Connection) -> list[str | None]:
     return [*_text(args, OWNER_POSITION).split(",")]
 
 
-# --- the events that a request would send or show ---
+# --- the needs for the events that a request would send or show ---
 
 
 def _nothing(args: Args, connection: apsw.Connection) -> Needs:

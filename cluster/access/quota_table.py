@@ -20,8 +20,8 @@ SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS access_quotas(
     principal TEXT PRIMARY KEY,
     quota_bytes INTEGER NOT NULL,    -- per day
-    day INTEGER NOT NULL,            -- since 1970, on which
-    used_bytes INTEGER NOT NULL      -- this much was written
+    day INTEGER NOT NULL,            -- the day of `used_bytes`, counted from 1970
+    used_bytes INTEGER NOT NULL      -- written on that day
 ) STRICT, WITHOUT ROWID;
 """
 

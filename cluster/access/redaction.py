@@ -56,7 +56,7 @@ _GROUP_PREFIXES: Final = {
     "unknown_group": "", "unknown_queue": QUEUE_PREFIX, "unknown_handler": GROUP_PREFIX,
     "unknown_webhook": GROUP_PREFIX,
 }  # fmt: skip
-"""For each rejection that may suggest a name, what makes that name the name of a group."""
+"""For each rejection that may suggest a name, the prefix that turns it into a group name."""
 
 
 class _Request(NamedTuple):

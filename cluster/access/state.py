@@ -40,24 +40,24 @@ SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS access_state(
     id INTEGER PRIMARY KEY CHECK (id = 0),
     changes INTEGER NOT NULL,        -- how often a row was written
-    is_on INTEGER NOT NULL           -- 0: nobody ever made a token, and everybody may do all
+    is_on INTEGER NOT NULL           -- 0: no token was ever created, so access is unrestricted
 ) STRICT;
 INSERT OR IGNORE INTO access_state VALUES(0, 0, 0);
 CREATE TABLE IF NOT EXISTS access_tokens(
     name TEXT PRIMARY KEY,
-    identity TEXT,                   -- in the token's text; NULL: the name is a certificate's
+    identity TEXT,                   -- the id inside the token; NULL for a certificate entry
     secret_hash BLOB,                -- SHA-256 of the secret
-    old_hash BLOB,                   -- of the one before ...
-    old_until_ms INTEGER,            -- ... and how long it is good, on the steady clock
+    old_hash BLOB,                   -- of the previous secret
+    old_until_ms INTEGER,            -- when the previous secret expires, on the steady clock
     grants BLOB NOT NULL,            -- msgpack [text, ...]
     roles BLOB NOT NULL,             -- msgpack [name, ...]
     creator TEXT,
-    created_ms INTEGER NOT NULL,     -- as clocks showed it
-    lifetime_ms INTEGER,             -- NULL: for ever, like
-    expires_ms INTEGER,              -- on the steady clock
-    over_ms INTEGER,                 -- since when it is over, on the steady clock
+    created_ms INTEGER NOT NULL,     -- on the wall clock
+    lifetime_ms INTEGER,             -- NULL if it never expires
+    expires_ms INTEGER,              -- on the steady clock; NULL if it never expires
+    over_ms INTEGER,                 -- when it expired or was revoked, on the steady clock
     is_revoked INTEGER NOT NULL,
-    due_ms INTEGER                   -- when something of this row ends
+    due_ms INTEGER                   -- the row's next deadline: an expiry, or its deletion
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS access_tokens_by_due ON access_tokens(due_ms, name)
     WHERE due_ms IS NOT NULL;

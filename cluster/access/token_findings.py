@@ -63,8 +63,8 @@ def expiry_findings(connection: apsw.Connection, steady_ms: int) -> Iterator[Fin
             "tokens",
             "warning",
             f"{name} expires in {format_seconds(left_ms / 1_000)}",
-            f"`cluster token rotate {name}` makes another secret, and `cluster token"
-            f" change {name} --expires 90d` gives this one more time.",
+            f"`cluster token rotate {name}` creates a new secret, and `cluster token"
+            f" change {name} --expires 90d` extends the current one.",
         )
     if more := len(expiring[FINDINGS_MAX:]):
-        yield Finding("tokens", "warning", f"{more} more expire soon", "cluster token list")
+        yield Finding("tokens", "warning", f"{more} more tokens expire soon", "cluster token list")

@@ -105,20 +105,6 @@ def new_compressor() -> zstd.ZstdCompressor:
     return zstd.ZstdCompressor(options={option.compression_level: 1, option.checksum_flag: 1})
 
 
-def write_archive(
-    snapshot: Path, stream: BinaryIO, manifest: Manifest, passphrase: bytes | None = None
-) -> Manifest:
-    """Write a backup of a closed state database that has no write-ahead file."""
-    manifest = replace(manifest, state_bytes=snapshot.stat().st_size)
-    writer, compressor = Writer(stream.write, manifest, passphrase), new_compressor()
-    with snapshot.open("rb") as source:
-        while data := source.read(CHUNK_BYTES):
-            writer.write(compressor.compress(data))
-    writer.write(compressor.flush())
-    writer.finish()
-    return writer.manifest
-
-
 def unpack(
     stream: BinaryIO,
     target: Path,

@@ -85,7 +85,7 @@ class Capture:
             raise self._no_space() if self._is_disk_short else Rejected("backup_failed", problem)
 
     async def _watch(self, is_wanted: Callable[[], bool], scope: trio.CancelScope) -> None:
-        """Stop the backup as soon as nobody waits for it, or the node needs its disk space."""
+        """Stop the backup as soon as no caller waits for it, or the node needs its disk space."""
         try:
             while is_wanted() and not self._is_disk_short:
                 await trio.sleep(WATCH_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""What a node remembers of its backups. The times are notes in `raft.db`, and not replicated."""
+"""A node's record of its backups. The times are stored in `raft.db`, and are not replicated."""
 
 from __future__ import annotations
 

@@ -94,8 +94,8 @@ async def _list(cli: Cli) -> None:
 async def _erase(cli: Cli, what: str, yes: bool, wait_s: float, **target: Any) -> None:
     if not yes:
         if not sys.stdin.isatty():
-            raise Failure(f"this erases {what} for good; use --yes to confirm", code=Exit.USAGE)
-        typer.confirm(f"Erase {what} for good?", abort=True, err=True)
+            raise Failure(f"this erases {what} permanently; use --yes to confirm", code=Exit.USAGE)
+        typer.confirm(f"Erase {what} permanently?", abort=True, err=True)
     async with cli.client() as client:
         erasure_id = await client.erasures.start(**target)
         await _follow(cli, client, {"id": erasure_id}, wait_s)
@@ -125,7 +125,7 @@ async def _follow(cli: Cli, client: Client, erasure: Erasure, wait_s: float) -> 
     if erasure.get("state") != "done":
         raise Failure(
             f"erasure {erasure['id']} is not complete: {problem}",
-            hint=f"It continues by itself. Check with `cluster erase wait {erasure['id']}`.",
+            hint=f"It keeps running. Check with `cluster erase wait {erasure['id']}`.",
             code=Exit.UNKNOWN_OUTCOME,
             error_code="erasure_incomplete",
             happened=True,

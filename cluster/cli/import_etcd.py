@@ -79,7 +79,7 @@ async def _import_etcd(
     ] = False,
     allow_writers: Annotated[
         bool,
-        typer.Option("--allow-writers", help="Import although etcd is changing, as a rehearsal."),
+        typer.Option("--allow-writers", help="Import even if etcd is changing, for a rehearsal."),
     ] = False,
     break_glass: BreakGlass = None,
 ) -> None:
@@ -233,7 +233,7 @@ def _print_totals(cli: Cli, snapshot: "Snapshot", keys: int, revision: int) -> N
     if snapshot.problems:
         cli.out.note(f"warning: left out: {_examples(snapshot.problems)}", style="yellow")
     if snapshot.expired_keys:
-        cli.out.note(f"left out {_keys(snapshot.expired_keys)} of leases that ended meanwhile")
+        cli.out.note(f"left out {_keys(snapshot.expired_keys)} whose leases have expired")
     leases = len(snapshot.ttls_ms)
     cli.out.print_result(
         f"imported {_keys(keys)} and {count_of(leases, 'lease')} at etcd's revision "

@@ -134,10 +134,8 @@ class Import:
         def save(progress: state.Progress) -> None:
             nonlocal reached, is_saved
             reached = progress
-            if (
-                not is_saved or progress == initial
-            ):  # keep the old progress until this import writes
-                return
+            if not is_saved or progress == initial:
+                return  # keep the old progress until this import writes
             try:
                 state.save(self.file, progress)
             except OSError as error:

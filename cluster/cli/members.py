@@ -227,7 +227,7 @@ async def _ok_to_stop(
         list[str] | None, typer.Argument(help="The nodes to stop. Default: any one voter.")
     ] = None,
 ) -> None:
-    """Tell whether nodes can be stopped now without losing the quorum.
+    """Check whether nodes can be stopped now without losing the quorum.
 
     Exits with 0 if they can, with 1 if not, and with 4 if there is no leader to ask. Only voters
     that respond, have caught up and are not shutting down count toward the quorum.

@@ -43,7 +43,8 @@ Webhook = Annotated[
 ]
 Url = Annotated[str | None, typer.Option("--url", help="New URL of the receiver.")]
 Owner = Annotated[
-    str | None, typer.Option("--owner", help="The tenant that the webhook belongs to, for good.")
+    str | None,
+    typer.Option("--owner", help="The tenant that owns the webhook. It cannot be changed."),
 ]
 Settings = Annotated[
     list[str] | None,
@@ -114,7 +115,7 @@ async def _create(
 async def _list(
     cli: Cli,
     wide: Wide = False,
-    owner: Annotated[str | None, typer.Option("--owner", help="List only this owner's.")] = None,
+    owner: Annotated[str | None, typer.Option("--owner", help="Show only this owner's.")] = None,
     search: Search = None,
     after: After = None,
     limit: Limit = None,

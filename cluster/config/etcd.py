@@ -83,7 +83,7 @@ class EtcdSettings(gateway.Settings):
 
     @property
     def url(self) -> str:
-        """The URL that clients are told to use."""
+        """The URL that is advertised to clients."""
         return self.advertise_url or f"{'https' if self.certificate else 'http'}://{self.listen}"
 
 

@@ -45,7 +45,7 @@ VERIFICATIONS_MAX: Final = 32
 """Tokens that are being verified at one time. JWTs are counted separately, because they may wait
 for an identity provider that is down."""
 VERIFICATIONS_WAITING_MAX: Final = 1_024
-"""Tokens that are being verified or wait for their turn, as when many tenants arrive at once."""
+"""Tokens that are being verified or are queued for it, as when many tenants connect together."""
 CAPACITY_WAIT_S: Final = 2.0
 """How long a new token waits while the clients of all others are in use."""
 CLEANUP_INTERVAL_S: Final = 30.0

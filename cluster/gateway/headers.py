@@ -13,7 +13,7 @@ from cluster.errors import Malformed
 COMPLETE: Final = "tremula.complete"
 """The scope key that marks a request whose body has arrived completely."""
 ENDS_AT_EOF: Final = "tremula.ends_at_eof"
-"""Set in the scope by a request that must not go on waiting for a client that may be gone."""
+"""Set in the scope by a request that must not keep waiting for a client that may be gone."""
 TRAILERS: Final = "tremula.trailers"
 """The scope key for the trailers of a chunked body."""
 BODY_HEADERS: Final = frozenset((b"content-length", b"transfer-encoding"))

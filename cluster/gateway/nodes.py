@@ -72,9 +72,8 @@ class Nodes:
     def __init__(self, names: Names, tls: ssl.SSLContext | None) -> None:
         """Clients use the first node that responds."""
         self.names = names
-        self.on_changed: Callable[[], object] = lambda: (
-            None
-        )  # called when the list of nodes changes
+        # Called when the list of nodes changes.
+        self.on_changed: Callable[[], object] = lambda: None
         self._tls = tls
         self.host: Host = own_thread  # until the event loop runs and can host the clients
 

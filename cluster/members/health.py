@@ -57,7 +57,7 @@ def _describe_member(
     }
 
 
-def judge_stop(health: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+def check_stop(health: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
     """Decide whether a quorum remains without the named members, or without any one voter."""
     members, quorum = health["members"], health["quorum"]
     if unknown := sorted(set(names) - {each["name"] for each in members}):

@@ -46,7 +46,7 @@ async def check_groups(
 def group_findings(
     open_index: OpenIndex, steady_ms: int, now_ms: int, connection: apsw.Connection
 ) -> list[Finding]:
-    """Check the first groups of those that hold back retention, lost events, or are awake."""
+    """Check a bounded number of the groups that hold back retention, lost events, or are awake."""
     patterns_by_group: dict[str, list[str]] = {}
     for pattern, group in retention.held_back(connection, steady_ms):
         patterns_by_group.setdefault(group, []).append(pattern)
@@ -90,8 +90,8 @@ def _group_findings(
     now_ms: int,
 ) -> Iterator[Finding]:
     is_paused = group["paused"] or group["held"]
-    is_attended = group["members"] or sleeping.status(connection, group["name"]) is not None
-    if not retained_patterns and (is_paused or not is_attended):
+    has_consumer = group["members"] or sleeping.status(connection, group["name"]) is not None
+    if not retained_patterns and (is_paused or not has_consumer):
         return  # paused on purpose, or its members may return
     waiting = group_backlog(count_backlog, group)
     age = age_s(connection, waiting.oldest, now_ms)

@@ -51,7 +51,7 @@ def settle(scheduling: Scheduling) -> dict[str, str]:
 
 
 async def collect_garbage() -> None:
-    """Collect cycles now and then, until cancelled.
+    """Collect reference cycles periodically, until cancelled.
 
     A quiet node takes hours to reach the threshold, which counts objects. A few of those can hold
     large buffers, such as the TLS session of a failed connection. All generations are collected,

@@ -35,7 +35,7 @@ from pubsub.publishing import delayed, message_ids, replies
 POLL_INTERVAL_S: Final = 0.05  # unless something is known to be due sooner
 POLL_INTERVAL_MIN_S: Final = 0.01  # batches timers that expire close together
 PAUSE_MIN_S: Final = 0.001  # between two rounds of overdue work
-RETENTION_PAUSE_FACTOR: Final = 100  # so that checks in vain take a hundredth of the time
+RETENTION_PAUSE_FACTOR: Final = 100  # checks that delete nothing use at most 1% of the time
 ABANDON_INTERVAL_MS: Final = 5_000
 SLICE: Final = 500  # keys or events: about 3 ms on each node
 

@@ -213,9 +213,8 @@ class Admission:
 
         It does not reveal what is wrong with a token.
         """
-        if (
-            credentials.token is not None or not credentials.has_proxy_certificate
-        ):  # a gateway's health check is not audited
+        # A gateway's health check is not audited.
+        if credentials.token is not None or not credentials.has_proxy_certificate:
             self._node.report_refusal(credentials.certificate or ANONYMOUS, None)
         if self.is_revoked(credentials):
             return Unauthorized(f'the certificate "{credentials.certificate}" is revoked')

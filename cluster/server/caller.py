@@ -1,4 +1,4 @@
-"""What the client port keeps for each client: pending requests, deadlines and unsent responses.
+"""The client port's state for each client: pending requests, deadlines and unsent responses.
 
 Responses are collected and sent in one write per client: after a tick of the Raft engine or, for
 requests that are served immediately, after the received chunk. This module is on the hot path.
@@ -70,8 +70,8 @@ class Caller:
         self.rights: Rights | None = None  # set by `admit`
         self.authorizer: Authorizer  # set by `admit`
         self.principal = ""
-        self.splits_outcomes = False  # it handles `too_costly` itself, by its greeting
-        self.reads_leases = False  # it accepts key rows with a lease, by its greeting
+        self.splits_outcomes = False  # its greeting says that it handles `too_costly`
+        self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}
         self.draining = False  # a task waits for the session to send its buffer

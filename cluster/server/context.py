@@ -12,7 +12,7 @@ from cluster.server.node import ServedNode
 
 
 class Postponed(NamedTuple):
-    """The result of a read that turns out to be longer: `run` is served as a page or a search."""
+    """Returned by a read that is too long to serve inline: `run` is then served as `kind`."""
 
     kind: Kind
     run: Callable[..., object]

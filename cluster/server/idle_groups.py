@@ -23,7 +23,7 @@ from pubsub.pattern_index import PatternIndex
 
 ADVANCE_INTERVAL_S: Final = 5.0
 CHECKED_EVENTS_MAX: Final = 16_384
-"""How many new events one tick checks. Above that, each reader reads for itself."""
+"""How many new events one tick checks. Above that, all readers are woken to read the log."""
 
 Wake = Callable[[], None]
 """Wakes a reader, which must then call `IdleGroups.remove`. It also identifies the reader."""
@@ -96,7 +96,7 @@ class IdleGroups:
                 some = readers[first : first + ADVANCED_GROUPS_MAX]
                 if some := idle_floors.behind(self._node.machine.connection, to, some):
                     self.advance(to, some)
-                await trio.sleep(ADVANCE_INTERVAL_S / 100)  # one entry for each
+                await trio.sleep(ADVANCE_INTERVAL_S / 100)  # so that each gets its own log entry
 
     def _wake_matching(self, newest: int) -> None:
         position = self._scanned_to

@@ -13,7 +13,7 @@ from cluster.callback_result import await_callback
 from cluster.errors import Malformed, NotLeader, OutcomeUnknown, Rejected, TremulaError
 from cluster.machine.operations import is_text
 from cluster.members.administration import Request
-from cluster.members.health import judge_stop
+from cluster.members.health import check_stop
 from cluster.server.node import ServedNode
 from cluster.vetoes.proposed_changes import Item
 from hooks.vetoes.rule import NO_REASON, Operation
@@ -63,7 +63,7 @@ async def health(node: ServedNode, stopping: list[str] | None) -> object:
         if isinstance(found, TremulaError):
             return NotLeader(node.leader) if isinstance(found, OutcomeUnknown) else found
         if all((member["silent_ms"] or 0) <= waited_ms for member in found["members"]):
-            return found | judge_stop(found, stopping or ())
+            return found | check_stop(found, stopping or ())
         await trio.sleep(HEALTH_POLL_INTERVAL_S)  # a silent member soon counts as unreachable
 
 

@@ -19,16 +19,16 @@ LARGE_BYTES: Final = 16 << 20
 @contextmanager
 def freed_in_thread(*files: Path | int) -> Iterator[None]:
     """Keep paths or descriptors open while the block deletes them, and close them in a thread."""
-    kept, is_needed = ExitStack(), False
+    kept, has_large = ExitStack(), False
     for file in files:
         with suppress(OSError):
             if os.stat(file).st_size >= LARGE_BYTES:
                 # Closing an O_PATH descriptor releases none of SQLite's locks.
                 descriptor = os.dup(file) if isinstance(file, int) else os.open(file, os.O_PATH)
                 kept.callback(os.close, descriptor)
-                is_needed = True
+                has_large = True
     try:
         yield
     finally:
-        if is_needed:
+        if has_large:
             threading.Thread(target=kept.close, name="free files", daemon=True).start()

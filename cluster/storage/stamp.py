@@ -53,9 +53,9 @@ def _describe(descriptor: int) -> bytes:
 
 
 def _generation(descriptor: int) -> bytes:
-    """Tell the uses of an inode number apart, which file systems reuse at once.
+    """Return the inode's generation, because file systems reuse inode numbers immediately.
 
-    Some have no generations, such as overlayfs. The file's creation time then serves.
+    Some file systems, such as overlayfs, have no generations. The creation time is used there.
     """
     with suppress(OSError):
         return fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, bytes(_LONG_BYTES))

@@ -112,7 +112,7 @@ class TextCursor:
                 raise BadRecord(self.line, _reason(error)) from None
             else:
                 if end == len(self._text) and self._text[-1].isdigit() and self._read_more():
-                    continue  # the number may go on in the next chunk
+                    continue  # the number may continue in the next chunk
                 found = Document(self.line, self._text[self._at : end], value)
                 self._advance_to(end)
                 return found

@@ -21,19 +21,19 @@ KEYS: Final = frozenset(
         "timeout_ms", "retry_count", "retry_pauses", "disable_on_gone",
     )
 )  # fmt: skip
-"""Besides the contents: `secret`, `token`, `basic_auth` and `body`."""
+"""An owner may also set the secret contents: `secret`, `token`, `basic_auth` and `body`."""
 _HINT: Final = "without the grant `handlers`"
 
 
 def check_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
-    """Raise Malformed if a change of a definition touches a key that is the operator's."""
+    """Raise Malformed if a change of a definition touches a key reserved for operators."""
     for key in sorted({*old, *new} - KEYS):
         if old.get(key) != new.get(key):
             raise Malformed(f"{key}: cannot be set {_HINT}")
 
 
 def check_limits(old: Mapping[str, Any], new: Mapping[str, Any], built: HandlerDefinition) -> None:
-    """Raise Malformed if a changed value is over its limit. `built` is the handler of `new`."""
+    """Raise Malformed if a changed value exceeds its limit. `built` is the handler of `new`."""
     pauses = StoredWebhookSettings.of(built.settings).retry_pauses
     for key, what, value, limit in (
         ("timeout_ms", "ms", built.timeout_ms, OWNER_TIMEOUT_MS_MAX),

@@ -1,5 +1,5 @@
-# Rules for Prometheus: `rule_files: ["alerts.yml"]`. docs/reference/metrics.md says what each metric means.
-# `severity` is "page" where somebody has to act now, and "ticket" where tomorrow will do.
+# Alerting rules for Prometheus: `rule_files: ["alerts.yml"]`. docs/reference/metrics.md describes the metrics.
+# `severity` is "page" if an operator must act immediately, and "ticket" if it can wait a day.
 groups:
   - name: tremula-nodes
     rules:
@@ -8,35 +8,35 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "The cluster goes on as long as a majority of the voters runs."
+          summary: "{{ $labels.instance }} is not responding"
+          description: "The cluster stays available as long as a majority of the voters is running."
       - alert: TremulaNoLeader
-        # a node that is down shows nothing: with all of them down there is no value to compare
+        # A node that is down exports no series, so the value defaults to 0 if all are down.
         expr: (max(tremula_raft_is_leader) or vector(0)) < 1
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "no node leads"
-          description: "Nothing is written until one does: `cluster status` shows who answers."
+          summary: "the cluster has no leader"
+          description: "Writes fail until a leader is elected. `cluster status` shows which nodes respond."
       - alert: TremulaLeaderChangesOften
         expr: increase(tremula_raft_leader_changes_total[15m]) > 5
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} saw more than 5 leaders in 15 minutes"
-          description: "As a rule a slow disk or a slow network: look at tremula_raft_fsync_seconds."
+          summary: "{{ $labels.instance }} saw more than 5 leader changes in 15 minutes"
+          description: "The usual cause is a slow disk or network. Check tremula_raft_fsync_seconds."
       - alert: TremulaCertificateEnds
         expr: tremula_certificate_ends_seconds - time() < 14 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends in less than two weeks"
+          summary: "the certificate of {{ $labels.instance }} expires in less than two weeks"
           description: "Peers and clients will refuse the node. Renew it with `cluster certs renew`; no restart is needed."
       - alert: TremulaStatesDiffer
-        # each node counts the others; the one that is wrong stops, and cannot speak for itself
+        # The other nodes count the mismatches, because the diverged node stops and exports nothing.
         expr: sum by (peer) (tremula_digest_peer_mismatches_total) > 0
         labels: {severity: page}
         annotations:
-          summary: "the state of node {{ $labels.peer }} is not that of the others"
-          description: "This must not happen. Keep its data directory, then remove the node and add it again."
+          summary: "the state of node {{ $labels.peer }} differs from that of the other nodes"
+          description: "This should never happen. Keep a copy of its data directory, then remove the node and add it again."
       - alert: TremulaWritesRefused
         expr: max(tremula_disk_refuses_writes) > 0
         labels: {severity: page}
@@ -49,7 +49,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
-          description: "Below tremula_disk_reserve_bytes on a majority of the nodes, writes are refused."
+          description: "Writes are refused once a majority of the nodes has less than tremula_disk_reserve_bytes free."
       - alert: TremulaBackupTooOld
         # two intervals of the schedule, or two days without one
         expr: min(tremula_backup_age_seconds) > 2 * (min(tremula_backup_interval_seconds) or vector(86400))
@@ -69,8 +69,8 @@ groups:
         expr: tremula_log_lost_groups > 0
         labels: {severity: page}
         annotations:
-          summary: "the cap of the log took events that groups had not read"
-          description: "Raise the cap (`cluster retention cap`) or find out why the groups do not read."
+          summary: "the cap on the event log deleted events that groups had not read"
+          description: "Raise the cap (`cluster retention cap`) or find out why the groups are not consuming."
 
   - name: tremula-handlers
     rules:
@@ -78,15 +78,15 @@ groups:
         expr: max by (group) (tremula_group_dead_letters{group=~"hook[.].*"}) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.group }} has given up {{ $value }} events"
-          description: "`cluster dlq list {{ $labels.group }}` says why; `dlq redrive` gives them back."
+          summary: "{{ $labels.group }} has {{ $value }} dead letters"
+          description: "`cluster dlq list {{ $labels.group }}` shows the errors, and `cluster dlq redrive` delivers the events again."
       - alert: TremulaHandlerLags
         expr: max by (group) (tremula_group_oldest_seconds{group=~"hook[.].*"}) > 300
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.group }} is more than 5 minutes behind"
-          description: "`cluster hook metrics` shows its attempts, `cluster hook explain REVISION` an event."
+          description: "`cluster hook metrics` shows its attempts, and `cluster hook explain REVISION` shows the state of one event."
       - alert: TremulaHandlerFails
         expr: |
           sum by (handler) (rate(tremula_handler_attempts_total{outcome!~"done|cancelled"}[10m]))
@@ -95,13 +95,13 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "most attempts of handler {{ $labels.handler }} fail"
-          description: "`cluster hook history {{ $labels.handler }}` has the errors."
+          description: "`cluster hook history {{ $labels.handler }}` shows the errors."
       - alert: TremulaHandlerBreakerOpens
         expr: sum by (handler) (increase(tremula_handler_breaker_opened_total[30m])) > 3
         labels: {severity: ticket}
         annotations:
-          summary: "the breaker of handler {{ $labels.handler }} opened more than 3 times"
-          description: "What it depends on is likely down; its events wait."
+          summary: "the circuit breaker of handler {{ $labels.handler }} opened more than 3 times"
+          description: "A service that it depends on is probably down. Its events wait in the log."
       - alert: TremulaHandlerHasNoMember
         expr: |
           max by (group) (tremula_group_members{group=~"hook[.].*"}) < 1
@@ -110,29 +110,29 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "no node runs {{ $labels.group }}"
-          description: "`cluster hook list` says why: no node has its code, or its labels fit none."
+          description: "`cluster hook list` shows why: no node has its code, or no node matches its labels."
       - alert: TremulaHandlerHasProblem
         expr: max by (handler, instance) (tremula_handler_problem) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "handler {{ $labels.handler }} does not run as it should on {{ $labels.instance }}"
-          description: "`cluster hook info {{ $labels.handler }}` says what is wrong there."
+          summary: "handler {{ $labels.handler }} has a problem on {{ $labels.instance }}"
+          description: "`cluster hook info {{ $labels.handler }}` describes the problem."
       - alert: TremulaHandlerLostEvents
-        # the first value of a counter is no increase: what was lost before it counts as well
+        # `increase` ignores the first sample of a new counter, so the second clause covers that.
         expr: |
           increase(tremula_handler_lost_events_total[1h]) > 0
             or (tremula_handler_lost_events_total > 0 unless tremula_handler_lost_events_total offset 1h)
         labels: {severity: page}
         annotations:
-          summary: "retention took events that handler {{ $labels.handler }} had not read"
-          description: "Its group holds no retention, or the cap of the whole log outweighed it."
+          summary: "retention deleted events that handler {{ $labels.handler }} had not read"
+          description: "Its group is not protected from retention, or the cap on the whole log overrode the protection."
       - alert: TremulaHandlerHostRestarts
         expr: increase(tremula_handler_host_restarts_total[15m]) > 5
         labels: {severity: ticket}
         annotations:
-          summary: "the handler host of {{ $labels.instance }} was started again more than 5 times"
-          description: "Some handler blocks it or takes it down: `cluster hook metrics` shows which."
+          summary: "the handler host of {{ $labels.instance }} was restarted more than 5 times"
+          description: "A handler blocks or crashes it. `cluster hook metrics` shows which one."
 
   - name: tremula-jobs
     rules:

@@ -35,7 +35,7 @@ from hooks.control.stage import (
     reaches,
     routing_row,
 )
-from hooks.control.stage import explain as explain_place
+from hooks.control.stage import explain as explain_stage
 from hooks.control.synthetic_events import UNREAD_BY_TEMPLATE, synthetic_delivery, synthetic_row
 from hooks.delivery import Delivery, to_delivery
 from hooks.execution.service import HookService
@@ -183,14 +183,13 @@ async def _group_row(
 ) -> Row:
     node, definition = service.port.node, handler.definition
     local_history = LocalHistory()
-    if group_state.group == definition.group_of(
-        node
-    ):  # with node scope, each node has its own group
+    # With node scope, each node has its own group.
+    if group_state.group == definition.group_of(node):
         local_history = LocalHistory(
             attempts=attempts(service, handler.name, delivery.revision),
             replaced_by=service.history.replaced_by(handler.name, delivery.revision),
         )
-    return explain_place(
+    return explain_stage(
         group_state,
         switches(handler),
         await _in_flight(service, handlers, handler, group_state.group, delivery),

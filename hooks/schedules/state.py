@@ -63,10 +63,10 @@ HEADERS: Final = ("schedule", "slot-ms")
 """The headers that identify the firing on a schedule's events and jobs."""
 HEADERS_INDEX: Final = 4  # the position among the arguments of `publish`
 AUTHENTICATED_SINCE: Final = 10
-"""The entry version from which on a job counts for a schedule only if the schedule submitted it,
+"""From this entry version, a job counts for a schedule only if the schedule submitted it,
 and a run or a restart carries the digest of the effects."""
 IDEMPOTENT_SINCE: Final = 10
-"""The entry version from which on an identical definition does not reset a schedule."""
+"""From this entry version, an identical definition does not reset a schedule."""
 
 
 class Schedule(NamedTuple):

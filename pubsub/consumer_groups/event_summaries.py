@@ -1,7 +1,7 @@
-"""Outlines of events, which are all that a fetch needs: topic, key, addressed group and size.
+"""Summaries of events, which are all that a fetch needs: topic, key, addressed group and size.
 
 The newest are cached, because many fetches read the same batch. The cache is not state: results are
-the same without it. A batch from which retention deleted an event is shorter, so its old outline is
+the same without it. A batch from which retention deleted an event is shorter, so its old summary is
 no longer found.
 """
 
@@ -31,7 +31,7 @@ BATCHES: Final = (
 
 
 class SummaryCache:
-    """A cache of the outlines of recently read batches."""
+    """A cache of the summaries of recently read batches."""
 
     __slots__ = ("_batches", "_size")
 
@@ -46,7 +46,7 @@ class SummaryCache:
         size_bytes: int,
         blob: bytes | None = None,
     ) -> list[EventSummary | None]:
-        """Return the outlines of the batch of this size at `first_revision`, with None for deleted
+        """Return the summaries of the batch of this size at `first_revision`, with None for deleted
         events. Passing `blob` saves a query. Hot path."""
         found = self._batches.get((first_revision, size_bytes))
         if found is None:
@@ -63,7 +63,7 @@ class SummaryCache:
 
 
 def summarize(blob: bytes) -> list[EventSummary | None]:
-    """Return the outlines of the events of one batch, in order."""
+    """Return the summaries of the events of one batch, in order."""
     unpacker = msgpack.Unpacker(use_list=False, strict_map_key=False, max_buffer_size=len(blob))
     unpacker.feed(blob)
     unpacker.read_array_header()

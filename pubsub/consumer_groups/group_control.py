@@ -18,7 +18,7 @@ from pubsub.limits import COMPLETIONS_MAX
 from pubsub.rejection import Rejection
 
 STEADY_HOLDS_SINCE: Final = 10
-"""The entry version from which on a hold is timed on the steady clock, which cannot jump."""
+"""From this entry version, a hold is timed on the steady clock, which cannot jump."""
 
 
 def pause(apply: Apply, group: Any) -> bool | Rejection:

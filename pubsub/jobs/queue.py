@@ -35,11 +35,11 @@ from pubsub.limits import JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
 LOWEST_FIRST_EVERY: Final = 10
 """One in this many jobs is taken from the lowest priority that has any."""
 DELAY_FREES_KEY_SINCE: Final = 10
-"""The entry version from which on delaying any job wakes the next one of its key."""
+"""From this entry version, delaying any job wakes the next one of its key."""
 READY_TIME_SINCE: Final = 10
-"""The entry version from which on the time is stored at which a waiting job became ready."""
+"""From this entry version, the time at which a waiting job became ready is stored."""
 LOSS_EXPLAINED_SINCE: Final = 10
-"""The entry version from which on the error of a lost attempt names its likely causes."""
+"""From this entry version, the error of a lost attempt names its likely causes."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
 _KEYED: Final = ""

@@ -26,9 +26,9 @@ from pubsub.rejection import Rejection
 
 _NORMAL: Final = "normal"
 WINDOW_KEPT_SINCE: Final = 10
-"""The entry version from which on a job stores its `unique_ms`, and is kept at least that long."""
+"""From this entry version, a job stores its `unique_ms`, and is kept at least that long."""
 EARLIER_KEYS_SINCE: Final = 10
-"""The entry version from which on a derived key also finds the job that an earlier client submitted
+"""From this entry version, a derived key also finds the job that an earlier client submitted
 with the same bytes. Those clients did not normalize JSON."""
 
 

@@ -37,7 +37,7 @@ class _Seen(NamedTuple):
     """A group that was asleep, and the revision up to which it had no event."""
 
     pattern: str
-    token: int  # it rises if the group has a member or is sought
+    token: int  # it rises if the group has a member or a seek moves it
     revision: int
 
 
@@ -54,7 +54,7 @@ class SleeperChecker:
         if not rows:
             return
         if wrong := connection.execute(_WRONGLY_PROTECTED).fetchone():
-            verb = "protects the abandoned" if wrong[1] else "has given up the"
+            verb = "protects the abandoned" if wrong[1] else "ignores the protected"
             raise Violation(f"retention {verb} webhook {wrong[0]}")
         last = log.last_revision(connection)
         holders = {each.group for each in protected_groups(connection)}

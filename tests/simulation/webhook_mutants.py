@@ -102,7 +102,7 @@ WEBHOOK_MUTANTS = [
                 abandoned.take_back,
                 "groups.protect(apply, group, is_used)",
                 "pass",
-                "retention has given up",
+                "retention ignores the protected",
             ),
             (
                 "an_abandoned_webhook_holds_back_retention",

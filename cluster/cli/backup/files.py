@@ -1,4 +1,4 @@
-"""What the backup commands share: passphrases, errors and progress."""
+"""Shared parts of the backup commands: passphrases, errors and progress."""
 
 from __future__ import annotations
 

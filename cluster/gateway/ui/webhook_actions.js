@@ -12,11 +12,18 @@ const CREDENTIALS = ["token", "basic_auth"];
 const urlOf = ({ webhook }) => path`/webhooks/${webhook}`;
 const isOwn = (verb, { owner }) => Boolean(owner) && isGranted(`webhooks.${verb}:${owner}`);
 
-/** The grants that disabling, enabling or testing a webhook requires. */
+/** The grants that disabling or testing a webhook requires. */
 export const manageNeeds = (webhook) => (isOwn("manage", webhook) ? [] : ["handlers"]);
 
 /** The grants of the actions that send or drop a webhook's events. */
 export const changeNeeds = (webhook) => [...manageNeeds(webhook), ...readNeeds(webhook.events)];
+
+/** Only an owner must also be able to read the events to enable a webhook. */
+export const toggleNeeds = (webhook) =>
+  webhook.enabled || isGranted("handlers") ? manageNeeds(webhook) : changeNeeds(webhook);
+
+/** Only an operator must also be able to read the events to delete a webhook. */
+export const deleteNeeds = (webhook) => (isOwn("manage", webhook) ? [] : changeNeeds(webhook));
 
 /** The grants that reading a webhook's requests and responses requires. */
 export const contentNeeds = (webhook) => (isOwn("read", webhook) ? [] : ["webhooks.answers"]);

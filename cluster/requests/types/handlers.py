@@ -133,7 +133,7 @@ class ActiveSettings(HookSettings):
     differing: list[DifferingSetting]
     load_problems: list[LoadProblem]
     webhooks_on_demand: int
-    webhooks_with_dead_letters: Annotated[int, Doc("Of those that run on demand.")]
+    webhooks_with_dead_letters: Annotated[int, Doc("Counts only on-demand webhooks.")]
 
 
 class EventType(TypedDict):

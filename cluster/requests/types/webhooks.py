@@ -108,7 +108,7 @@ class SentRequest(TypedDict):
 
 
 class RebuiltRequest(SentRequest):
-    """The request of a delivery, without signature. Of a batch it has only the newest event."""
+    """The request of a delivery, without a signature. For a batch, it has only the newest event."""
 
     bytes: Annotated[int, Doc("The size of the body. Compare it with that of the delivery.")]
     is_truncated: Annotated[bool, Doc("Whether `body` has only the first 64 KiB.")]

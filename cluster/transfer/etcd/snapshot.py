@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
+from cluster.etcd.keys import as_text
 from cluster.limits import (
     KEY_BYTES_MAX,
     LEASE_BYTES_MAX,
@@ -118,9 +119,7 @@ class Snapshot:
 
 
 def _key_problem(key: bytes, value: bytes) -> str | None:
-    try:
-        key.decode()
-    except UnicodeDecodeError:
+    if as_text(key) is None:
         return "is not UTF-8"
     if len(key) > KEY_BYTES_MAX:
         return f"has {len(key)} bytes, more than {KEY_BYTES_MAX}"

@@ -69,7 +69,7 @@ class Source:
         return int((await self._call("Lease/LeaseTimeToLive", ID=lease_id)).grantedTTL)
 
     async def _call(self, method: str, **fields: object) -> pb.Message:
-        """Repeat a call once if the connection or the token did not last."""
+        """Make a call, and retry it once if the connection was lost or the token has expired."""
         try:
             return await self._send(method, **fields)
         except CallFailed as error:
@@ -87,4 +87,4 @@ class Source:
         try:
             return pb.CLASSES[f"{name}Response"].FromString(response)
         except DecodeError:
-            raise NoResponse(f"the response to {name} is not one of etcd's") from None
+            raise NoResponse(f"the response to {name} is not a valid etcd response") from None

@@ -15,7 +15,7 @@ from cluster.transfer.etcd.snapshot import Progress, Snapshot
 from hooks.effects import Effect, put
 
 REVISION_MARGIN: Final = 10 * LEASES_MAX
-"""The source's revision still rises as its leases expire, and its watchers may see that."""
+"""Added to the source's revision, which its watchers see rise further as leases expire."""
 BATCH_KEYS_MAX: Final = 250
 GRANTS_IN_FLIGHT: Final = 64
 RENEWALS_PER_TTL: Final = 4
@@ -41,7 +41,7 @@ async def write_snapshot(
     """Write the leases and the keys.
 
     The holders of the leases are stopped, so the leases are renewed here until the last key is
-    written. Each then has its whole TTL ahead.
+    written. Each then starts with its full TTL.
     """
     granted: list[int] = []
     async with trio.open_nursery() as nursery:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The event comes on stdin, small facts in the environment. A mail or a chat message would go here.
+# The event is on stdin, and its main fields are in the environment. Send an email or a chat message here.
 set -eu
 folder=${TREMULA_EXAMPLES:-.}
 event=$(cat)

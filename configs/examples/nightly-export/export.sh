@@ -1,5 +1,5 @@
 #!/bin/sh
-# pg_dump or the like would stand here. It writes beside the file first: half an export is none.
+# Run pg_dump or a similar tool here. It writes to a temporary file first, so no partial export is left.
 set -eu
 folder=${TREMULA_EXAMPLES:-.}
 cat "$folder/data" > "$folder/export.new"

@@ -35,4 +35,4 @@ def test_many_expiring_tokens_are_counted() -> None:
     for number in range(FINDINGS_MAX + 3):
         driver.do("access.create", f"t{number}", f"t{number}", b"h" * 32, ["observe"], [], DAY_MS)
     driver.wall_ms += DAY_MS - 1_000
-    assert finding_details(driver)[FINDINGS_MAX:] == ["3 more expire soon"]
+    assert finding_details(driver)[FINDINGS_MAX:] == ["3 more tokens expire soon"]

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.errors import DefiniteError, LeaderChanged, NoLeader, NotLeader, Rejected
 from cluster.members.administration import Administration
-from cluster.members.health import judge_stop
+from cluster.members.health import check_stop
 from cluster.raft import messages
 from cluster.raft.consensus import Timing
 from cluster.raft.peers import GROUP, Hello
@@ -236,7 +236,7 @@ def test_a_node_that_is_shutting_down_does_not_count_toward_the_quorum() -> None
     def may_stop(name: str) -> bool:
         responses: list[Any] = admins.request("c", "health", None)
         admins.deliver()
-        return bool(judge_stop(responses[0], [name])["ok_to_stop"])
+        return bool(check_stop(responses[0], [name])["ok_to_stop"])
 
     assert may_stop("c")
     admins["b"].announce_stop()

@@ -1,5 +1,5 @@
-# What each alert of configs/monitoring/alerts.yml is for, played by `promtool test rules`: every
-# trouble makes its own alert fire and no other. test_monitoring.py runs it.
+# Tests of configs/monitoring/alerts.yml for `promtool test rules`: each problem fires its own alert
+# and no other. test_monitoring.py runs them.
 rule_files: ["../../../configs/monitoring/alerts.yml"]
 evaluation_interval: 15s
 tests:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from typer.testing import CliRunner
 
-from cluster.backup.archive import Manifest, write_archive
+from cluster.backup.archive import Manifest, Writer, new_compressor
 from cluster.cli.app import app
 from cluster.machine import operations, state
 from cluster.storage import recovery
@@ -174,8 +175,11 @@ class Command:
             f'[node]\nname = "z"\ndata_dir = "{self.data}"\n'
             '[cluster]\npeers = [{ name = "z", address = "127.0.0.1:7471" }]\n'
         )
+        data, compressor = snapshot(source, folder / "snapshot.db").read_bytes(), new_compressor()
         with (folder / "backup").open("wb") as file:
-            write_archive(snapshot(source, folder / "snapshot.db"), file, MANIFEST)
+            writer = Writer(file.write, replace(MANIFEST, state_bytes=len(data)), None)
+            writer.write(compressor.compress(data) + compressor.flush())
+            writer.finish()
         self.backup = (folder / "backup").read_bytes()
 
     def run(self, backup: bytes, exit_code: int) -> str:

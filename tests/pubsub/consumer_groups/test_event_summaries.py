@@ -1,4 +1,4 @@
-"""Event summaries (outlines), which let a fetch inspect events without decoding them."""
+"""Event summaries, which let a fetch inspect events without decoding them."""
 
 from typing import Any
 

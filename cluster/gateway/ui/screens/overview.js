@@ -159,7 +159,7 @@ function tile({ title, unit, points, url, isBad, note }, now) {
   );
 }
 
-/** Add up the increases of all failure counters. That of a node restarts with it. */
+/** Add up the increases of all failure counters. A node's counter resets when it restarts. */
 function sampleFailures(nodes, totals, now) {
   let total = samples.failures.at(-1)?.[1] ?? 0;
   const counters = nodes.map((node) => [node.endpoint, node.failed_attempts]);

@@ -85,7 +85,7 @@ function ruleTable(view, rows, selected) {
       ["check", (rule) => rule.require ?? rule.type, "mono clipped wide secondary"],
       ["state", stateBadge, "tight"],
       ["refused", (rule) => number(rule.refused), "number"],
-      ["let pass", (rule) => number(rule.passed), "number wide secondary"],
+      ["allowed", (rule) => number(rule.passed), "number wide secondary"],
       ["last objection", (rule) => ago(rule.last?.time_ms), "tight wide secondary"],
     ],
     rows,
@@ -109,7 +109,7 @@ function detail(view, rule, onChange) {
       h(
         "p",
         { class: "problem" },
-        `An inactive definition comes from ${rule.differing.join(", ")}.`,
+        `A different definition, from ${rule.differing.join(", ")}, is not active.`,
       ),
     definitionList([
       ["state", stateBadge(rule)],
@@ -119,7 +119,7 @@ function detail(view, rule, onChange) {
       ["on error", rule.on_failure],
       ["priority", number(rule.priority)],
       ["refused", number(rule.refused)],
-      ["let pass", number(rule.passed)],
+      ["allowed", number(rule.passed)],
       ["defined by", [rule.by_request && "a request", files].filter(Boolean).join(" and ")],
     ]),
     checkOf(rule) !== "" && h("pre", { tabindex: 0 }, checkOf(rule)),

@@ -172,10 +172,15 @@ function detail(view, webhook, deliveries, onChange) {
       actionButton("Edit …", change, () => actions.edit(webhook, onChange)),
       actionButton("Recover …", change, () => actions.recover(webhook, onChange)),
       actionButton("Rotate the secret …", change, () => actions.rotate(webhook, onChange)),
-      actionButton(webhook.enabled ? "Disable …" : "Enable …", manage, () =>
+      actionButton(webhook.enabled ? "Disable …" : "Enable …", actions.toggleNeeds(webhook), () =>
         actions.toggle(webhook, onChange),
       ),
-      actionButton("Delete …", change, () => actions.remove(view, webhook), "danger"),
+      actionButton(
+        "Delete …",
+        actions.deleteNeeds(webhook),
+        () => actions.remove(view, webhook),
+        "danger",
+      ),
     ),
     h("h3", {}, "Deliveries"),
     deliveries,
