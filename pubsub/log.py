@@ -492,9 +492,11 @@ class _EventCollector:
         found = batch.events(from_revision, self.events_max - len(events))
         if len(batch.blob) <= self.bytes_left:
             events += found  # the common case needs no per-event check
+            if len(events) >= self.events_max:
+                return False
             is_whole = len(found) == batch.count
             self.bytes_left -= len(batch.blob) if is_whole else sum(map(_size_of, found))
-            return len(events) < self.events_max
+            return True
         for event in found:
             if event.size_bytes > self.bytes_left and events:
                 return False

@@ -105,6 +105,11 @@ class CompetingIntake:
         """See `Intake`."""
         return not self._leased.unsent and not self._settling
 
+    def expedite(self) -> None:
+        """See `Intake`."""
+        self._leased.expedite()
+        self._work.set()
+
     def abandon(self) -> None:
         """See `Intake`."""
         self.invalidate()
@@ -323,9 +328,11 @@ class CompetingIntake:
         items = [item for item, _, _ in batch]
         effects: list[list[Any]] = []
         for item, verdict, _ in batch:
-            if verdict is not None and verdict.traceparent and self._requesting.traces_outcomes():
+            if verdict is None:
+                continue
+            if verdict.traceparent and self._requesting.traces_outcomes():
                 effects.append([item[0], verdict.operations or [], verdict.traceparent])
-            elif verdict is not None and verdict.operations is not None:
+            elif verdict.operations is not None:
                 effects.append([item[0], verdict.operations])
         arguments = [self._host.group, self._host.member, items, effects]
         response, is_definite = await self._host.submit("group.settle", arguments)

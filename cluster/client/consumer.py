@@ -145,8 +145,9 @@ class Consumer:
         return intake.next_nowait()
 
     async def flush(self) -> None:
-        """Wait until everything settled so far is committed."""
+        """Send everything that was settled so far, and wait until it is committed."""
         while self._intake is not None and not self._intake.is_flushed and self._ended is None:
+            self._intake.expedite()
             await self._wait_for_change()
 
     async def aclose(self) -> None:

@@ -58,6 +58,9 @@ class Intake(Protocol):
     def is_flushed(self) -> bool:
         """Whether all settlements are committed."""
 
+    def expedite(self) -> None:
+        """Send the pending settlements without waiting for more to batch them with."""
+
     async def run(self) -> None:
         """Run the background work until cancelled."""
 

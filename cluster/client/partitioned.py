@@ -139,6 +139,11 @@ class PartitionedIntake:
         """See `Intake`; at the end this includes the floors."""
         return not (self._settled or self._settling or (self._draining and self._floors_due()))
 
+    def expedite(self) -> None:
+        """See `Intake`."""
+        self._settled_at = -inf
+        self._work.set()
+
     def abandon(self) -> None:
         """See `Intake`."""
         self.stop_fetching()

@@ -28,6 +28,9 @@ def check_structure(args: list[Any]) -> None:
         types = set(map(type, level))
         if types <= SCALARS:
             return
+        if types == {list}:  # such as the items of a batch
+            level = list(chain.from_iterable(level))
+            continue
         if not types - SCALARS <= {list, dict}:
             raise Malformed("msgpack extension types are not supported")
         maps = [each for each in level if type(each) is dict] if dict in types else []

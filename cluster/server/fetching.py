@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import chain, pairwise
 from typing import Any, Final, Protocol
 
 import trio
@@ -399,14 +400,15 @@ class Fetches:
         """
         found: dict[int, Event] = {}
         response: list[list[object]] = []
-        revisions = sorted(revision for revision, _ in leased)
-        position = 0
-        while position < len(revisions):
-            first = last = revisions[position]
-            while position < len(revisions) and revisions[position] - last <= READ_GAP_MAX:
-                last = revisions[position]
-                position += 1
-            found |= self._read(first, last)
+        revisions = sorted([revision for revision, _ in leased])
+        gaps = [pair for pair in pairwise(revisions) if pair[1] - pair[0] > READ_GAP_MAX]
+        bounds = [*revisions[:1], *chain(*gaps), *revisions[-1:]]
+        for first, last in zip(bounds[::2], bounds[1::2], strict=True):
+            while first <= last and (
+                page := self._node.read_events(first, last - first + 1, 1 << 20)
+            ):
+                found |= {event.revision: event for event in page}
+                first = page[-1].revision + 1
         for revision, attempt in leased:
             event = found.get(revision)
             if event is None:
@@ -420,14 +422,3 @@ class Fetches:
                 else:
                     response.append([attempt, event, resolved.event, resolved.redrives])
         return response
-
-    def _read(self, first: int, last: int) -> dict[int, Event]:
-        """Return the events from `first` to `last` that still exist."""
-        found: dict[int, Event] = {}
-        while first <= last:
-            page = self._node.read_events(first, last - first + 1, 1 << 20)
-            if not page:
-                break
-            found.update((event.revision, event) for event in page)
-            first = page[-1].revision + 1
-        return found

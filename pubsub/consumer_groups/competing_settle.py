@@ -159,12 +159,11 @@ def _complete_all(
     found: list[Any] = []
     for token in dict.fromkeys(acks.values()):
         for lease_id, _, blob in active_lease_rows(apply, group.id, member, token):
-            events = msgpack.unpackb(blob)
-            taken = {event[0] for event in events if acks.get(event[0]) == token}
-            if taken:
-                left = [event for event in events if event[0] not in taken]
+            events = msgpack.unpackb(blob, use_list=False)
+            left = [event for event in events if acks.get(event[0]) != token]
+            if len(left) < len(events):
                 tables.rewrite_lease(apply.connection, lease_id, left)
-                found += (event for event in events if event[0] in taken)
+                found += [each for each in events if acks.get(each[0]) == token] if left else events
     group.in_flight -= len(found)
     group.complete_all(found)
     group.store()

@@ -142,33 +142,33 @@ class Consumption:
 
     def _select_events(self, source: EventSource, found: list[Event]) -> list[DeliveryItem]:
         """Select the events for this member, as far as its credits allow. Hot path."""
-        held_by, topics, partitions = self._owned, self._topics, self.partitions
-        left = self.credits
+        active = {number: held for number, held in self._owned.items() if not held.releasing}
+        topics, partitions, credits = self._topics, self.partitions, self.credits
         events: list[DeliveryItem] = []
-        matched_to = 0
+        next_revision = found[-1].revision + 1 if found else self.next_revision
+        matched: Event | None = None
         for event in found:
             topic = event.topic
             wanted = topics.get(topic)
-            if wanted is None:
-                wanted = self._matches(event)
-            if wanted:
-                key, matched_to = event.key, event.revision
-                number = partition_of(topic if key is None else key, partitions)
-                held = held_by.get(number)
-                if held is not None and not held.releasing and event.revision > held.sent:
-                    revision = event.revision
-                    if revision not in held.completed:
-                        if not left:
-                            break
-                        item: DeliveryItem | None = (number, held.token, event)
-                        if topic in ADDRESSED:
-                            item = _resolved(source, number, held.token, event)
-                        if item is not None:
-                            left -= 1
-                            events.append(item)
-            self.next_revision = event.revision + 1
-        self.credits = left
-        self.matched_to = max(self.matched_to, matched_to)
+            if not (self._matches(event) if wanted is None else wanted):
+                continue
+            matched, key = event, event.key
+            number = partition_of(topic if key is None else key, partitions)
+            if number not in active:
+                continue
+            held, revision = active[number], event.revision
+            if revision <= held.sent or revision in held.completed:
+                continue
+            if len(events) == credits:
+                next_revision = revision
+                break
+            if topic not in ADDRESSED:
+                events.append((number, held.token, event))
+            elif (item := _resolved(source, number, held.token, event)) is not None:
+                events.append(item)
+        self.next_revision, self.credits = next_revision, credits - len(events)
+        if matched is not None:
+            self.matched_to = max(self.matched_to, matched.revision)
         return events
 
     def _matches(self, event: Event) -> bool:

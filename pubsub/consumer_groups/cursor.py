@@ -14,6 +14,7 @@ Everything up to `reached` was received. After `forget`, `reached` may be lower 
 """
 
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 from pubsub.consumer_groups.steps import DEAD_LETTER_STEPS, operation_steps
@@ -174,7 +175,7 @@ class Cursor(OwnedPartition):
         """
         assert self.sent is None, "one checkpoint at a time"
         included = self._fitting(budget)
-        waiting = [revision for revision in self.settled if revision not in included]
+        waiting = list(islice(self.settled, len(included), None))
         if self.open:
             waiting.append(min(self.open))
         floor = self.floor_below(self.reached, waiting)
@@ -193,8 +194,11 @@ class Cursor(OwnedPartition):
         fields = self.row(floor, list(included), dead, is_all=is_all, floors_due=floors_due)
         if fields is None:
             return None
-        for revision in included:
-            del self.settled[revision]
+        if len(included) == len(self.settled):
+            self.settled = {}
+        else:
+            for revision in included:
+                del self.settled[revision]
         self.sent = CheckpointRow(fields, effects, included)
         return self.sent
 
@@ -223,6 +227,8 @@ class Cursor(OwnedPartition):
 
     def _fitting(self, budget: CheckpointBudget) -> dict[int, Verdict | None]:
         """Return as many settled events as fit, earliest first."""
+        if not any(self.settled.values()):  # plain acks always fit
+            return dict(self.settled)
         included: dict[int, Verdict | None] = {}
         for revision, verdict in self.settled.items():
             if verdict is not None and not budget.try_charge(verdict):

@@ -90,9 +90,12 @@ class LeasedEvents(Generic[W]):
             fitting = self.events_max * 2 if is_quick else self.events_max // 2
             self.events_max = min(self._capacity_max, max(self._capacity_min, fitting))
             self._fetched_at = inf
-        if self.unsent:
-            self._unsent_at = -inf
+        self.expedite()
         return max(1, self.events_max - self.in_flight)
+
+    def expedite(self) -> None:
+        """Make the unsent verdicts due now."""
+        self._unsent_at = -inf
 
     def take(self, token: int, sent_at: float, revisions: Iterable[int], now: float) -> EventsLease:
         """Register the events of one fetch."""
@@ -176,19 +179,21 @@ class LeasedEvents(Generic[W]):
         batch: list[QueuedVerdict[W]] = []
         named: dict[int, None] = {}
         size = steps = 0
-        while self.unsent and len(batch) < SETTLE_ITEMS_MAX:
-            item, verdict, waiter = self.unsent[0]
+        unsent = self.unsent
+        for _ in range(min(len(unsent), SETTLE_ITEMS_MAX)):
+            item, verdict, waiter = unsent[0]
             if verdict is not None:
                 size += verdict.size_bytes + len(verdict.error or "")
                 steps += verdict.steps
             if item[3] is not None or item[2] != "ack":
                 steps += verdict_steps(item[2], item[3])
             is_too_much = size > SETTLE_BYTES_MAX or steps > CHECKPOINT_STEPS_MAX
-            if item[0] in named or (batch and is_too_much):
+            if item[0] in named or (is_too_much and batch):
                 break
             named[item[0]] = None
-            self._awaited -= waiter is not None
-            batch.append(self.unsent.popleft())
+            if waiter is not None:
+                self._awaited -= 1
+            batch.append(unsent.popleft())
         self._unsent_at = now
         return batch
 
@@ -228,7 +233,7 @@ class LeasedJobs(LeasedEvents[W]):
         is_due = super().queue_verdict(queued, now)
         if self.in_flight:
             return is_due
-        self._unsent_at = -inf
+        self.expedite()
         return True
 
     def tokens(self) -> dict[int, int]:
