@@ -17,6 +17,7 @@ guarantees the following:
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -51,6 +52,8 @@ from pubsub.consumer_groups import idle_floors
 from pubsub.limits import ADVANCED_GROUPS_MAX
 from pubsub.topics import Pattern
 
+_NAME_TAKEN: Final = "the webhook of an owner has this name: rename the handler in its file"
+
 
 class HookService:
     """Runs the handlers that this node has code for, as one member of the cluster."""
@@ -77,6 +80,7 @@ class HookService:
         """
         self._own_handlers, own_names = tuple(handlers), {handler.name for handler in handlers}
         self.webhooks = StoredWebhookHandlers(port, limits, own_names, is_enabled=sends_webhooks)
+        self._name_problems: dict[str, str] = {}  # not keyed by name, which would mean the webhook
         self.handlers = self._collect_handlers()  # without the webhooks that run on demand
         self.member = f"{port.node}/{boot_id}"
         self.port = port
@@ -405,7 +409,9 @@ class HookService:
                     self._lanes.may_join = True
                     self._lanes.mark_stale(resident)
                 registrar.recheck()
-            registrar.set_problems({**self._runtime_problems, **self._lanes.problems})
+            registrar.set_problems(
+                self._name_problems | self._runtime_problems | self._lanes.problems
+            )
         self._poll_groups()
         self._announce_change()
 
@@ -429,7 +435,10 @@ class HookService:
         self.changed = trio.Event()
 
     def _collect_handlers(self) -> tuple[HandlerDefinition, ...]:
-        return (*self._own_handlers, *self.webhooks.resident())
+        taken = self.webhooks.taken_names()
+        self._name_problems = {f"handler {name}": _NAME_TAKEN for name in taken}
+        own = (handler for handler in self._own_handlers if handler.name not in taken)
+        return (*own, *self.webhooks.resident())
 
     def _sync_webhooks(self) -> None:
         """Keep one handler for each webhook stored in the cluster."""

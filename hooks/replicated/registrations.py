@@ -25,6 +25,7 @@ from hooks.configuration.definition import HandlerType, group_name
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups, settings
 from hooks.replicated.registration_report import ReportedHandler, parse
+from hooks.webhooks import owners
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
@@ -226,7 +227,7 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     first_revision = apply.revision
     results: list[list[Any]] = []
     for item in reported:
-        accepted = item._replace(policy=None) if _is_outdated(apply, item) else item
+        accepted = item._replace(policy=None) if _is_overruled(apply, item) else item
         results.append(register_handler(apply, node, accepted, own_groups.get(item.name, [])))
         if item.problem is not None and item.problem != problems_before.get(item.name):
             data = (item.name, node, item.problem)
@@ -365,14 +366,17 @@ def _is_on_demand(connection: apsw.Connection, name: str) -> bool:
     return bool(connection.execute(query, (name,)).get == ON_DEMAND)
 
 
-def _is_outdated(apply: Apply, item: ReportedHandler) -> bool:
+def _is_overruled(apply: Apply, item: ReportedHandler) -> bool:
     """Return whether a node reports a webhook with a policy that differs from the cluster's.
 
-    The policy may be that of a deleted webhook of the same name, and have a higher version.
+    The policy may be that of a deleted webhook of the same name, and have a higher version. A
+    handler from a file may replace a webhook, but not one that has an owner.
     """
     if apply.version < WEBHOOK_POLICY_SINCE or item.policy is None or item.packed is None:
         return False
-    row = find(apply.connection, item.name) if item.policy["type"] == WEBHOOK_TYPE else None
+    if item.policy["type"] != WEBHOOK_TYPE:
+        return owners.find(apply.connection, item.name) is not None
+    row = find(apply.connection, item.name)
     return row is not None and not _agrees(item.packed, row.policy)
 
 

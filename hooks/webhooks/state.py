@@ -58,6 +58,8 @@ UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
 """The stored reason for which an unverified webhook is disabled."""
 IDEMPOTENT_SINCE: Final = 10
 """The entry version from which on an identical definition keeps the webhook's version."""
+SCOPE_CHANGES_SINCE: Final = 10
+"""The entry version from which on retention does not wait for the groups of an earlier scope."""
 
 SCHEMA: Final = f"""{owners.SCHEMA}
 CREATE TABLE IF NOT EXISTS endpoints(
@@ -134,6 +136,10 @@ def define(
             authors.record(apply, authors.WEBHOOK, webhook_id)  # the caller confirms it
             return known.version
     own_groups = [] if known is None else [group_name(webhook_id)]
+    used_before: dict[str, dict[str, bool]] = {}
+    if known is not None and apply.version >= SCOPE_CHANGES_SINCE:
+        own_groups = handler_groups.of_handler(connection, webhook_id)
+        used_before[webhook_id] = handler_groups.usage(connection, webhook_id, own_groups)
     was_resident = known is not None and registrations.concerns_residents(connection, webhook_id)
     _, version, verdict, reason = registrations.register_handler(apply, node, item, own_groups)
     if verdict == registrations.KEPT:
@@ -141,6 +147,7 @@ def define(
     if item.policy["scope"] != Scope.NODE and (refused := _define_group(apply, item.policy)):
         return refused
     _set_residence(apply, webhook_id, item.policy)
+    handler_groups.settle(apply, used_before)
     created_ms, actor = (
         (apply.wall_ms, expand_meta(apply.meta)[0])
         if known is None
@@ -163,12 +170,17 @@ def define(
 
 
 def migrate(apply: Apply, old_version: int) -> None:
-    """Let the existing webhooks run on demand, in the first entry whose version has that."""
+    """Let the existing webhooks run on demand, in the first entry whose version has that, and
+    stop retention from waiting for their unused groups."""
     if old_version < sleeping.SINCE <= apply.version:
         connection = apply.connection
         names = [webhook.id for webhook in load_resident(connection)]
         for name, registration in registrations.load(connection, names).items():
+            if registration.policy["type"] != registrations.WEBHOOK_TYPE:
+                continue  # a handler from a file has replaced it
             _set_residence(apply, name, registration.policy)
+            all_used = dict.fromkeys(handler_groups.of_handler(connection, name), True)
+            handler_groups.settle(apply, {name: all_used})
             registrations.record_change(connection)
 
 

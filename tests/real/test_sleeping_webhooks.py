@@ -91,3 +91,28 @@ async def test_a_backlog_is_sent_after_a_webhook_has_stopped_being_resident(tmp_
             await arrived(receiver, 1)
             await client.webhooks.update("ep_s", {"scope": "cluster", "rate_limit": "100/s"})
             await arrived(receiver, 3)
+
+
+@pytest.mark.slow
+async def test_the_webhook_of_an_owner_runs_instead_of_a_file_handler(tmp_path: Path) -> None:
+    """The node reports why its handler of the same name does not run."""
+    (folder := tmp_path / "handlers").mkdir()
+    settings = f'[hooks]\ndirectory = "{folder}"\n{OPENED}owner_networks = ["127.0.0.0/8"]\n'
+    with running_receiver() as receiver:
+        async with (
+            RealCluster(tmp_path, "a", settings=settings) as cluster,
+            cluster.client() as client,
+        ):
+
+            async def is_reported() -> bool:
+                return "rename the handler" in str(await client.hooks.settings())
+
+            await client.webhooks.create(receiver.url, "shop.>", {"owner": "acme"}, name="s")
+            (folder / "s.toml").write_text(
+                '[[handlers]]\nname = "ep_acme--s"\ntype = "webhook"\n'
+                f'pattern = "salaries.>"\nurl = "{receiver.url}"\n'
+            )
+            await until(is_reported, "the node has reloaded its files")
+            await client.publish("shop.paid", b"1")
+            await arrived(receiver, 1)
+            assert [row["pattern"] for row in await client.hooks.list()] == ["shop.>"]

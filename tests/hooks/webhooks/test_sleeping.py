@@ -13,7 +13,7 @@ from hooks.configuration.definition import HandlerType
 from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, retention
-from pubsub.consumer_groups import sleeping
+from pubsub.consumer_groups import group_settings, sleeping
 from pubsub.limits import RETENTION_SLICE_GROUPS_MAX
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
@@ -234,4 +234,59 @@ def test_a_file_handler_with_other_partitions_does_not_replace_it() -> None:
     add(driver)
     policy = file_policy(partitions=2 * file_policy()["partitions"])
     assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "kept"
+    assert not is_awake(driver)
+
+
+def protected(driver: Driver) -> list[str]:
+    return [name for name, _, _ in group_settings.protected_floors(driver.connection)]
+
+
+def test_retention_waits_only_for_the_groups_of_its_current_scope() -> None:
+    """Nobody reads the groups of an earlier scope, so their floors never move."""
+    driver = Driver()
+    add(driver)
+    driver.do("webhook.change", *arguments(version=2, scope="node"))
+    driver.do("group.define", f"{GROUP}@a", "orders.>", 16, "latest", 0)
+    assert protected(driver) == [f"{GROUP}@a"]
+    driver.do("webhook.change", *arguments(version=3))
+    assert protected(driver) == [GROUP]
+
+
+def test_the_migration_releases_the_group_of_an_earlier_scope() -> None:
+    """Older entries leave that group protected."""
+    driver = Driver(version=9)
+    add(driver)
+    driver.do("webhook.change", *arguments(version=2, scope="node"))
+    assert protected(driver) == [GROUP]
+    driver.version = operations.VERSION
+    publish(driver, "orders.paid")
+    assert protected(driver) == []
+
+
+def test_the_groups_of_its_nodes_keep_their_partitions() -> None:
+    """No node could join its group after such a change."""
+    driver = Driver()
+    add(driver, scope="node")
+    driver.do("group.define", f"{GROUP}@a", "orders.>", 16, "latest", 0)
+    changed = arguments(version=2, scope="node", partitions=1)
+    assert driver.do("webhook.change", *changed).code == "definition_conflict"
+
+
+def test_the_migration_leaves_a_file_handler_that_has_replaced_it_resident() -> None:
+    """Nodes run a handler from a file only if it is resident."""
+    driver = Driver(version=9)
+    add(driver)
+    driver.do("hook.register", "a", [[file_policy(), True, None]])
+    driver.version = operations.VERSION
+    publish(driver, "orders.paid")
+    assert registrations.resident_names(driver.connection) == ["ep_shop"]
+
+
+def test_a_file_handler_does_not_replace_the_webhook_of_an_owner() -> None:
+    """The owner would lose its events, and see the deliveries and dead letters of that handler."""
+    driver = Driver()
+    add(driver, owner="acme")
+    policy = file_policy(pattern="salaries.>", version=5)
+    assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "kept"
+    assert registrations.load(driver.connection)["ep_shop"].policy["pattern"] == "orders.>"
     assert not is_awake(driver)
