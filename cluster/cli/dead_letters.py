@@ -12,9 +12,8 @@ import typer
 
 from cluster.access.group_permissions import need_for_name
 from cluster.cli.events import cluster_id_of, event_line
-from cluster.cli.files import open_output
+from cluster.cli.files import open_output, value_bytes
 from cluster.cli.jobs import print_attempts
-from cluster.cli.kv import value_bytes
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import has_action, has_grant

@@ -4,14 +4,18 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from io import UnsupportedOperation
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
+import typer
+
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output, progress_console
 from cluster.cli.session import Cli
+from cluster.errors import LimitExceeded
+from cluster.limits import VALUE_BYTES_MAX
 from cluster.private_files import open_private
 from pubsub.encoding import TooLarge, read_whole
 from pubsub.sizes import format_size
@@ -30,6 +34,22 @@ def standard_input() -> BinaryIO:
     with suppress(UnsupportedOperation):  # an in-memory stream
         os.set_blocking(sys.stdin.fileno(), True)
     return sys.stdin.buffer
+
+
+def value_bytes(value: str | None, file: Path | None) -> bytes:
+    """Return a value from the command line, from standard input (-) or from a file."""
+    if (value is None) == (file is None):
+        raise typer.BadParameter("specify either a value (- for standard input) or --file")
+    if value not in (None, "-"):
+        return str(value).encode(errors="surrogateescape")
+    source = file or "standard input"
+    try:
+        with nullcontext(standard_input()) if file is None else file.open("rb") as stream:
+            return read_whole(stream, VALUE_BYTES_MAX)
+    except OSError as error:
+        raise Failure(f"{source}: {error.strerror}") from None
+    except TooLarge as error:
+        raise Failure(f"{source} {error}", error_code=LimitExceeded.kind) from None
 
 
 def read_file(file: Path, bytes_max: int) -> bytes:

@@ -1,13 +1,12 @@
 """`cluster kv put | get | delete`: commands for a single key."""
 
 import re
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, ClassVar
 
 import typer
 
-from cluster.cli.files import standard_input
+from cluster.cli.files import value_bytes
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import value_fields
@@ -16,11 +15,9 @@ from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from cluster.client import Client, Entry
 from cluster.client.effects import delete, put
-from cluster.errors import LimitExceeded, LockLost
-from cluster.limits import VALUE_BYTES_MAX
+from cluster.errors import LockLost
 from cluster.protocol import LINEARIZABLE, LOCAL
 from hooks.effects import Effect, compare
-from pubsub.encoding import TooLarge, read_whole
 from pubsub.lease_ids import format_lease_id, parse_lease_id
 
 Key = Annotated[str, typer.Argument(help="The key.")]
@@ -175,22 +172,6 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
         deleted += await write_all(client, [delete(entry.key) for entry in page.entries])
         more, after = page.more, page.entries[-1].key if page.entries else None
     cli.out.print_result(f"{deleted} deleted", {"prefix": prefix, "deleted": deleted})
-
-
-def value_bytes(value: str | None, file: Path | None) -> bytes:
-    """Return a value from the command line, from standard input (-) or from a file."""
-    if (value is None) == (file is None):
-        raise typer.BadParameter("specify either a value (- for standard input) or --file")
-    if value not in (None, "-"):
-        return str(value).encode(errors="surrogateescape")
-    source = file or "standard input"
-    try:
-        with nullcontext(standard_input()) if file is None else file.open("rb") as stream:
-            return read_whole(stream, VALUE_BYTES_MAX)
-    except OSError as error:
-        raise Failure(f"{source}: {error.strerror}") from None
-    except TooLarge as error:
-        raise Failure(f"{source} {error}", error_code=LimitExceeded.kind) from None
 
 
 def entry_fields(entry: Entry) -> dict[str, object]:

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.kv import value_bytes
+from cluster.cli.files import value_bytes
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from cluster.cli.events import cluster_id_of, show_event
-from cluster.cli.kv import value_bytes
+from cluster.cli.files import value_bytes
 from cluster.cli.outcome import Failure
 from cluster.cli.patterns import check_pattern
 from cluster.cli.publish import content_type_of

@@ -1,15 +1,25 @@
-"""Requests with the semantics of etcd's KV service, which the etcd port uses."""
+"""Requests with the semantics of etcd's KV, Watch and Lease services, which the etcd port uses."""
 
 # mypy: disable-error-code="empty-body, untyped-decorator"
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.requests.row import BOUNDED, BY_CONTENT, INTERNAL, MUTATION, READ, Request
+from cluster.requests.row import (
+    BOUNDED,
+    BY_CONTENT,
+    CALLER_INFO,
+    INTERNAL,
+    MUTATION,
+    PAGE,
+    READ,
+    STREAM,
+    Request,
+)
 
 if TYPE_CHECKING:
     from cluster.requests.types import etcd as t
-    from cluster.requests.types.base import Count
+    from cluster.requests.types.base import Count, LeaseId
 
 
 @Request(
@@ -78,3 +88,25 @@ def etcd_declare(
 @Request("etcd.trim", INTERNAL, "cluster.etcd.operations:trim", "", BOUNDED, since=10)
 def etcd_trim(steady_ms: Count) -> int:
     """Delete a slice of the key history that is compacted, too old or too large."""
+
+
+@Request("etcd.watches", STREAM, "cluster.etcd.watch_stream:open_stream", "", BOUNDED)
+def etcd_watches(credits: Count) -> None:
+    """Open a stream for the changes of etcd watches. Its credits are bytes."""
+
+
+@Request("etcd.watch", STREAM, "cluster.etcd.watch_stream:add_watch", "etcd.range()", BOUNDED)
+def etcd_watch(
+    key: bytes, end: bytes, start: Count, stream: t.StreamId, options: t.WatchOptions | None = None
+) -> None:
+    """Watch a range of keys from the revision `start`, or from now on if that is 0."""
+
+
+@Request("etcd.progress", CALLER_INFO, "cluster.etcd.watch_stream:request_progress", "", BOUNDED)
+def etcd_progress(stream: t.StreamId) -> None:
+    """Make a stream report the newest revision, once all its watches have caught up."""
+
+
+@Request("etcd.leases", PAGE, "cluster.etcd.lease_ttls:read", "leases()", BOUNDED)
+def etcd_leases(ids: list[LeaseId]) -> t.LeaseTtls:
+    """Read what the response to a renewal needs."""

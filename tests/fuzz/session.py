@@ -38,6 +38,8 @@ BOOKKEEPING = ("meta", "sessions", "session_results", "session_owners", "event_b
 """Tables that change with every entry. Changes to events are detected by the revision."""
 WAITS = {"job.wait": 2, "reply.wait": 1, "hooks.wait": 2, "group.fetch": 4}
 """The position of the wait time in each request's arguments."""
+STREAM_ID = 1
+"""The id of the stream of etcd watches that the examples name."""
 
 
 class StepTimer(trio.abc.Instrument):
@@ -103,6 +105,9 @@ class Session:
 
     async def send(self, caller: str, name: str, args: list[Any]) -> tuple[int, Any]:
         """Return the first response to a request."""
+        needs_stream = "stream" in REQUESTS[name].argument_names
+        if needs_stream:
+            await self._open_stream(caller)
         client = self._clients.get(caller) or await self._connect(caller)
         self._last_id = request_id = self._last_id + 1
         if REQUESTS[name].kind is Kind.ONE_WAY:
@@ -110,8 +115,11 @@ class Session:
             name, args = "ping", []
         client.session.send_nowait(encode([request_id, name, args, [0, 0, TIMEOUT_MS]]))
         response = await client.receive()
+        while needs_stream and response is not None and response[0] == STREAM_ID:
+            response = await client.receive()
         assert response is not None, "the node closed the connection without a reason"
-        if response[0] == 0 or response[1] not in (OK, ERROR):  # a violation, or a stream
+        is_violation = response[0] == 0
+        if is_violation or needs_stream or response[1] not in (OK, ERROR):  # end its stream
             self._clients.pop(caller).session.close()
         return response[1], response[2]
 
@@ -172,6 +180,13 @@ class Session:
         greeting = await client.receive()
         assert greeting[1] == 1, greeting
         return client
+
+    async def _open_stream(self, caller: str) -> None:
+        """Reconnect, because ids must increase, and open a stream of etcd watches."""
+        if caller in self._clients:
+            self._clients[caller].session.close()
+        client = await self._connect(caller)
+        client.send([STREAM_ID, "etcd.watches", [1_000], None])
 
     def _state(self) -> dict[str, int]:
         self.node.machine.commit()  # it keeps some rows in memory until then

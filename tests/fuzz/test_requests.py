@@ -31,5 +31,4 @@ async def test_the_examples_are_well_formed(tmp_path: Path) -> None:
             status, result = await session.send(CALLERS[0], name, args)
             if status == ERROR and "malformed" in result[2]:
                 refused[name] = result[2]
-    assert refused.keys() == {"etcd.watch", "etcd.progress"}, refused
-    assert all("is not open" in each for each in refused.values()), "they need a live stream"
+    assert refused == {}

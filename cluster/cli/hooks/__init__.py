@@ -7,8 +7,8 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
+from cluster.cli.files import value_bytes
 from cluster.cli.hooks.attempts import warn_of_missing_nodes
-from cluster.cli.kv import value_bytes
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName

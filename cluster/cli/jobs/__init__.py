@@ -10,8 +10,8 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from cluster.access.grants import Need
+from cluster.cli.files import value_bytes
 from cluster.cli.jobs import worker as job_worker
-from cluster.cli.kv import value_bytes
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output
 from cluster.cli.own_grants import has_grant

@@ -7,9 +7,9 @@ from typing import Annotated, Final
 import trio
 import typer
 
+from cluster.cli.files import value_bytes
 from cluster.cli.foreground import CommandLine, require_program, run_in_foreground
 from cluster.cli.health_checks import HealthCheck, make_probes
-from cluster.cli.kv import value_bytes
 from cluster.cli.leases import TtlOption, renew_until_gone
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.kv import value_bytes
+from cluster.cli.files import value_bytes
 from cluster.cli.members import request_all
 from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.paging import After, Limit, Search, note_next_page

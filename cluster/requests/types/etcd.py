@@ -1,10 +1,10 @@
 """Types of the requests with etcd's semantics. Their revisions are those of the key history."""
 
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.base import Doc
+from cluster.requests.types.base import Count, Doc
 
 End = Annotated[
     bytes, Doc("The exclusive end of the range. Empty: only `key`. One NUL byte: no end.")
@@ -19,6 +19,8 @@ RangeOptions = Annotated[
     ),
 ]
 Head = Annotated[int, Doc("The revision of the newest change of a key.")]
+StreamId = Annotated[Count, Doc("The id of the request `etcd.watches`.")]
+WatchOptions = list[Literal["prev_kv", "no_put", "no_delete", "resumed"]]
 
 
 class EtcdHeader(NamedTuple):
@@ -71,3 +73,10 @@ class EtcdStatus(TypedDict):
     members: Annotated[
         list[list[str | None]], Doc("`[name, uid, peer address, role, etcd URL or null]`.")
     ]
+
+
+class LeaseTtls(NamedTuple):
+    """The TTLs with which leases were granted."""
+
+    revision: Head
+    ttls_ms: Annotated[list[int], Doc("One for each id; 0 if the lease is gone.")]
