@@ -18,11 +18,8 @@ from tests.strict_schema import StrictSchemas
 from tests.waiting import until
 
 ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.INTERNAL]
-UNANSWERED = {
-    "member.add", "member.promote", "member.remove", "leader.transfer", "hook.forget", "etcd.watch",
-    "etcd.progress",
-}  # fmt: skip
-"""Requests that cannot succeed here: they need a second node, a removed handler or a stream."""
+UNANSWERED = {"member.add", "member.promote", "member.remove", "leader.transfer", "hook.forget"}
+"""Requests that cannot succeed here: they need a second node or a removed handler."""
 
 
 async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path) -> None:
