@@ -59,6 +59,7 @@ ETCD_TXN_LIST_MAX: Final = 128  # compares or operations in one list, as in etcd
 ETCD_TXN_PARTS_MAX: Final = 1_000  # the same, in all of its nested lists
 ETCD_DELETED_KEYS_MAX: Final = 10_000  # fewer if they are long, leased or returned
 ETCD_TXN_BYTES_MAX: Final = 16 * MIB  # stored values that it compares, overwrites or deletes
+ETCD_ENTRY_EVENT_BYTES_MAX: Final = 32 * MIB  # of an entry, before a kept value or deleted range
 ETCD_SORTED_BYTES_MAX: Final = 64 * MIB  # of a range that is sorted by value, in memory
 ETCD_URL_BYTES_MAX: Final = 1 * KIB
 

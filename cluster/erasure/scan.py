@@ -243,14 +243,15 @@ class Slice:
                 return True
             self._budget -= _HISTORY_ROWS
             rows: list[Any] = execute(
-                "SELECT revision, shared, length(old_value) FROM key_history WHERE revision >"
-                f" :after AND revision <= :end AND {is_target} AND length(old_value) IS NOT NULL"
-                " ORDER BY revision",
+                # If one transaction wrote and deleted the value, none of it stays readable.
+                "SELECT revision, shared + (old_mod >= shared), length(old_value) FROM key_history"
+                f" WHERE revision > :after AND revision <= :end AND {is_target}"
+                " AND length(old_value) IS NOT NULL ORDER BY revision",
                 given | {"end": self._at["after"]},
             ).fetchall()
-            for revision, shared, size_bytes in rows:
+            for revision, floor, size_bytes in rows:
                 execute("UPDATE key_history SET old_value = NULL WHERE revision = ?", (revision,))
-                raise_floor(self._apply, shared, shared)
+                raise_floor(self._apply, floor, floor)
                 self._count_copy(size_bytes)
                 if self._budget <= 0:
                     self._at["after"] = revision

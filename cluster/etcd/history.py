@@ -176,8 +176,9 @@ class Recorder:
         size = len(value) if value else 0
         if size > _SMALL_VALUE_BYTES:
             apply.copied_bytes += size
-            if apply.copied_bytes > REPLACED_BYTES_MAX:
+            if apply.copied_bytes > REPLACED_BYTES_MAX and (modified or 0) < head:
                 # Many small requests replace large values. Copying them all would stall the node.
+                # A value that this transaction wrote is needed, because its put stays readable.
                 value, size, self.floor, self.intact_from = None, 0, head, head
                 restart(self._connection, head)
         self._total_bytes = total = self._total_bytes + HISTORY_ROW_BYTES + len(key) + size

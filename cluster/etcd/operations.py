@@ -83,7 +83,8 @@ def compact(apply: Entry, revision: Any) -> list[int] | Rejection:
 def raise_floor(apply: Entry, floor: int, intact_from: int = -1) -> None:
     """Raise the bounds of the history to at least these revisions."""
     apply.execute(
-        "UPDATE key_history_bounds SET floor = max(floor, ?), intact_from = max(intact_from, ?)",
+        "UPDATE key_history_bounds SET floor = max(floor, ?1), head_min = max(head_min, ?1),"
+        " intact_from = max(intact_from, ?2)",
         (floor, intact_from),
     )
     apply.reload_history()

@@ -87,11 +87,10 @@ def _read_page(
 
 
 def status(context: ReadContext) -> dict[str, Any]:
-    """Serve `etcd.status`."""
+    """Serve `etcd.status`. As in etcd it needs no grant, so it has no names or addresses."""
     machine = context.machine
     if (bounds := machine.etcd_bounds) is None:
         raise Rejected.of(history.OFF)
-    urls = dict(machine.connection.execute("SELECT node, url FROM etcd_members"))
     size_bytes, free_bytes = state.sizes(machine.connection)
     return {
         "revision": bounds.head,
@@ -100,5 +99,4 @@ def status(context: ReadContext) -> dict[str, Any]:
         "applied_index": machine.applied_index,
         "size_bytes": size_bytes,
         "used_bytes": size_bytes - free_bytes,
-        "members": [[*member, urls.get(member[0])] for member in machine.members],
     }

@@ -14,6 +14,7 @@ from cluster.etcd.items import DELETE, PUT, RANGE, TXN
 from cluster.leases import table as leases
 from cluster.limits import (
     ETCD_DELETED_KEYS_MAX,
+    ETCD_ENTRY_EVENT_BYTES_MAX,
     ETCD_TXN_BYTES_MAX,
     TXN_RESULT_BYTES_MAX,
     TXN_ROWS_MAX,
@@ -34,6 +35,8 @@ _TOO_COSTLY: Final = Rejection(
     "limit_exceeded",
     "etcd.txn: it compares, reads or deletes too many keys or bytes at once; use smaller ranges",
 )
+_NOTHING_TO_KEEP: Final = Rejection("key_not_found", "put: there is no value or lease to keep")
+_ENTRY_IS_FULL: Final = Rejection("try_again", "its log entry has too many large events: try again")
 
 
 class _Rejected(Exception):
@@ -60,11 +63,12 @@ def txn(apply: Entry, compares: Any, success: Any, failure: Any = None) -> list[
 class _Transaction:
     """One valid transaction, with its remaining budgets."""
 
-    __slots__ = ("_apply", "_history", "_result_bytes", "_steps")
+    __slots__ = ("_apply", "_has_room", "_history", "_result_bytes", "_steps")
 
     def __init__(self, apply: Entry, recorder: history.Recorder) -> None:
         self._apply = apply
         self._history = recorder
+        self._has_room = False
         self._steps = _STEPS_MAX
         self._result_bytes = TXN_RESULT_BYTES_MAX
 
@@ -127,7 +131,7 @@ class _Transaction:
         _, key, value, lease, _ = put
         apply = self._apply
         if (value is None or lease is None) and kv.get_revisions(apply, key.decode(), 0) is None:
-            raise _Rejected(Rejection("key_not_found", "put: there is no value or lease to keep"))
+            raise _Rejected(_NOTHING_TO_KEEP)
         if lease is not None and lease < 0:
             raise _Rejected(Rejection("unknown_lease", "put: no lease has a negative id"))
         if not is_alone:
@@ -135,19 +139,28 @@ class _Transaction:
                 raise _Rejected(leases.unknown(lease))
             self._spend(0, ranges.value_bytes(apply.connection, key, b"") * (2 - bool(value)))
 
+    def _check_entry(self) -> None:
+        """Bound the events of small requests in one entry, which SQLite stores as one row."""
+        if not self._has_room:
+            if sum(map(len, self._apply.packed_events)) > ETCD_ENTRY_EVENT_BYTES_MAX:
+                raise _Rejected(_ENTRY_IS_FULL)
+            self._has_room = True
+
     def _put(self, key: bytes, value: Any, lease: int | None, prev_kv: bool) -> list[Any]:
         apply, name = self._apply, key.decode()
         ttl_ms = previous = None
         if prev_kv or value is None or lease is None:
             previous = ranges.get(apply.connection, key)
         if previous is not None:
-            value = previous.value if value is None else value
+            if value is None:
+                self._check_entry()
+                value = previous.value
             if lease is None:  # a native TTL is kept like a lease
                 lease = previous.lease
                 expires_ms = apply.execute("SELECT expires_ms FROM kv WHERE key = ?", (name,)).get
                 ttl_ms = expires_ms and expires_ms - apply.steady_ms
-        elif value is None:  # a range without an end has deleted it
-            raise _Rejected(Rejection("key_not_found", "put: there is no value to keep"))
+        elif value is None or lease is None:  # a range without an end has deleted it
+            raise _Rejected(_NOTHING_TO_KEEP)
         returned = self._returned([previous])[0] if prev_kv and previous else None
         stored = kv.store(apply, name, value, ttl_ms, None, lease or None)
         if stored.__class__ is Rejection:
@@ -156,6 +169,8 @@ class _Transaction:
 
     def _delete(self, key: bytes, end: bytes, prev_kv: bool) -> list[Any]:
         connection = self._apply.connection
+        if end:
+            self._check_entry()
         rows: list[Any] = connection.execute(
             f"SELECT key, length(value), {leases.LEASE_OF_KEY} FROM kv"
             f" WHERE {keys.condition(key, end)} ORDER BY key LIMIT :limit",

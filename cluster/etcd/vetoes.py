@@ -1,13 +1,13 @@
 """What veto rules see of `etcd.txn`: a native put or delete for each key that it may change.
 
-The keys of a deleted range and a value that a put keeps come from the state, so the verdict holds
-only while that state does.
+The keys of a deleted range and the value or expiry that a put keeps come from the state, so the
+verdict holds only while that state does.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 
@@ -15,9 +15,16 @@ from cluster.errors import LimitExceeded
 from cluster.etcd import items, keys, ranges
 from cluster.limits import ETCD_DELETED_KEYS_MAX, ETCD_TXN_BYTES_MAX
 from hooks.vetoes.rule import Operation, Rule
+from pubsub.wall_clock import OFFSET
 
 ANY_NEW_KEY: Final = ""
 """In the keys that a verdict names: no key may be created in a deleted range after its revision."""
+
+
+class KeptExpiry(NamedTuple):
+    """In the place of a put's TTL: the key keeps its time of expiry."""
+
+    wall_ms: int
 
 
 def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str, Any, Any]]:
@@ -37,6 +44,7 @@ def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str,
             yield kind, [name], []
         elif kind == items.PUT and (name := keys.as_text(part[1])):
             _, key, value, lease, _ = part
+            expiry = None
             if value is None or lease is None:
                 if (stored := ranges.get(connection, key)) is None:
                     continue  # apply rejects it
@@ -44,8 +52,14 @@ def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str,
                     limit = ETCD_TXN_BYTES_MAX
                     raise LimitExceeded("etcd_txn_bytes_max", limit - bytes_left, limit)
                 value = stored.value if value is None else value
-                lease = stored.lease if lease is None else lease
-            yield kind, [name, value, None, None, lease or None], part
+                if lease is None:
+                    lease, expiry = stored.lease, _kept_expiry(connection, name)
+            yield kind, [name, value, expiry, None, lease or None], part
+
+
+def _kept_expiry(connection: apsw.Connection, key: str) -> KeptExpiry | None:
+    wall_ms = connection.execute(f"SELECT expires_ms + {OFFSET} FROM kv WHERE key = ?", (key,)).get
+    return None if wall_ms is None else KeptExpiry(wall_ms)
 
 
 def inputs(args: list[Any]) -> Iterator[str]:

@@ -20,8 +20,9 @@ Done = Callable[[object], None]
 
 PENDING_BYTES_MAX = 64 << 20
 PENDING_OPERATIONS_MAX = 100_000
-ROWS_WEIGHT = 32 << 10  # over half of an entry's size limit: see `_weight`
-EXCLUSIVE_WEIGHT = 4 << 20  # more than any entry's size limit
+ROWS_WEIGHT = 32 << 10  # see `_weight`
+EXCLUSIVE_WEIGHT = 4 << 20
+WEIGHTED_ENTRY_BYTES_MAX = 2 * ROWS_WEIGHT  # whatever `entry_bytes_max` is
 
 
 class Proposal(NamedTuple):
@@ -59,6 +60,7 @@ class Proposals:
     def __init__(self, first_bundle_id: int = 0) -> None:
         self.pending: deque[Proposal] = deque()
         self.pending_bytes = 0
+        self._has_weights = False  # whether a pending operation may weigh more than its size
         self._forwarded: dict[int, tuple[str, list[Done | None]]] = {}
         self._forward_id = first_bundle_id
         self._waiting: dict[int, list[Waiters]] = {}
@@ -75,6 +77,8 @@ class Proposals:
         if done is not None and self.is_full(size):
             done(overloaded())
             return
+        if size != len(payload):
+            self._has_weights = True
         self.pending_bytes += size
         self.pending.append(_new(Proposal, (payload, done, origin)))
 
@@ -87,7 +91,10 @@ class Proposals:
 
     def take(self, operations_max: int, bytes_max: int) -> list[Proposal]:
         """Return the next entry's operations in arrival order. A bundle is never split."""
+        if self._has_weights:
+            bytes_max = min(bytes_max, WEIGHTED_ENTRY_BYTES_MAX)
         if len(self.pending) <= operations_max and self.pending_bytes <= bytes_max:
+            self._has_weights = False
             everything = list(self.pending)
             self.pending.clear()
             self.pending_bytes = 0

@@ -60,7 +60,7 @@ def etcd_compact(revision: int) -> t.EtcdHeader:
 
 @Request("etcd.status", READ, "cluster.etcd.queries:status", "", BOUNDED)
 def etcd_status() -> t.EtcdStatus:
-    """Read the bounds of the key history, and the members with their etcd URLs."""
+    """Read the bounds of the key history, and the size of the state."""
 
 
 @Request(

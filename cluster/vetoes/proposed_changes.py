@@ -175,7 +175,9 @@ def _put(item: Item, before: KeyState, now_ms: int) -> _Built:
     value, ttl_ms = args[1] if len(args) > 1 else None, args[2] if len(args) > 2 else None
     if value.__class__ is not bytes:
         raise Malformed("put: the value must be bytes")
-    if ttl_ms is not None and not (is_count(ttl_ms) and ttl_ms <= TTL_MS_MAX):
+    if ttl_ms.__class__ is etcd_vetoes.KeptExpiry:
+        ttl_ms = ttl_ms.wall_ms - now_ms
+    elif ttl_ms is not None and not (is_count(ttl_ms) and ttl_ms <= TTL_MS_MAX):
         raise Malformed(f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
     expires_ms = None if ttl_ms is None else now_ms + ttl_ms
     if len(args) > 4 and args[4] is not None:

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+import pytest
+
 from cluster.errors import LeaderChanged, NoLeader, NotLeader, Overloaded
 from cluster.machine.operations import pack
 from cluster.raft import proposals
@@ -167,7 +169,8 @@ def test_a_deposed_leader_drops_only_forwarded_bundles() -> None:
     assert callers.results == {}
 
 
-def test_transactions_with_ranges_share_no_entry() -> None:
+@pytest.mark.parametrize("bytes_max", [64 << 10, 64 << 20])
+def test_transactions_with_ranges_share_no_entry(bytes_max: int) -> None:
     """Range transactions get separate entries, because applying an entry cannot be paused."""
     proposals = Proposals()
     light = pack(1, 2, "txn", [[], [["put", "k", b"range"]]])
@@ -177,7 +180,7 @@ def test_transactions_with_ranges_share_no_entry() -> None:
 
     entries = []
     while proposals.pending:
-        entries.append([proposal.payload for proposal in proposals.take(1000, 64 << 10)])
+        entries.append([proposal.payload for proposal in proposals.take(1000, bytes_max)])
 
     assert entries == [[light, heavy, light], [heavy, light]]
     assert proposals.pending_bytes == 0

@@ -62,7 +62,7 @@ class EtcdRange(NamedTuple):
 
 
 class EtcdStatus(TypedDict):
-    """The state of the key history and the members."""
+    """The state of the key history, and the size of the state."""
 
     revision: Head
     term: int
@@ -70,9 +70,6 @@ class EtcdStatus(TypedDict):
     applied_index: int
     size_bytes: int
     used_bytes: int
-    members: Annotated[
-        list[list[str | None]], Doc("`[name, uid, peer address, role, etcd URL or null]`.")
-    ]
 
 
 class LeaseTtls(NamedTuple):

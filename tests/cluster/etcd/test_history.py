@@ -17,6 +17,7 @@ from tests.cluster.erasure.test_erasure_operations import VALUE, erase, tables_w
 from tests.cluster.etcd.model import URL, put, with_history
 
 HOUR_MS = 3_600_000
+DELETE_ALL = ["delete", b"\0", b"\0", False]
 
 
 def bounds_of(driver: Driver) -> history.Bounds:
@@ -142,6 +143,30 @@ def test_erasure_covers_the_history_and_stored_results(target: list[Any]) -> Non
         (b"k", False),
         (b"a", True),
     ]
+
+
+@pytest.mark.parametrize("target", [["k"], [None, 2]])
+def test_erasing_a_value_that_its_own_transaction_deleted_compacts_all_of_it(
+    target: list[Any],
+) -> None:
+    """A watch would otherwise get the put with an empty value. The keys stay readable."""
+    driver = with_history()
+    revision = driver.do("etcd.txn", [], [put(b"k", VALUE), DELETE_ALL])[0]
+    erase(driver, *target)
+    assert tables_with_secret(driver) == set()
+    assert bounds_of(driver) == (revision + 1,) * 3
+    later = driver.do("put", "k", b"new")
+    assert [each.revision for each in changes(driver)] == [later]
+
+
+def test_a_value_that_its_own_transaction_deleted_is_always_copied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Compacting up to that transaction leaves its put in the history."""
+    monkeypatch.setattr(history, "REPLACED_BYTES_MAX", 0)
+    driver = with_history()
+    driver.do("etcd.txn", [], [put(b"k", bytes(2_000)), DELETE_ALL])
+    assert [each.kv and each.kv.value for each in changes(driver)] == [bytes(2_000), None]
 
 
 def test_a_raised_revision_leaves_a_gap_that_is_neither_lag_nor_loss(tmp_path: Path) -> None:

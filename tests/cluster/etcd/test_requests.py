@@ -91,6 +91,30 @@ async def test_veto_rules_see_each_key_and_kept_values() -> None:
         assert (await client.request("etcd.txn", [[], allowed]))[2]
 
 
+async def test_veto_rules_see_the_expiry_that_a_put_keeps() -> None:
+    """A TTL keeps its time of expiry, and a lease may end at any time."""
+    async with etcd_cluster() as cluster, client_of(cluster) as client:
+        await client.put("ttl", b"", ttl_ms=600_000)
+        await client.put("leased", b"", lease=await client.leases.grant(ttl_ms=600_000))
+        await client.put("plain", b"")
+        row = cluster.node.machine.get("ttl")
+        assert row is not None
+        await rule(cluster, name="expires", operations=["put"], require="data.expires_ms != null")
+        await rule(cluster, name="same", keys="ttl", require=f"data.expires_ms == {row.expires_ms}")
+        for key in b"ttl", b"leased", b"plain":
+            outcome = await outcome_of(client, "etcd.txn", [], [put(key, b"new", None)])
+            assert isinstance(outcome, Vetoed) is (key == b"plain"), (key, outcome)
+
+
+async def test_the_status_needs_no_grant_and_names_no_member() -> None:
+    """As in etcd: kube-apiserver reads it with grants for its own keys only."""
+    async with etcd_cluster() as cluster:
+        token = await token_with(cluster, "webhooks.read:acme")
+        async with client_with(cluster, token) as client:
+            status = await client.request("etcd.status")
+    assert {type(each) for each in status.values()} == {int}
+
+
 @pytest.mark.parametrize(("key", "item"), [("a/new", DELETE_ALL), ("a/old", put(b"a/old", None))])
 async def test_a_change_after_the_verdict_is_evaluated_too(key: str, item: Any) -> None:
     """A new key in a deleted range, or a new value that a put keeps."""

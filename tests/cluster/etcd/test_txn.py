@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cluster.etcd import txn
 from cluster.etcd.items import problem
 from cluster.limits import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.machine.operations import WITH_VERDICT, pack, reads_rows
@@ -96,3 +97,26 @@ def test_only_costly_transactions_get_an_entry_each(args: list[Any], is_heavy: b
     """Those of Kubernetes share entries. Kept values could add up to more than SQLite stores."""
     for call in ("etcd.txn", args), (WITH_VERDICT, [1, [], [], "etcd.txn", args]):
         assert reads_rows(pack(1, 1, *call)) is is_heavy
+
+
+@pytest.mark.parametrize("item", [put(b"k", None), ["delete", b"x", b"y", False]])
+def test_costly_transactions_do_not_pile_up_events_in_one_entry(
+    item: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whatever the leader has put into it: an entry's events are one row, of at most 1 GB."""
+    monkeypatch.setattr(txn, "ETCD_ENTRY_EVENT_BYTES_MAX", 2_500)
+    driver = with_history()
+    driver.do("put", "k", bytes(1_000))
+    operations = [[put(b"k", None)]] * 3 + [[put(b"new"), item], [put(b"plain")]]
+    results = driver.entry(*(pack(0, 0, "etcd.txn", [[], each]) for each in operations)).results
+    assert [getattr(each, "code", None) for each in results] == [None] * 3 + ["try_again", None]
+    assert driver.machine.get("new") is None
+    assert driver.do("etcd.txn", [], [item])[2]
+
+
+@pytest.mark.parametrize("item", [put(b"k", None), put(b"k", b"v", None)])
+def test_a_put_keeps_nothing_of_a_key_that_its_transaction_has_deleted(item: list[Any]) -> None:
+    """Veto rules have seen the put with the stored value, lease or TTL."""
+    driver = with_history()
+    driver.do("put", "k", b"old", 60_000)
+    assert driver.do("etcd.txn", [], [["delete", b"a", b"\0", False], item]).code == "key_not_found"

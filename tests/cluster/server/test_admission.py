@@ -36,7 +36,7 @@ FREE = {
     "ping", "whoami", "credit", "cancel", "session.open", "session.close", "group.keepalive",
     "group.renew", "reply.wait", "reply.forget", "etcd.watches", "etcd.progress", "etcd.status",
 }  # fmt: skip
-"""Requests that need no grant, because they affect only the caller."""
+"""Requests that need no grant, because they affect only the caller and name nothing else."""
 
 
 async def apply(cluster: Cluster, name: str, *args: Any) -> Any:
