@@ -1,10 +1,10 @@
 """The ordered event log, with one row for each Raft entry that emitted events.
 
 A batch row holds the events of its entry as one msgpack array, so a thousand events cost one insert
-and no secondary index. Only a restore skips revisions (`history.py`). Retention can remove events
-anywhere but at the end: a batch that lost all of its events has no row, and one that lost some has
-nil in their positions. The newest event is always kept, so the table alone determines the next
-revision, and an empty read means that the reader is at the head.
+and no secondary index. Only a restore or an import from etcd skips revisions (`history.py`).
+Retention can remove events anywhere but at the end: a batch that lost all of its events has no row,
+and one that lost some has nil in their positions. The newest event is always kept, so the table
+alone determines the next revision, and an empty read means that the reader is at the head.
 """
 
 from bisect import bisect_left, bisect_right

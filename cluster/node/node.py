@@ -129,9 +129,7 @@ class Node:
         self.reporting: NodeReporter | None = None
         self.client = LocalClient(self.name, replica.propose, ports.random)
         self.is_scanning = False  # `cluster doctor --deep` is checking its files
-        self.own_token = secrets.generate_token(
-            ports.random.randbytes
-        )  # for the clients of its handlers
+        self.own_token = secrets.generate_token(ports.random.randbytes)  # for handlers' clients
         self.hooks = HookPort(config, ports, replica, self.client, self.own_token, log)
         self.checks.append(self.hooks.findings)
         supervision = ports.environment, log, ports.spawn, lambda: self.peering.client_addresses()

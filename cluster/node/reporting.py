@@ -40,7 +40,7 @@ from pubsub.rejection import Rejection
 POLL_INTERVAL_S: Final = 0.5
 BACKOFF_S: Final = 0.1  # between two attempts
 STOP_TIMEOUT_S: Final = 1.0
-"""How long a stopping node tries to report that."""
+"""How long a node tries to publish the event that it is stopping."""
 SNAPSHOT_EVERY_S: Final = 10.0
 """Under load the log is compacted every few seconds.
 

@@ -259,7 +259,7 @@ def _check_options(options: dict[str, Any] | None) -> dict[str, Any]:
 def _check_owner_settings(
     node: Node, caller: Authorizer, old: Mapping[str, Any], new: StoredWebhook
 ) -> bool:
-    """Apply the restrictions for owners, unless the caller is an operator. Return whether so."""
+    """Apply the restrictions for owners to a non-operator. Return whether they applied."""
     grants = caller.admitted.grants
     if grants is None or first_missing(grants, [Need("handlers")]) is None:
         return False
@@ -359,7 +359,7 @@ async def _define(
     definition, contents = _merged(webhook.definition, {}), _merged(webhook.contents, {})
     for key, since in _KEYS_SINCE.items():
         if key in definition and node.machine.entry_version < since:
-            raise Malformed(f"{key}: older nodes cannot run it; upgrade all nodes first")
+            raise Malformed(f"{key}: older nodes do not support it; upgrade all nodes first")
     arguments = [webhook.id, node.name, handler.policy(), definition, contents]
     await node.client.submit_as(principal, operation, [*arguments, webhook.is_verified, *more])
 

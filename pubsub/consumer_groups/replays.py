@@ -62,7 +62,7 @@ CREATE TABLE IF NOT EXISTS replays(
 TABLES_BY_GROUP: Final = ("replays",)
 _OPTIONS: Final = ("pattern", "key", "rate_per_s")
 _SCAN_EVENTS: Final = 64  # read at a time before OUTLINED_SINCE, which decides where a step ends
-SUMMARIES_SINCE: Final = 4  # from this entry version a step scans outlines instead of events
+SUMMARIES_SINCE: Final = 4  # from this entry version a step scans summaries instead of events
 
 
 class Replay(NamedTuple):
