@@ -386,16 +386,18 @@ async def _blocked_reason(node: Node, definition: Mapping[str, Any]) -> str | No
     rules, url = node.hooks.runtime.config.webhooks, definition["url"]
     if owners.KEY not in definition:
         return await _url_problem(node, url, rules.open_networks)
-    return await _url_problem(node, url, rules.owner_networks) and owners.BLOCKED
+    return await _url_problem(node, url, rules.owner_networks, owners.BLOCKED) and owners.BLOCKED
 
 
-async def _url_problem(node: Node, url: str, open_networks: Iterable[str]) -> str | None:
+async def _url_problem(
+    node: Node, url: str, open_networks: Iterable[str], if_unresolved: str | None = None
+) -> str | None:
     parts, allowed = urlsplit(url), networks(open_networks)
     host, has_tls = str(parts.hostname), parts.scheme == "https"
     # The name may be registered later, and each delivery reports its own DNS error.
     with trio.move_on_after(_RESOLVE_S), suppress(OSError, ValueError):
         return destination_problem(host, await node.resolve(host), allowed, has_tls=has_tls)
-    return None if has_tls or allowed else "http is allowed only within open_networks"
+    return if_unresolved if has_tls or allowed else "http is allowed only within open_networks"
 
 
 async def _challenge(node: Node, webhook: StoredWebhook) -> str | None:

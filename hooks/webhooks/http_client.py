@@ -43,6 +43,10 @@ class Forbidden(NotSent):
     """The address guard does not allow the receiver's address."""
 
 
+class Unresolved(NotSent):
+    """The receiver's host name has no address."""
+
+
 class Response(NamedTuple):
     """A receiver's response."""
 
@@ -172,7 +176,7 @@ class Sender:
         try:
             found = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
         except OSError as error:
-            raise NotSent(f"{host}: {error.strerror or error}") from None
+            raise Unresolved(f"{host}: {error.strerror or error}") from None
         except UnicodeError:  # a label is empty or longer than 63 characters
             raise NotSent(f"{host}: not a valid host name") from None
         families = {address: family for family, *_, address in found}

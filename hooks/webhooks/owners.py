@@ -20,10 +20,10 @@ KEY: Final = "owner"
 SEPARATOR: Final = "--"
 LENGTH_MAX: Final = 64
 BLOCKED: Final = (
-    "a webhook with an owner requires https and a public address, or an address that the operator"
-    " has added to owner_networks in [hooks.webhooks]"
+    "the host has no address that this webhook may use: check its name. A webhook with an owner"
+    " requires https and a public address, or one in owner_networks in [hooks.webhooks]"
 )
-"""Replaces the message of the address guard, which would reveal what internal names resolve to."""
+"""Replaces the errors of DNS and of the address guard, which would reveal internal names."""
 _OWNER: Final = re.compile(r"[A-Za-z0-9_]+(-[A-Za-z0-9_]+)*")
 
 SCHEMA: Final = """

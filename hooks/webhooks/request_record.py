@@ -6,8 +6,11 @@ records the whole request.
 
 from __future__ import annotations
 
+import json
+from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any, Final
+from urllib.parse import quote
 
 from hooks.execution.attempt import Exchange
 from hooks.registry import HookContext
@@ -20,16 +23,44 @@ URL_BYTES_MAX: Final = 1_024
 HEADERS_MAX: Final = 20
 HEADER_BYTES_MAX: Final = 100
 RESPONSE_BYTES_MAX: Final = 1_024
+HIDDEN: Final = "..."
+_SECRET_CHARS_MIN: Final = 6  # anything shorter also occurs in ordinary text
+
+
+class Redactor:
+    """Hides a webhook's credentials in what a receiver echoes, and in errors that quote it."""
+
+    def __init__(self, token: str, login: str) -> None:
+        forms = set()
+        for secret in token, login.partition(":")[2], b64encode(login.encode()).decode():
+            if len(secret) >= _SECRET_CHARS_MIN:
+                escaped = json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]
+                forms |= {secret, quote(secret), quote(secret, safe=""), *escaped}
+                forms |= {each.replace("/", "\\/") for each in escaped}
+                forms |= {secret.lower(), secret.encode().decode("latin-1")}  # a host, a header
+        self._forms = sorted(forms, key=len, reverse=True)
+
+    def text(self, text: str) -> str:
+        for form in self._forms:
+            text = text.replace(form, HIDDEN)
+        return text
+
+    def response(self, response: Response) -> Response:
+        if not self._forms:
+            return response
+        body = self.text(response.body.decode(errors="surrogateescape"))
+        headers = {name: self.text(text) for name, text in response.headers.items()}
+        return Response(response.status, headers, body.encode(errors="surrogateescape"))
 
 
 def record_request(
-    url: str, headers: Mapping[str, str], body: bytes, context: HookContext
+    url: str, headers: Mapping[str, str], size: int, body: bytes, context: HookContext
 ) -> Exchange:
-    """Return the record of a request that has no response yet."""
+    """Return the record of a request that has no response yet. `body` has no credentials."""
     details: dict[str, Any] = {
         "url": shorten(url, URL_BYTES_MAX),
         "id": headers[signing.ID],  # the id that the receiver sees
-        "bytes": len(body),
+        "bytes": size,
     }
     if len(context.deliveries) > 1:
         details["events"] = len(context.deliveries)
@@ -50,7 +81,7 @@ def with_response(exchange: Exchange, response: Response) -> Exchange:
 
 def _redacted(headers: Mapping[str, str]) -> dict[str, str]:
     return {
-        name[:HEADER_BYTES_MAX]: "..."
+        name[:HEADER_BYTES_MAX]: HIDDEN
         if name.lower() in _CREDENTIAL_HEADERS
         else shorten(text, HEADER_BYTES_MAX)
         for name, text in headers.items()

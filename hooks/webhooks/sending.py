@@ -14,7 +14,8 @@ import trio
 from hooks.registry import HookContext, Refused, TryAgain
 from hooks.webhooks import formats, owners, request_record, secret_files, signing
 from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Forbidden, NotSent, Response, Sender
+from hooks.webhooks.http_client import Forbidden, NotSent, Response, Sender, Unresolved
+from hooks.webhooks.request_record import HIDDEN, Redactor
 from hooks.webhooks.settings import GONE, TOKEN, is_final
 from hooks.webhooks.verification import verification_problem
 from pubsub.encoding import shorten
@@ -65,12 +66,12 @@ def _raise_descriptor_limit() -> int:
 
 
 class _OwnerSender(Sender):
-    """The sender for webhooks with an owner, who must not learn internal addresses."""
+    """The sender for webhooks with an owner, who must not learn internal names or addresses."""
 
     async def post(self, *args: Any, **options: Any) -> Response:
         try:
             return await super().post(*args, **options)
-        except Forbidden:
+        except (Forbidden, Unresolved):
             raise Forbidden(owners.BLOCKED) from None
 
 
@@ -78,7 +79,7 @@ class _Request(NamedTuple):
     url: str
     headers: Mapping[str, str]
     body: bytes
-    secret: bytes  # a token in the body, to be redacted from the record
+    shown_body: bytes  # for the record of a test delivery: without the token
 
 
 class Webhooks:
@@ -100,7 +101,8 @@ class Webhooks:
             await self._verify(settings)
             return
         try:
-            request = _request(context, settings, self._wall_s())
+            token, login = _token(settings), _login(settings)
+            request = _request(context, settings, token, login, self._wall_s())
         except (OSError, ValueError) as error:  # a local file, which an operator can fix
             raise TryAgain(_describe_error(error)) from None
         body = request.body
@@ -109,18 +111,20 @@ class Webhooks:
                 f"the body has {len(body)} bytes; at most {settings['body_bytes_max']} are sent"
                 " (body_bytes_max). With gateway_url a receiver gets the address of an event"
             )
-        redacted = body.replace(request.secret, b"...") if request.secret else body
         # with placeholders, not the token
         headers = {**request.headers, **dict(settings["headers"])}
         context.exchange.append(
-            request_record.record_request(settings["url"], headers, redacted, context)
+            request_record.record_request(
+                settings["url"], headers, len(body), request.shown_body, context
+            )
         )
         sender = self._sender_for(settings)
         try:
             response = await sender.post(request.url, request.headers, body, _BODY_TIMEOUT_S)
         except NotSent as error:  # even if the guard refused: other nodes or a reload may allow it
-            raise TryAgain(str(error)) from None
-        context.exchange.append(request_record.with_response(context.exchange[-1], response))
+            raise TryAgain(Redactor(token, login).text(str(error))) from None
+        shown = Redactor(token, login).response(response)
+        context.exchange.append(request_record.with_response(context.exchange[-1], shown))
         directive = response.headers.get(_CONTROL_HEADER, "").strip().lower()
         is_gone = _disables_as_gone(response, settings)
         if (is_gone or directive == "disable") and not context.dry_run:
@@ -128,7 +132,7 @@ class Webhooks:
             await context.client.hooks.disable(context.handler, f"its receiver answered {cause}")
         if not response.is_success:
             raise _error_for_response(
-                response, settings, self._wall_s(), is_aborted=directive == "abort-message"
+                shown, settings, self._wall_s(), is_aborted=directive == "abort-message"
             )
 
     async def _verify(self, settings: Mapping[str, Any]) -> None:
@@ -137,16 +141,19 @@ class Webhooks:
             secret_files.secrets(settings, self._wall_s()),
             settings.get("endpoint_id", ""),
         )
-        url, headers = _target(settings, _token(settings), secret_files.template(settings))
+        token, login = _token(settings), _login(settings)
+        url, headers = _target(settings, token, login, secret_files.template(settings))
         sender, wall_s = self._sender_for(settings), self._wall_s
         if problem := await verification_problem(sender, url, keys, endpoint_id, headers, wall_s):
-            raise Refused(problem.replace(url, settings["url"]))  # hide the token in the URL
+            raise Refused(Redactor(token, login).text(problem.replace(url, settings["url"])))
 
 
-def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) -> _Request:
+def _request(
+    context: HookContext, settings: Mapping[str, Any], token: str, login: str, now_s: float
+) -> _Request:
     deliveries, cluster_id = context.deliveries, context.cluster_id
-    token, template = _token(settings), secret_files.template(settings)
-    url, headers = _target(settings, token, template)
+    template = secret_files.template(settings)
+    url, headers = _target(settings, token, login, template)
     if context.traceparent is not None and "traceparent" not in map(str.lower, headers):
         headers["traceparent"] = context.traceparent
     written = formats.format_content(deliveries, cluster_id, settings, template, token)
@@ -157,24 +164,30 @@ def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) ->
         written.body,
         settings.get("endpoint_id", ""),
     )
-    secret = token.encode() if TOKEN in (template or "") else b""
-    return _Request(url, {**headers, **written.headers, **signed}, written.body, secret)
+    shown = written
+    if context.dry_run and token:  # a template may escape or truncate it
+        shown = formats.format_content(deliveries, cluster_id, settings, template, HIDDEN)
+    return _Request(url, {**headers, **written.headers, **signed}, written.body, shown.body)
 
 
 def _token(settings: Mapping[str, Any]) -> str:
     return next(iter(secret_files.lines(settings, "token_file")), "")
 
 
+def _login(settings: Mapping[str, Any]) -> str:
+    return (secret_files.text(settings, "basic_auth_file") or "").strip()
+
+
 def _target(
-    settings: Mapping[str, Any], token: str, template: str | None
+    settings: Mapping[str, Any], token: str, login: str, template: str | None
 ) -> tuple[str, dict[str, str]]:
     """Return the URL and headers, with the receiver's credentials filled in."""
     url, given = settings["url"], dict(settings["headers"])
     headers = {name: text.replace(TOKEN, token) for name, text in given.items()}
     if token and not any(TOKEN in text for text in (url, template or "", *given.values())):
         headers["Authorization"] = f"Bearer {token}"
-    if login := secret_files.text(settings, "basic_auth_file"):
-        headers["Authorization"] = f"Basic {b64encode(login.strip().encode()).decode()}"
+    if login:
+        headers["Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
     return url.replace(TOKEN, token), headers
 
 

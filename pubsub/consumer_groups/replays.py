@@ -63,6 +63,7 @@ TABLES_BY_GROUP: Final = ("replays",)
 _OPTIONS: Final = ("pattern", "key", "rate_per_s")
 _SCAN_EVENTS: Final = 64  # read at a time before OUTLINED_SINCE, which decides where a step ends
 SUMMARIES_SINCE: Final = 4  # from this entry version a step scans summaries instead of events
+IMMEDIATE_SINCE: Final = 10  # from this one a replay of one event ends when it starts
 
 
 class Replay(NamedTuple):
@@ -102,6 +103,9 @@ def start(
 
     Both revisions are inclusive, and nil for `to_revision` means the newest. `options` is nil or a
     map with `pattern`, `key` and `rate_per_s`.
+
+    One event of an earlier entry is replayed at once. So the resends of webhooks, which all owners
+    may request, do not count towards the limit on running replays.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -117,7 +121,7 @@ def start(
     problem = _options_problem(options)
     if problem:
         return malformed(problem)
-    capacity_problem = _evict_oldest(apply.connection)
+    capacity_problem = _evict_oldest(apply)
     if capacity_problem is not None:
         return capacity_problem
     replay_id = int(apply.connection.execute("SELECT next_replay_id FROM replay_state").get or 1)
@@ -128,6 +132,8 @@ def start(
         apply.wall_ms, expand_meta(apply.meta)[0],
     )  # fmt: skip
     _store(apply.connection, replay)
+    if apply.version >= IMMEDIATE_SINCE and from_revision == last <= apply.base_revision:
+        step(apply, replay_id, 1)
     return replay_id
 
 
@@ -278,12 +284,15 @@ def _select_events_legacy(
     return wanted, next_revision
 
 
-def _evict_oldest(connection: apsw.Connection) -> Rejection | None:
-    """Delete the oldest ended replay if there are too many."""
+def _evict_oldest(apply: Apply) -> Rejection | None:
+    """Delete the oldest ended replay if there are too many, preferably that of a single event."""
+    connection = apply.connection
     if int(connection.execute("SELECT count(*) FROM replays").get) < REPLAYS_MAX:
         return None
     connection.execute(
-        "DELETE FROM replays WHERE id = (SELECT min(id) FROM replays WHERE state != 'running')"
+        "DELETE FROM replays WHERE id = (SELECT id FROM replays WHERE state != 'running'"
+        " ORDER BY ? AND from_revision != to_revision, id LIMIT 1)",
+        (apply.version >= IMMEDIATE_SINCE,),
     )
     if connection.changes():
         return None

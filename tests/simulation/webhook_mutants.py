@@ -154,8 +154,8 @@ WEBHOOK_MUTANTS = [
         edit(
             "a_lost_connection_is_final",
             sending.Webhooks.run,
-            "TryAgain(str(error))",
-            "Refused(str(error))",
+            "TryAgain(Redactor(",
+            "Refused(Redactor(",
         ),
         "gave up",
         pinned=WEBHOOKS,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler
 from itertools import count
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -22,6 +24,7 @@ from tests.waiting import until_sync
 NETWORKS = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\nowner_networks = ["127.0.0.1/32"]\n'
 URL = "http://127.0.0.1:9/unused"
 SECRET = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD"
+UNRESOLVABLE = "a." * 127 + "invalid"  # too long, so the resolver sends no query
 Connect = Callable[..., BlockingClient]
 
 
@@ -169,6 +172,49 @@ def test_open_networks_are_closed_to_owners(connect: Connect) -> None:
         for message in (created["warning"], created["problem"], tested["error"]):
             assert "owner_networks" in message
             assert "not a public address" not in message
+
+
+def test_a_blocked_host_looks_like_one_that_does_not_exist(connect: Connect) -> None:
+    """Otherwise an owner could find out which names the nodes can resolve."""
+
+    def messages(url: str) -> tuple[str, ...]:
+        created = p.webhooks.create(url, "p.>", verify=True)
+        return created["warning"], created["problem"], p.webhooks.test(created["webhook"])["error"]
+
+    with tenant(connect, "p") as p:
+        assert messages("https://127.0.0.2:9/") == messages(f"https://{UNRESOLVABLE}:9/")
+
+
+@pytest.mark.parametrize("settings", [{"template": "pagerduty"}, {"body": '"{token:9}"'}])
+def test_a_test_delivery_shows_no_token_in_its_body(
+    connect: Connect, settings: dict[str, Any]
+) -> None:
+    """JSON escapes some characters, and a placeholder may truncate."""
+    token = 's"é\\cret-key'
+    with connect("admin") as admin, tenant(connect, "n") as n, running_receiver() as to:
+        created = admin.webhooks.create(to.url, "n.>", {"token": token, **settings}, owner="n")
+        assert "cret" not in repr(n.webhooks.test(created["webhook"]))
+        assert b"cret" in to.received[0].body
+
+
+@pytest.mark.parametrize("settings", [{"token": 's"/cret-key'}, {"basic_auth": "ann:s/cret-key"}])
+def test_credentials_that_a_receiver_echoes_are_hidden(
+    connect: Connect, settings: dict[str, Any]
+) -> None:
+    """The owner reads the responses, but the credentials may be the operator's."""
+
+    def echo(handler: BaseHTTPRequestHandler) -> None:
+        sent = handler.headers["Authorization"]
+        body = f"{json.dumps(sent)} {quote(sent, safe='')}".encode()
+        responding(401, body, Echo=sent)(handler)
+
+    with connect("admin") as admin, tenant(connect, "o") as o, running_receiver(echo) as to:
+        tested = o.webhooks.test(
+            admin.webhooks.create(to.url, "o.>", settings, owner="o")["webhook"]
+        )
+    scheme = "Bearer" if "token" in settings else "Basic"
+    assert tested["answer"] == f'"{scheme} ..." {scheme}%20...'.encode()
+    assert tested["headers"]["echo"] == f"{scheme} ..."
 
 
 def test_an_operator_sets_an_owner_once(connect: Connect) -> None:

@@ -217,6 +217,18 @@ def test_the_number_of_replays_is_bounded(machine: SmallMachine) -> None:
     assert code(machine.do(replays.start, "g", 1, None, None)) == "limit_exceeded"
 
 
+def test_a_replay_of_one_event_ends_at_once(machine: SmallMachine) -> None:
+    """So the resends of one webhook owner cannot use up the replays, or evict a longer one."""
+    machine._apply.version = replays.IMMEDIATE_SINCE
+    longer = machine.do(replays.start, "g", 3, 4, {"pattern": "none"})
+    run(machine)
+    for _ in range(limits.REPLAYS_MAX + 1):
+        assert isinstance(machine.do(replays.start, "g", 2, 2, None), int)
+    assert replayed(machine) == [2] * (limits.REPLAYS_MAX + 1)
+    assert listed(machine, "id")[0] == (longer,)
+    assert listed(machine, "state") == [("done",)] * limits.REPLAYS_MAX
+
+
 def test_a_deleted_original_resolves_to_none(machine: SmallMachine) -> None:
     """A replay event resolves to None if retention has deleted the original."""
     machine.do(replays.start, "g", 1, 1, None)
