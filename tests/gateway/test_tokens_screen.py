@@ -85,6 +85,11 @@ def test_a_role_is_defined_and_removed(guarded: DashboardWithTokens) -> None:
     dashboard, page = guarded.dashboard, guarded.dashboard.page
     dashboard.open_screen("tokens", "Sign in")
     dashboard.sign_in(guarded.boss)
+    page.wait_for("developer")
+    page.set_viewport(375)
+    names = "[...document.querySelectorAll('tbody td:first-child a')]"
+    assert set(page.evaluate(f"{names}.map((each) => each.getClientRects().length)")) == {1}
+    page.set_viewport(1280)
     page.click("New role …")
     page.fill("Name", "support")
     page.fill("Grants", "observ")
