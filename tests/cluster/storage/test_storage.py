@@ -287,12 +287,11 @@ async def test_a_snapshot_becomes_the_state_of_a_peer(
 
 
 def add_free_pages(home: MemberStorage) -> int:
-    """Leave a megabyte of free pages in the state, as retention does, and return the file's
-    size."""
+    """Leave 4 MB of free pages in the state, as retention does, and return the file's size."""
     connection = home.storage.machine.connection
     home.storage.machine.commit()
     connection.execute("CREATE TABLE filler(data)").fetchall()
-    connection.execute("INSERT INTO filler VALUES(zeroblob(1000000))").fetchall()
+    connection.execute("INSERT INTO filler VALUES(zeroblob(4000000))").fetchall()
     connection.execute("DROP TABLE filler").fetchall()
     state.checkpoint(connection)
     return home.directory.state_path.stat().st_size
@@ -309,7 +308,7 @@ async def test_a_snapshot_has_no_free_pages(
     before = home.files()
     source = await snapshot_of(home)
     assert source is not None
-    assert source.size < size // 2
+    assert source.size < size // 4
     assert home.files() == before
     send(source, peer)
     source.close()

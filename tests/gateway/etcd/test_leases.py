@@ -22,7 +22,10 @@ def test_both_apis_see_the_same_lease(port: LivePort) -> None:
     assert (found["grantedTTL"], found["keys"]) == ("600", [b64encode(b"leased").decode()])
     assert {"ID": granted["ID"]} in port.etcd("lease/leases")["leases"]
     revoked_at = port.etcd("lease/revoke", ID=lease_id)["header"]["revision"]
-    assert int(revoked_at) > revision
+    # The node's own events may take revisions in between, so find the one of the deletion.
+    key = b64encode(b"leased").decode()
+    before, after = (port.etcd("kv/range", key=key, revision=int(revoked_at) + n) for n in (-1, 0))
+    assert (before["kvs"][0]["mod_revision"], after.get("kvs")) == (str(revision), None)
     assert port.etcd("maintenance/status")["header"]["revision"] == revoked_at
     assert port.client.get("leased") is None
     assert port.etcd("lease/timetolive", ID=lease_id)["TTL"] == "-1"
