@@ -17,7 +17,7 @@ TXN = 'value("app/a") = "1"\n\nput app/a 2\nput app/c 3\n\nget app/a\n\n'
 
 @pytest.mark.slow
 async def test_etcdctl(store: Store, tmp_path: Path) -> None:
-    """A watch, a lease, a lock and an election that began under one leader go on under the next."""
+    """A watch, a lease, a lock and an election that began under one leader survive its loss."""
     etcdctl = Etcdctl(store.urls, tmp_path)
     assert (await etcdctl("endpoint", "health", "--cluster")).count("is healthy") == 3
     members = (await etcdctl.json("member", "list"))["members"]

@@ -102,7 +102,7 @@ async def dead_letter_error(client: Client, handler: str) -> str:
         except Rejected:  # the node has just started, and the group does not exist yet
             return []
 
-    (letter,) = await until(ask, f"{handler} gives up")
+    (letter,) = await until(ask, f"{handler} has a dead letter")
     return str(letter["error"])
 
 

@@ -110,7 +110,7 @@ async def test_a_node_that_lost_entries_does_not_vote(tmp_path: Path, fault: str
         with trio.move_on_after(SILENCE_S):
             with pytest.raises((NoLeader, Timeout)):
                 await client.put("must not", b"x", timeout_ms=int(SILENCE_S * 2000))
-            raise AssertionError("answered sooner than it could be known that nobody votes")
+            raise AssertionError("it responded before it could know that it has no quorum")
         await cluster.start(other)
         await remove(client, "c")
         await add_learner(cluster, client, "c")

@@ -79,7 +79,7 @@ async def test_three_clusters_that_all_forward_to_each_other(tmp_path: Path) -> 
 
         await until(are_there, "all events everywhere")
         for _ in clients:  # the last copies may still be in flight
-            await until(is_idle, "nothing is under way")
+            await until(is_idle, "nothing is in flight")
         for client in clients:
             assert sorted(map(int, await payloads(client))) == list(range(60))
 

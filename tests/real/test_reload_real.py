@@ -77,7 +77,7 @@ async def publishing(client: Client, published: list[int], stop: trio.Event) -> 
 
 
 async def logged(cluster: RealCluster, label: str, what: str, times: int = 1) -> None:
-    """Wait until a node has logged a text `times` times."""
+    """Wait until a node has logged a string `times` times."""
 
     async def ask() -> bool:
         return cluster.nodes[label].log().count(what) >= times
@@ -142,7 +142,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
                 found: list[dict[str, str]] = (await other.hooks.settings())["load_problems"]
                 return found
 
-        (problem,) = await until(refused, "another node tells of it")
+        (problem,) = await until(refused, "another node reports it")
         assert (problem["node"], problem["name"]) == (node.name, str(node.file))
         assert "patern: unknown key; did you mean" in problem["problem"]
         (tmp_path / "mine.py").write_text("this is no Python")

@@ -83,7 +83,7 @@ async def test_a_busy_client_recovers_with_its_cluster(tmp_path: Path) -> None:
             await until(are_written, "the first puts are answered")
             await cluster.kill(*others)
             goal = started + MANY
-            await until(are_started, "more puts wait than get a number at once")
+            await until(are_started, "more puts are waiting than can have a sequence number")
             await cluster.start(*others)
             await other.put("other", b"")
             await until(are_written, "what waited is written")

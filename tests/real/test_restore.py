@@ -243,7 +243,7 @@ def get(port: int, path: str, last_id: str | None = None) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-async def test_readers_of_the_lost_history_are_told(tmp_path: Path) -> None:
+async def test_readers_of_the_lost_history_are_notified(tmp_path: Path) -> None:
     """Others read across the gap. A client also notices if revisions are used again."""
     (port,), file = free_port_numbers(1), tmp_path / "backup"
     cluster = RealCluster(tmp_path, "a", settings=f'[gateway]\nlisten = "{HOST}:{port}"\n')
@@ -277,7 +277,7 @@ async def test_readers_of_the_lost_history_are_told(tmp_path: Path) -> None:
             ("/events/stream", f"0{lost}", 410),
         ):
 
-            async def is_told(
+            async def is_notified(
                 path: str = path, last: str | None = last_id, code: int = status
             ) -> bool:
                 try:
@@ -286,4 +286,4 @@ async def test_readers_of_the_lost_history_are_told(tmp_path: Path) -> None:
                     return False
                 return found == code and "history_changed" in body
 
-            await until(is_told, path)
+            await until(is_notified, path)

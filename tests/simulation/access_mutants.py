@@ -62,7 +62,7 @@ def certificates_are_never_revoked(patch: pytest.MonkeyPatch) -> None:
 
 
 def revocations_keep_the_fingerprints(patch: pytest.MonkeyPatch) -> None:
-    """What a lagging node has admitted is served although the certificate is revoked by then."""
+    """A request that a lagging node admitted is served although its certificate is now revoked."""
     queries = [each for each in fingerprints._SHARED_QUERIES if "revocations" not in each]
     patch.setattr(fingerprints, "_SHARED_QUERIES", queries)
 

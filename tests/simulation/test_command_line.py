@@ -101,7 +101,7 @@ def test_bad_input_is_refused_with_words(
 
 
 def test_shrinking_leaves_only_the_faults_that_are_needed() -> None:
-    """Of twenty strikes two together break the promise; another failure does not count."""
+    """Two of twenty faults together cause the violation. A different failure does not count."""
     needed = {3, 17}
     runs = 0
 

@@ -11,7 +11,7 @@ from simulation.node.links import Links
 
 
 def test_a_receive_that_is_cancelled_loses_nothing() -> None:
-    """A node that was frozen past a deadline of its own hears all the same what came meanwhile."""
+    """A node that was frozen past one of its deadlines still receives the data sent meanwhile."""
 
     async def main() -> bytes:
         near, far = Links(Random(0), Scheduler(), (0.0, 0.0)).pair("a", "b")

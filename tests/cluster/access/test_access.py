@@ -89,7 +89,7 @@ def test_token_is_valid_until_it_expires(driver: Driver) -> None:
     assert expire(driver) == 0
     driver.wall_ms += 1
     driver.do("put", "k", b"")
-    assert not accepts(driver, FIRST), "before anybody says so"
+    assert not accepts(driver, FIRST), "even before the expiry is applied"
     before = access_state.changes(driver.connection)
     assert expire(driver) == 1
     assert access_state.changes(driver.connection) > before, "who keeps the standing hears of it"

@@ -339,5 +339,5 @@ def test_deleting_a_prefix_needs_confirmation(endpoint: str) -> None:
 
 
 def test_transferring_to_the_leader_does_nothing(endpoint: str) -> None:
-    """The output says so."""
+    """The output reports that."""
     assert _run_at(endpoint, "leader", "transfer", "solo").out == "solo is already the leader\n"

@@ -94,7 +94,7 @@ def test_a_deleted_range_is_bounded() -> None:
     ],
 )
 def test_only_costly_transactions_get_an_entry_each(args: list[Any], is_heavy: bool) -> None:
-    """Those of Kubernetes share entries. Kept values could add up to more than SQLite stores."""
+    """Kubernetes' transactions may share an entry, but kept values could exceed SQLite's limit."""
     for call in ("etcd.txn", args), (WITH_VERDICT, [1, [], [], "etcd.txn", args]):
         assert reads_rows(pack(1, 1, *call)) is is_heavy
 

@@ -29,7 +29,7 @@ from tests.real.proof_soak.features import FEATURES
 from tests.real.proof_soak.resources import Sample
 from tests.real.proof_soak.site import Site, open_site
 
-JUDGED_MINUTES_MIN: Final = 30
+GROWTH_MINUTES_MIN: Final = 30
 SAMPLE_INTERVAL_S: Final = 10
 USE_TIMEOUT_S: Final = 180
 ADMINISTRATION_ROUNDS: Final = 12
@@ -136,9 +136,9 @@ class Soak:
                 f"{first.threads:>5.0f} ->{last.threads:>4.0f}"
                 f"{len({each.pid for each in samples}) - 1:>10}"
             )
-            if grown and self.minutes >= JUDGED_MINUTES_MIN:
+            if grown and self.minutes >= GROWTH_MINUTES_MIN:
                 problems.append(f"{label}: {' and '.join(grown)} grew")
-        if self.minutes < JUDGED_MINUTES_MIN:
+        if self.minutes < GROWTH_MINUTES_MIN:
             print("the run is too short to judge growth")
         return problems
 
