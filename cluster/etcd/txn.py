@@ -7,6 +7,7 @@ Each change is an ordinary event, and all of them share one revision in the key 
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 from cluster.etcd import history, items, keys, ranges
@@ -16,6 +17,7 @@ from cluster.limits import (
     ETCD_DELETED_KEYS_MAX,
     ETCD_ENTRY_EVENT_BYTES_MAX,
     ETCD_TXN_BYTES_MAX,
+    INTEGER_MAX,
     TXN_RESULT_BYTES_MAX,
     TXN_ROWS_MAX,
 )
@@ -119,12 +121,16 @@ class _Transaction:
             self._charge_range(key, end, 0)
         if target == "value":
             self._spend(0, ranges.value_bytes(connection, key, end))
-        query = f"SELECT {ranges.COLUMNS[target]} FROM kv WHERE {keys.condition(key, end)}"
-        rows: list[Any] = connection.execute(query, keys.bindings(key, end)).fetchall()
-        if not rows and target == "value":
-            return False
-        compare = items.OPERATORS[operator]
-        return all(compare(found, operand) for (found,) in rows or [(0,)])
+        elif operand > INTEGER_MAX:
+            operand = inf  # SQLite has no such integer
+        holds = connection.execute(
+            f"SELECT min({ranges.COLUMNS[target]} {operator} :operand) FROM kv"
+            f" WHERE {keys.condition(key, end)}",
+            {**keys.bindings(key, end), "operand": operand},
+        ).get
+        if holds is None:
+            holds = target != "value" and items.OPERATORS[operator](0, operand)
+        return bool(holds)
 
     def _check_put(self, put: list[Any], is_alone: bool) -> None:
         """Check what etcd checks before any write. `kv.store` suffices for a single plain put."""
@@ -183,7 +189,7 @@ class _Transaction:
         )
         self._spend(steps, sum(row[1] for row in rows))
         previous = self._read(key, end, ranges.Options())[0] if prev_kv and rows else []
-        kv.remove_all(self._apply, [row[0] for row in rows])
+        kv.remove_all(self._apply, keys.condition(key, end), keys.bindings(key, end))
         return [self._history.head, len(rows), previous]
 
     def _range(self, key: bytes, end: bytes, given: Any) -> list[Any]:

@@ -15,7 +15,7 @@ While the key history is on, each change is also recorded there (cluster/etcd/hi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -346,12 +346,13 @@ def remove(
     return revision
 
 
-def remove_all(apply: Entry, keys: Sequence[str]) -> None:
-    """Delete stored keys, at half the cost of `remove`. An expired one gets its expiry event."""
-    execute_many = apply.connection.executemany
-    rows: list[Any] = execute_many(_SELECT_STORED, zip(keys)).fetchall()
-    execute_many("DELETE FROM kv WHERE id = ?", [row[:1] for row in rows])
-    for key, row in zip(keys, rows, strict=True):
+def remove_all(apply: Entry, condition: str, bindings: Mapping[str, Any]) -> None:
+    """Delete the keys that meet an SQL condition, in key order. An expired one gets its expiry
+    event."""
+    query = f"SELECT key, {_STORED_COLUMNS}, value FROM kv WHERE {condition} ORDER BY key"
+    rows = apply.execute(query, bindings).fetchall()
+    apply.execute(f"DELETE FROM kv WHERE {condition}", bindings)
+    for key, *row in rows:
         row_id, _, revision, version, expires_ms, lease, _ = row
         _record_delete(apply, key, row)
         apply.rows.pop(key, None)

@@ -68,6 +68,7 @@ class GatewaySupervisor:
             )
         self._problem: str | None = _STARTING  # why it is not serving
         self._stopping = trio.CancelScope()
+        self._sleep = trio.CancelScope()
 
     @property
     def is_up(self) -> bool:
@@ -90,6 +91,10 @@ class GatewaySupervisor:
             detail = f"the {self.title} does not run: {self._problem}"
             remedy = f"Check [{self.section}] in the configuration file."
             yield Finding("gateway", "problem", detail, remedy)
+
+    def update_soon(self) -> None:
+        """Check the updates without waiting for the next poll."""
+        self._sleep.cancel()
 
     def stop(self) -> None:
         """Have the gateway end its streams and exit. `run` returns soon, once it has."""
@@ -153,7 +158,8 @@ class GatewaySupervisor:
                     if update not in sent:
                         await stream.send_all(json.dumps(update).encode() + b"\n")
                 sent = updates
-                await trio.sleep(self.poll_interval_s)
+                with trio.move_on_after(self.poll_interval_s) as self._sleep:
+                    await trio.sleep_forever()
 
     def _updates(self) -> list[Any]:
         """Return what the gateway must know: the addresses of the other nodes."""

@@ -220,6 +220,7 @@ class Node:
             await self.peering.find_cluster()
         raft_log, storage, engine = self.replica.open(self.transport, self._make_core)
         self.replica.on_tick.append(self.peering.sync_members)
+        self.replica.on_leader.append(self.etcd_port.update_soon)  # a Put's header has its term
         self.peering.engine = engine
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
         self.peering.administration = administration = Administration(

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 
 from cluster.errors import Malformed, Rejected
+from cluster.etcd.keys import as_text
 from cluster.gateway.etcd import errors
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
@@ -68,20 +69,29 @@ async def range_(call: Call, request: pb.Message) -> pb.Message:
 
 
 async def put(call: Call, request: pb.Message) -> pb.Message:
-    """Write a key. Hot path."""
-    revision, term, _, ((_, previous),) = await _transact(call, request, [[], [_put(request)]])
+    """Write a key. Hot path.
+
+    A plain put is the native one, so that concurrent calls reach the log as one series.
+    """
+    _, key, value, lease, prev_kv = item = _put(request)
+    is_plain = value is not None and lease is not None and lease >= 0 and not prev_kv
+    if is_plain and call.view.problem is None and (name := as_text(key)):  # else it may be off
+        revision = await _write(call, request, "put", [name, value, None, None, lease or None])
+        return pb.PutResponse(header=call.header_fields(revision))
+    revision, term, _, ((_, previous),) = await _write(call, request, "etcd.txn", [[], [item]])
     header = call.header_fields(revision, term)
     return pb.PutResponse(header=header, prev_kv=previous and _fields(previous))
 
 
 async def delete_range(call: Call, request: pb.Message) -> pb.Message:
-    revision, term, _, (result,) = await _transact(call, request, [[], [_delete(request)]])
+    arguments = [[], [_delete(request)]]
+    revision, term, _, (result,) = await _write(call, request, "etcd.txn", arguments)
     return pb.DeleteRangeResponse(header=call.header(revision, term), **_deleted(result))
 
 
 async def txn(call: Call, request: pb.Message) -> pb.Message:
     arguments = _branches(request)
-    revision, term, succeeded, results = await _transact(call, request, arguments)
+    revision, term, succeeded, results = await _write(call, request, "etcd.txn", arguments)
     outcome = _outcome(arguments, succeeded, results)
     return pb.TxnResponse(header=call.header_fields(revision, term), **outcome)
 
@@ -91,10 +101,10 @@ async def compact(call: Call, request: pb.Message) -> pb.Message:
     return pb.CompactionResponse(header=call.header(revision, term))
 
 
-async def _transact(call: Call, request: pb.Message, arguments: list[Any]) -> Any:
+def _write(call: Call, request: pb.Message, name: str, arguments: list[Any]) -> Awaitable[Any]:
     if call.reserved_bytes and request.ByteSize() > WRITE_BYTES_MAX:  # small ones reserve nothing
         raise EtcdError(*errors.REQUEST_TOO_LARGE)
-    return await call.client.request("etcd.txn", arguments)
+    return call.client.request(name, arguments)
 
 
 def _range_options(request: pb.Message) -> dict[str, Any] | None:

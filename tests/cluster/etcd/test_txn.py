@@ -55,6 +55,14 @@ def test_a_rejected_transaction_changes_nothing(items: list[Any], reason: str) -
     assert (driver.rows(), driver.machine.etcd_bounds) == before
 
 
+def test_an_operand_may_exceed_the_integers_of_sqlite() -> None:
+    """msgpack carries one bit more."""
+    driver = with_history()
+    driver.do("put", "k", b"")
+    compares = ([[b"k", b"", "mod", operator, 2**64 - 1]] for operator in ("<", "!=", "=", ">"))
+    assert [driver.do("etcd.txn", each, [])[2] for each in compares] == [True, True, False, False]
+
+
 def test_both_branches_may_put_one_key() -> None:
     """Only one of them runs."""
     assert with_history().do("etcd.txn", [], [nested(put(b"k"), failure=[put(b"k")])])[2]

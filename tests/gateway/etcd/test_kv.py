@@ -10,7 +10,7 @@ import pytest
 
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.kv import WRITE_BYTES_MAX
-from tests.gateway.etcd.grpc_client import GrpcClient
+from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import LivePort
 
 
@@ -40,6 +40,25 @@ def test_both_apis_see_the_same_keys(port: LivePort, grpc: GrpcClient) -> None:
     gone = port.etcd("kv/deleterange", key=b64("same/"), rangeEnd=b64("same0"), prev_kv=True)
     assert (gone["deleted"], gone["prev_kvs"]) == ("1", found["kvs"])
     assert [*port.etcd("kv/range", key=b64("same/k"))] == ["header"]
+
+
+def test_concurrent_puts_have_their_own_outcomes(port: LivePort, grpc: GrpcClient) -> None:
+    """They share an operation of the log, but neither a revision nor an error."""
+    requests = [pb.PutRequest(key=b"many/%d" % (n % 20), value=b"%d" % n) for n in range(40)]
+    requests[7].lease, requests[8].key = 404, b"many/\xff"
+    streams = [grpc.open("KV/Put") for _ in requests]
+    for stream, request in zip(streams, requests, strict=True):
+        grpc.h2.send_data(stream, framed(request), end_stream=True)
+    grpc.flush()
+    assert grpc.status(streams[7]) == (5, "etcdserver: requested lease not found")
+    assert grpc.status(streams[8])[0] == 3
+    del streams[7:9], requests[7:9]
+    headers = [grpc.receive(stream, pb.PutResponse).header for stream in streams]
+    assert len({header.revision for header in headers}) == len(requests)
+    for header, request in zip(headers, requests, strict=True):
+        found = grpc.call("KV/Range", pb.RangeRequest(key=request.key, revision=header.revision))
+        assert (found.kvs[0].mod_revision, found.kvs[0].value) == (header.revision, request.value)
+        assert header.raft_term == found.header.raft_term
 
 
 def test_nested_transaction_has_one_revision(port: LivePort) -> None:
