@@ -129,7 +129,7 @@ class CompetingIntake:
             nursery.start_soon(self._run_settles)
             nursery.start_soon(self._extend_leases)
 
-    # --- Holder ---
+    # --- DeliveryOwner ---
 
     def is_valid(self, delivery: Delivery) -> bool:
         """See `DeliveryOwner`."""

@@ -75,7 +75,7 @@ class Consumer:
         ttl_ms: int | None = None,
     ) -> None:
         if prefetch is not None and not (isinstance(prefetch, int) and prefetch >= 1):
-            raise Malformed(f"prefetch: from 1 on, got {prefetch!r}")
+            raise Malformed(f"prefetch: expected a positive integer, got {prefetch!r}")
         self.group = group
         self.member = member or f"client-{requesting.random.getrandbits(48):012x}"
         self.lost = 0  # how often the session was lost
@@ -365,7 +365,7 @@ class Consumer:
         try:
             await self._requesting.request("group.leave", [self.member, self.group])
         except TremulaError:
-            pass  # The session expires by itself.
+            pass  # The session will expire.
 
     def _renew(self, sent_at: float) -> None:
         self._lease.renew(sent_at)

@@ -26,15 +26,15 @@ WINDOW_BYTES: Final = 256 * 1024
 """How much a node may send ahead of the listener. One operation is delivered whole, even if it is
 larger."""
 PROGRESS_REQUESTS_MAX: Final = 16
-"""Unanswered requests for progress. Further ones share a response."""
+"""Pending requests for progress. Further ones share a response."""
 _TEMPORARY: Final = (Stopping, NoLeader, NotLeader, Overloaded, Timeout)
 
 
 class Listener(Protocol):
-    """Receives what happens on a stream, in order."""
+    """Receives the messages of a stream, in order."""
 
     def on_created(self, watch: Watch, revision: int) -> None:
-        """Handle that a node has accepted a watch, at its current revision."""
+        """Handle a watch that a node has accepted. `revision` is the node's current one."""
 
     def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
         """Handle whole operations up to `revision`, and call `release(size)` later.
@@ -91,7 +91,7 @@ class WatchStream:
         self._accepted: dict[int, Watch] = {}  # on the current link, by request id
         self._link: Link | None = None
         self._id = 0
-        self._credits = 0  # that the node has, or has used for messages in flight
+        self._credits = 0  # granted to the node: unused, or used for messages in flight
         self._unreleased = 0
         self._partial: list[Any] = []  # the first messages of a large operation
         self._partial_size = 0

@@ -167,7 +167,7 @@ class PartitionedIntake:
             with trio.CancelScope(deadline=due):
                 await self._work.wait()
 
-    # --- Holder ---
+    # --- DeliveryOwner ---
 
     def is_valid(self, delivery: Delivery) -> bool:
         """See `DeliveryOwner`."""

@@ -1,4 +1,4 @@
-"""Tell the cluster whether this node has the etcd port, which switches the key history on."""
+"""Declare to the cluster whether this node has the etcd port, which enables the key history."""
 
 from __future__ import annotations
 

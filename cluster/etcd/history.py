@@ -8,7 +8,8 @@ A row of the history has the value that its change replaced. The value that it w
 that replaced it, or still in `kv`. There is no index by key: it would cost each put a random page.
 
 The history is recorded while a member of the cluster has the etcd port. It is complete from its
-floor on, and the leader deletes older rows in slices.
+*floor* (the compaction revision) to its *head* (the newest change), and the leader deletes older
+rows in slices.
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ def restart(connection: apsw.Connection, revision: int) -> None:
 
 
 class Entry(Protocol):
-    """What the recorder uses of the entry that is being applied."""
+    """The entry that is being applied, as the recorder uses it."""
 
     operation: int
     steady_ms: int

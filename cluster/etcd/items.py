@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from operator import eq, gt, lt, ne
 from typing import Any, Final
 
+from cluster.etcd.keys import as_text
 from cluster.limits import (
     ETCD_TXN_LIST_MAX,
     ETCD_TXN_PARTS_MAX,
@@ -135,9 +136,7 @@ def _put_problem(key: bytes, value: bytes | None, lease: int | None) -> Rejectio
         return Rejection("limit_exceeded", f"put: a value has at most {VALUE_BYTES_MAX} bytes")
     if lease is not None and (lease.__class__ is not int or lease > INTEGER_MAX):
         return malformed("put: the lease must be a signed 64-bit integer")
-    try:
-        key.decode()
-    except UnicodeDecodeError:
+    if as_text(key) is None:
         return Rejection("invalid_key", "put: the key must be valid UTF-8")
     return None
 

@@ -132,7 +132,7 @@ def next_trim(connection: apsw.Connection) -> int | None:
 
 
 def trim(apply: Entry, up_to_steady_ms: Any) -> int | Rejection:
-    """Apply `etcd.trim`: compact what is too old or too much, and delete a slice of the rows below
+    """Apply `etcd.trim`: compact to the age and size limits, and delete a slice of the rows below
     the floor. Return how many were deleted."""
     if not is_count(up_to_steady_ms):
         return malformed("etcd.trim: expected a time")
@@ -162,7 +162,7 @@ def trim(apply: Entry, up_to_steady_ms: Any) -> int | Rejection:
         given,
     ).get
     if count:
-        # A put's shared revision is needed as long as a row or a key names it.
+        # A put's shared revision is needed as long as a row or a key refers to it.
         execute(
             "DELETE FROM key_shared_revisions WHERE EXISTS (SELECT 1 FROM key_shared_revisions)"
             " AND revision IN (SELECT old_mod FROM key_history WHERE revision <= ?1"

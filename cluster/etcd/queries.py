@@ -16,11 +16,11 @@ from pubsub.rejection import Rejection
 
 PASSED_ROWS_MAX: Final = 5_000
 COUNTED_KEYS_MAX: Final = 50_000
-"""A page that passes more rows, or counts more keys in the index, is read in a thread."""
+"""A page that scans more rows, or counts more keys in the index, is read in a thread."""
 
 
 def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:
-    """Serve `etcd.range`: one key at once, and anything else in its turn. Hot path."""
+    """Serve `etcd.range`: read a single key immediately, and queue anything else. Hot path."""
     options = ranges.Options.parse(given)
     if isinstance(options, Rejection):
         return options

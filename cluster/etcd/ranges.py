@@ -71,7 +71,7 @@ class Options(NamedTuple):
             and (type(value) is not int or value <= INTEGER_MAX)
             for name, value in given.items()
         ):
-            return malformed(f"range: the options are {', '.join(cls._fields)}, each with its type")
+            return malformed(f"range: unknown option or wrong type; use {', '.join(cls._fields)}")
         options = cls(**{name: each for name, each in given.items() if not _is_negative(each)})
         if options.sort not in _SORTS:
             return malformed(f"range: sort is one of {', '.join(_SORTS)}")
@@ -116,7 +116,7 @@ def count_keys(connection: apsw.Connection, key: bytes, end: bytes, limit: int) 
 
 
 def count_later(connection: apsw.Connection, revision: int, limit: int) -> int:
-    """Count the changes that a read at `revision` passes, up to `limit` + 1."""
+    """Count the changes that a read at `revision` scans, up to `limit` + 1."""
     query = "SELECT count(*) FROM (SELECT 1 FROM key_history WHERE revision > ? LIMIT ? + 1)"
     return int(connection.execute(query, (revision, limit)).get) if revision else 0
 
@@ -142,7 +142,7 @@ def read(
 ) -> Page | Rejection:
     """Read a page, which always includes its first key. `options.revision` is 0 or in bounds.
 
-    It passes the keys of the range, and all changes after the revision.
+    It scans the keys of the range, and all changes after the revision.
     """
     in_range, is_past = keys.condition(key, end), options.revision > 0
     given = {**options._asdict(), **keys.bindings(key, end)}

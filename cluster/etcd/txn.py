@@ -27,7 +27,7 @@ from cluster.machine.entry import Entry
 from pubsub.rejection import Rejection
 
 # A step is about a microsecond.
-_PASSED_STEPS: Final = 2  # a row that a compare or a range passes
+_PASSED_STEPS: Final = 2  # a row that a compare or a range scans
 _RETURNED_STEPS: Final = 5
 _DELETED_STEPS: Final = 8  # plus one for every 32 bytes of its key
 _LEASED_STEPS: Final = 16
@@ -35,7 +35,7 @@ _CONTENDER_STEPS: Final = 80
 _STEPS_MAX: Final = ETCD_DELETED_KEYS_MAX * _DELETED_STEPS
 _TOO_COSTLY: Final = Rejection(
     "limit_exceeded",
-    "etcd.txn: it compares, reads or deletes too many keys or bytes at once; use smaller ranges",
+    "etcd.txn: it compares, reads or deletes too many keys or bytes; use smaller ranges",
 )
 _NOTHING_TO_KEEP: Final = Rejection("key_not_found", "put: there is no value or lease to keep")
 _ENTRY_IS_FULL: Final = Rejection("try_again", "its log entry has too many large events: try again")

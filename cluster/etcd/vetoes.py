@@ -1,4 +1,4 @@
-"""What veto rules see of `etcd.txn`: a native put or delete for each key that it may change.
+"""Present `etcd.txn` to veto rules as a native put or delete for each key that it may change.
 
 The keys of a deleted range and the value or expiry that a put keeps come from the state, so the
 verdict holds only while that state does.
@@ -18,7 +18,7 @@ from hooks.vetoes.rule import Operation, Rule
 from pubsub.wall_clock import OFFSET
 
 ANY_NEW_KEY: Final = ""
-"""In the keys that a verdict names: no key may be created in a deleted range after its revision."""
+"""Listed among a verdict's keys, it voids the verdict if a deleted range gets a new key."""
 
 
 class KeptExpiry(NamedTuple):

@@ -1,7 +1,7 @@
 """Serve `etcd.watches`: a stream of watches that share one window of credits.
 
 Credits are bytes, so a client that does not read costs one window however many watches it has.
-docs/reference/protocol.md describes the messages.
+docs/reference/protocol-etcd-watches.md describes the messages.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CREDIT_BYTES_MAX: Final = 1 << 20
 """Also the size at which a message is cut, so that a large operation takes many turns."""
 CHANGE_OVERHEAD_BYTES: Final = 128
 READ_COST_ROWS: Final = 8
-"""What a read of the history counts as, in addition to its rows."""
+"""The fixed cost of one read of the history, in addition to its rows."""
 ALL_WATCHES: Final = 0
 
 

@@ -148,9 +148,8 @@ class ClusterClock:
     def follow(self, steady_ms: int, now: float, term: int, elapsed_ms: int = 0) -> None:
         """Record the clocks that the leader reports. Older releases report no elapsed clock."""
         self._elapsed = elapsed_ms
-        self._followed = steady_ms - self._local_ms(
-            now
-        )  # a delayed report is too low, which is safe
+        # A delayed report is too low, which is safe.
+        self._followed = steady_ms - self._local_ms(now)
         self._followed_term = term
 
     @property

@@ -22,8 +22,8 @@ STREAM_S = 0.003
 """If entries arrive at least this often, a notice waits for the next one, for up to twice the last
 interval."""
 DEFER_S = 0.006
-"""In such a stream, peers that the majority does not need get several entries at once, this late at
-most. They are spared most messages and fsyncs, and the leader their replies."""
+"""In such a stream, entries for peers that the majority does not need are batched for up to this
+long. That saves those peers most messages and fsyncs, and the leader most replies."""
 DEFERRED_ENTRIES_MAX = 32
 """A peer that lacks more entries is catching up, and never waits."""
 

@@ -120,9 +120,8 @@ def describe_group(
     if described is None:
         raise unknown_group_error(connection, group)
     (found,) = with_lag(connection, open_index, [described])
-    stores_failures = (
-        state.entry_version(connection) >= REPORTED_SINCE
-    )  # for members that know them
+    # Members then send the failure history with a dead letter.
+    stores_failures = state.entry_version(connection) >= REPORTED_SINCE
     return found | {"revision": log.last_revision(connection), "tells_failures": stores_failures}
 
 

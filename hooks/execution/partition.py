@@ -7,7 +7,7 @@ The states of an in-flight event:
     HELD      may not start yet (`HoldReason` has the reason)      -> READY
     RUNNING   an attempt is running                          -> FINISHED, WAITING, READY, QUEUED
     WAITING   failed, to be retried after a backoff          -> READY
-    FINISHED  completed or failed for good, no checkpoint    -> GONE
+    FINISHED  completed or finally failed, no checkpoint     -> GONE
     GONE      checkpointed, lost with its partition, or left to the partition's next owner
 
 A coalesced event goes from QUEUED, READY or HELD to FINISHED. The newer event of its key takes over
@@ -67,9 +67,9 @@ class Item:
         "stop",
     )
 
-    error: str | None = None  # set if the event failed for good
+    error: str | None = None  # set if the event failed permanently
     failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
-    skipped = False  # failed for good, without a dead letter
+    skipped = False  # failed permanently, without a dead letter
     replaced_by: int | None = None  # the revision that replaced this event
     failure: Failed | None = None  # set if its filter could not be evaluated
     held: HoldReason | None = None  # why it is held, or was last held

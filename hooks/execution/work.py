@@ -364,8 +364,8 @@ class HandlerWork:
     def is_done(self, delivery: Delivery) -> bool | None:
         """Return whether this handler is done with an event, or None if another node owns it.
 
-        An event is done if it was handled, failed for good or does not match, and its effects are
-        applied.
+        An event is done if it was handled, failed permanently or does not match, and its effects
+        are applied.
         """
         number = partition_of(delivery.order_key, self._partition_count)
         partition = self.partitions.get(number)

@@ -37,7 +37,7 @@ def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
         detail = f'"{handler}" cannot be enabled until its receiver is verified'
         return Rejection("webhook_unverified", f"{detail}: run `cluster webhook enable`")
     own_groups = handler_groups.of_handler(apply.connection, handler)
-    abandoned.take_back(apply, handler)
+    abandoned.protect_again(apply, handler)
     if start is not None:
         used = [group for group in own_groups if handler_groups.matches_scope(group, known.scope)]
         if not used:

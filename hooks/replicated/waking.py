@@ -1,6 +1,6 @@
 """Wake the sleeping groups that the events of an entry are for (`consumer_groups.sleeping`).
 
-This may wake a group in vain, because filters and `publish_topics` are not consulted.
+This may wake a group needlessly, because filters and `publish_topics` are not consulted.
 """
 
 from typing import Final
@@ -15,7 +15,7 @@ from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.events import topic_name
 
 _INDIRECT: Final = frozenset((*ADDRESSED, TRIGGER_TOPIC))
-"""The topics of events whose data says who gets them."""
+"""The topics of events whose data names their recipient."""
 
 
 def wake_for(apply: Apply, batch: log.Batch) -> None:

@@ -1,4 +1,4 @@
-"""Stop retention from waiting for webhooks that have been disabled for long, and report the gap.
+"""Stop retention from waiting for webhooks that have been disabled too long, and report the gap.
 
     webhook.abandon [steady_ms, names]   -> how many groups it has abandoned
 
@@ -76,7 +76,7 @@ def abandon(apply: Apply, steady_ms: Any, names: Any = ()) -> int | Rejection:
     return len(found)
 
 
-def take_back(apply: Apply, handler: str) -> None:
+def protect_again(apply: Apply, handler: str) -> None:
     """Make retention wait for a handler again. Call it before enabling moves its position."""
     connection = apply.connection
     used = handler_groups.usage(connection, handler, handler_groups.of_handler(connection, handler))

@@ -32,7 +32,7 @@ DESCRIPTORS_WANTED: Final = 32_768
 """Open files of the handler host: enough for every webhook to hang at the same time."""
 _DESCRIPTORS_RESERVED: Final = 128  # for files and other handlers
 _LOOKUPS_MAX: Final = 2_048
-"""Threads for DNS queries. With trio's default of 40, a few silent name servers block all."""
+"""Threads for DNS queries. With trio's default of 40, a few hung queries would block the rest."""
 
 
 def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhooks:

@@ -57,9 +57,9 @@ from pubsub.topics import did_you_mean, validate_name
 UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
 """The stored reason for which an unverified webhook is disabled."""
 IDEMPOTENT_SINCE: Final = 10
-"""The entry version from which on an identical definition keeps the webhook's version."""
+"""From this entry version, an identical definition keeps the webhook's version."""
 SCOPE_CHANGES_SINCE: Final = 10
-"""The entry version from which on retention does not wait for the groups of an earlier scope."""
+"""From this entry version, retention does not wait for the groups of an earlier scope."""
 
 SCHEMA: Final = f"""{owners.SCHEMA}
 CREATE TABLE IF NOT EXISTS endpoints(
@@ -318,7 +318,10 @@ def _owner_refusal(
         detail = f"an owner can create at most {OWNER_WEBHOOKS_MAX} webhooks: delete one first"
         return Rejection("limit_exceeded", detail)
     if is_by_owner and sleeping.count(connection) >= WEBHOOKS_MAX - OPERATOR_WEBHOOKS_RESERVED:
-        return Rejection("limit_exceeded", "only an operator can create more webhooks: ask one")
+        return Rejection(
+            "limit_exceeded",
+            "the remaining webhooks are reserved: only an operator can create them",
+        )
     return None
 
 

@@ -50,7 +50,7 @@ CREATE TABLE IF NOT EXISTS group_leavers(
 """
 TABLES_BY_GROUP: Final = ("group_moves", "group_leavers")
 SLICED_SINCE: Final = 4
-"""The entry version from which on a member leaves a bounded number of groups at once."""
+"""From this entry version, a member leaves a bounded number of groups per operation."""
 SLICED_BY_PARTITIONS_SINCE: Final = 10
 REASSIGNED_PARTITIONS_MAX: Final = 4_096
 """Partitions of the groups that members leave in one command: about 30 ms."""

@@ -5,7 +5,7 @@
     WOKEN    none             just before the first new event  ACTIVE (a join, seek or skip)
     ACTIVE   as in any group  that of its partitions           ASLEEP (its last member leaves)
 
-Only groups that their owner has enrolled take part. Both transitions are decided in apply, so no
+Only *enrolled* groups (those of stored webhooks) can sleep. Apply decides every transition, so no
 member has to be trusted or alive. A group falls asleep only if its floors have passed the newest
 event for it, and it is woken by the same entry that appends the next one.
 """
@@ -36,7 +36,7 @@ CREATE TABLE IF NOT EXISTS sleeper_patterns(
 ) STRICT, WITHOUT ROWID;
 """
 SINCE: Final = 10
-"""The entry version from which on groups may be enrolled."""
+"""From this entry version, groups may be enrolled."""
 
 _SLEEPERS: Final = "group_sleepers AS s CROSS JOIN consumer_groups AS g ON g.id = s.group_id"
 _STATUS: Final = (
@@ -46,7 +46,7 @@ _STATUS: Final = (
 
 
 class Status(NamedTuple):
-    """What a possible member needs to know about an enrolled group."""
+    """The state of an enrolled group, from which a node decides whether to join it."""
 
     name: str
     id: int
@@ -200,7 +200,7 @@ def with_dead_letters(connection: apsw.Connection) -> list[str]:
 
 
 def newest_event(connection: apsw.Connection, group_id: int) -> int:
-    """Return about the revision of an enrolled group's newest event, or 0 for another group."""
+    """Estimate the revision of an enrolled group's newest event. Return 0 for other groups."""
     revision: Any = connection.execute(
         f"SELECT max(s.revision + (state = {WOKEN}), p.revision) FROM group_sleepers AS s"
         " JOIN sleeper_patterns AS p USING(pattern) WHERE group_id = ?",

@@ -99,7 +99,7 @@ WEBHOOK_MUTANTS = [
             ),
             (
                 "an_enabled_webhook_stays_abandoned",
-                abandoned.take_back,
+                abandoned.protect_again,
                 "groups.protect(apply, group, is_used)",
                 "pass",
                 "retention ignores the protected",

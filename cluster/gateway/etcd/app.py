@@ -126,7 +126,7 @@ class Application:
         if self._calls > CALLS_MAX:
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         if b"origin" in headers:  # any site can make a browser send requests to this machine
-            raise EtcdError(Code.PERMISSION_DENIED, "tremula: requests of browsers are refused")
+            raise EtcdError(Code.PERMISSION_DENIED, "tremula: requests from browsers are refused")
         if (headers.get(b"hasleader") or headers.get(b"grpc-metadata-hasleader")) == b"true":
             call.requires_leader = True
             if self._view.is_leaderless:

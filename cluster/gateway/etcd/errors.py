@@ -1,7 +1,7 @@
 """etcd's errors, and the translation of the cluster's errors into them.
 
-Clients recognize an error by its exact text, so the texts here must never change. An error that
-etcd does not have gets the closest gRPC code and a text that starts with `tremula: `.
+Clients recognize an error by its exact message, so these must never change. An error that
+etcd does not have gets the closest gRPC code and a message that starts with `tremula: `.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Bound the changes that all watch streams of the process hold for their clients.
 
 Each stream has a window, but there may be thousands of streams. When the backlog is full, a stream
-drops what arrives and reads it again later. To make room, streams whose clients have stopped
+drops what arrives and reads it again later. To free memory, streams whose clients have stopped
 reading are closed.
 """
 
