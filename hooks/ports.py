@@ -200,6 +200,9 @@ class ClusterPort(Protocol):
     def members(self) -> list[tuple[str, str]]:
         """Return each applied member's name and peer address (HOST:PORT), ordered by name."""
 
+    def is_connected(self, node: str) -> bool:
+        """Return whether this node has a connection to another member."""
+
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int
     ) -> list[list[tuple[str, bytes]]] | None:

@@ -112,6 +112,10 @@ class Core(Replicator):
         """Whether this node leads and has applied its term's first entry, and so all older ones."""
         return self.is_leader and self.applied_index >= self._term_started_at
 
+    def is_connected(self, name: str) -> bool:
+        """Return whether this node has a connection to a peer."""
+        return self._connected.get(name, False)
+
     def no_leader(self) -> NoLeader:
         """Return the error for a request that needs a leader while there is none."""
         voters = self.members.voters

@@ -17,6 +17,11 @@ from hooks.jobs import config as job_config
 from pubsub.topics import closest
 
 _COMMON_KEYS: Final = keys_of(HandlerDefinition)
+_TYPES_BY_KEY: Final = {
+    key: [kind for kind in HandlerType if key in kind.settings.declared_keys()]
+    for declaring in HandlerType
+    for key in declaring.settings.declared_keys()
+}
 DECORATOR_KEYS: Final = tuple(
     key for key in (*_COMMON_KEYS, *without_unit(_COMMON_KEYS)) if key != "type"
 )
@@ -50,12 +55,8 @@ def check_combinations(reader: TableReader) -> None:
 def _check_type_keys(reader: TableReader, kind: HandlerType) -> None:
     if kind.settings.required_key not in reader.table:
         reader.problem(kind.settings.required_key, f'is required for type = "{kind}"')
-    owners: dict[str, list[HandlerType]] = {}
-    for other in HandlerType:
-        for key in other.settings.declared_keys():
-            owners.setdefault(key, []).append(other)
-    for key, kinds in owners.items():
-        if kind not in kinds and key in reader.table:
+    for key, kinds in _TYPES_BY_KEY.items():
+        if key in reader.table and kind not in kinds:
             reader.problem(key, "requires type = " + " or ".join(f'"{each}"' for each in kinds))
 
 

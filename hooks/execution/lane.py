@@ -62,6 +62,10 @@ class Lane:
         return self.placement.is_member and not self.is_dropped
 
     @property
+    def is_joining(self) -> bool:
+        return self.membership is Membership.JOINING
+
+    @property
     def is_draining(self) -> bool:
         return self.membership is Membership.DRAINING
 

@@ -16,7 +16,7 @@ from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
 from hooks.execution.reader import EventReader
 from hooks.execution.roster import ActiveConfig, NodeInfo, Placement, members_to_evict, placement_of
-from hooks.execution.session import MemberSession
+from hooks.execution.session import RESIDENT_JOINS_MAX, MemberSession
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
@@ -77,7 +77,7 @@ class Lanes:
         """Create, update and drop lanes to match the cluster's registrations."""
         self._is_leader = node_info.is_leader
         lanes = dict(self.resident)
-        for handler in self.handlers:
+        for handler in self._in_join_order():
             placement = placement_of(handler, active, node_info)
             if problem := self._problems.get(handler.name):
                 placement = Placement(
@@ -94,6 +94,16 @@ class Lanes:
                 self.open(placement)
         for lane in lanes.values():
             self.drop(lane)
+
+    def _in_join_order(self) -> Sequence[HandlerDefinition]:
+        """Return the handlers, from a different one on for each node if they cannot all join at
+        once. When the nodes start together, every group then gets its first member sooner."""
+        handlers = self.handlers
+        if len(handlers) <= RESIDENT_JOINS_MAX:
+            return handlers
+        nodes = sorted({self._port.node, *(name for name, _ in self._port.members())})
+        first = len(handlers) * nodes.index(self._port.node) // len(nodes)
+        return [*handlers[first:], *handlers[:first]]
 
     def place(self, lane: Lane, placement: Placement | None) -> None:
         """Give a lane a new placement, or drop it if it cannot continue with that."""

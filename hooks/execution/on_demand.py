@@ -1,9 +1,10 @@
 """Open a lane for a stored webhook when its group has work, and close it when it is idle.
 
-A woken group is joined only by its *home* node, which is chosen by a hash of its name. The other
-nodes join if it turns out to be busy, or if its home node does not come. These choices affect only
-speed: the group's fencing tokens keep any number of members correct, and the cluster decides
-whether a group may sleep (`pubsub.consumer_groups.sleeping`). This module only reads local state.
+A woken group is joined only by its *home* node, which a hash of its name chooses among the
+connected nodes. The other nodes join if it turns out to be busy, or if its home node does not come.
+These choices affect only speed: the group's fencing tokens keep any number of members correct, and
+the cluster decides whether a group may sleep (`pubsub.consumer_groups.sleeping`). This module only
+reads local state.
 """
 
 from collections.abc import Iterable
@@ -75,6 +76,7 @@ class OnDemandLanes:
         self._watched: dict[str, tuple[int, int]] = {}  # group -> (completed, sweeps unserved)
         self._membership_counts: dict[str, int] = {}  # by member, at the last sweep
         self._sweep_ms: int | None = None
+        self._is_burst = False  # many groups were waiting at once, and not all have a lane yet
 
     @property
     def is_settled(self) -> bool:
@@ -105,10 +107,12 @@ class OnDemandLanes:
         if self._sweep_ms is not None and now_ms >= self._sweep_ms:
             self._sweep_ms = self._next_sweep_ms(now_ms) if self._sweep() else None
         self._examine(now_ms)
+        self._is_burst |= len(self._wanted) > JOINS_MAX
         self._joining = [lane for lane in self._joining if not lane.is_settled]
         for queue in (self._wanted, self._shared):
             for group in pop_first(queue, JOINS_MAX - len(self._joining)):
                 self._open(group, may_share=queue is self._shared)
+        self._is_burst &= not self.is_settled
         can_open = len(self._joining) < JOINS_MAX and not self.is_settled
         return now_ms if self._changed or can_open else self._sweep_ms
 
@@ -204,7 +208,8 @@ class OnDemandLanes:
         """Return this node, and the others that are expected to join their groups."""
         port = self._port
         self._absent = {n for n in self._absent if not groups.has_session(port.connection, f"{n}/")}
-        return [port.node, *(name for name, _ in port.members() if name not in self._absent)]
+        others = (name for name, _ in port.members() if port.is_connected(name))
+        return [port.node, *(name for name in others if name not in self._absent)]
 
     def _open(self, group: str, *, may_share: bool) -> None:
         connection, name = self._port.connection, handler_of(group)
@@ -216,7 +221,7 @@ class OnDemandLanes:
             self._opened[name] = _Opened(status.id, webhook)
             self._joining.append(lane := self._lanes.open(placement, is_on_demand=True))
             lane.is_stale = False  # it has no assignments until it has joined
-            if len(self._wanted) > JOINS_MAX:
+            if self._is_burst:
                 lane.progress.delay_ms *= BURST_CHECKPOINT_FACTOR
 
     def _placement(self, webhook: StoredWebhook) -> Placement | None:

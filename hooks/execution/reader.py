@@ -23,6 +23,9 @@ from pubsub.retention import compacted
 
 SKIPPED_MAX: Final = 32  # events that the write path examines itself
 OFFERS_MAX: Final = 8_192  # pairs of an event and a handler that end a slice: about 30 ms
+READERS_PER_READ: Final = 4
+"""Each slice costs every reader a visit, and so many visits cost about as much as reading
+`read_events_max` events. More readers therefore get a longer slice."""
 
 
 class EventReader:
@@ -110,7 +113,8 @@ class EventReader:
         if not positions:
             return [], []
         position, limits = min(positions), self._limits
-        found = self._port.read_events(position + 1, limits.read_events_max, limits.read_bytes_max)
+        events_max = limits.read_events_max * max(1, len(readers) // READERS_PER_READ)
+        found = self._port.read_events(position + 1, events_max, limits.read_bytes_max)
         woken = self._woken = []
         if has_gap(found, position + 1) and found[-1].revision > shared.revision:
             self._wake(list(shared.followers), found[-1])  # each may have lost events

@@ -54,6 +54,10 @@ class Runner(Protocol):
         """Run an attempt. Cancelling the call stops it."""
         ...
 
+    def prepare(self) -> None:
+        """Start what the runner would otherwise start for its first attempt."""
+        return None
+
     def ignores(self, handler: HandlerDefinition, delivery: Delivery) -> bool:
         """Return whether an event does not change the data that a handler's template reads."""
         return False

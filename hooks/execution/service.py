@@ -48,10 +48,13 @@ from hooks.replicated import registrations
 from hooks.routing import Decision, Verdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
-from pubsub.consumer_groups import idle_floors
+from pubsub.consumer_groups import idle_floors, sleeping
 from pubsub.limits import ADVANCED_GROUPS_MAX
 from pubsub.topics import Pattern
 
+HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
+"""With so many webhooks, the handler host starts before the first event needs it. Its memory is
+then at most 7 kB per webhook, and a large fan-out does not wait for it."""
 _NAME_TAKEN: Final = "the webhook of an owner has this name: rename the handler in its file"
 
 
@@ -422,12 +425,15 @@ class HookService:
         if version == before:
             return
         self._assignments_version = version
+        if self.webhooks.is_enabled and sleeping.count(connection) >= HOST_STARTED_FROM_WEBHOOKS:
+            self.runners[HandlerType.WEBHOOK].prepare()
         if (changed := groups.changed_between(connection, before, version)) is None:
             lanes.mark_stale(lanes.by_name.values())
             self._on_demand.note_changes(None)
             return
         found = {group: lanes.by_name.get(name) for group in changed if (name := handler_of(group))}
-        lanes.mark_stale(lane for lane in found.values() if lane is not None)
+        # The end of a join marks its lane anyway.
+        lanes.mark_stale(lane for lane in found.values() if lane and not lane.is_joining)
         self._on_demand.note_changes(group for group, lane in found.items() if lane is None)
 
     def _announce_change(self) -> None:

@@ -20,7 +20,7 @@ from pubsub.consumer_groups.group_tables import load_group
 from pubsub.consumer_groups.lease import Lease
 from pubsub.rejection import Rejection
 
-_JOINS_MAX: Final = 32  # of resident lanes, in flight: an entry takes 0.5 ms for each
+RESIDENT_JOINS_MAX: Final = 32  # in flight: an entry takes 0.5 ms for each
 
 
 class MemberSession:
@@ -55,7 +55,7 @@ class MemberSession:
         self._has_sent_join = False  # whether a join was ever sent
         self._lease = Lease(limits.member_ttl_ms - limits.lease_margin_ms)
         self._renewed = trio.Event()
-        self._joins = trio.Semaphore(_JOINS_MAX)
+        self._joins = trio.Semaphore(RESIDENT_JOINS_MAX)
         self._scope = trio.CancelScope()
 
     def is_valid(self) -> bool:

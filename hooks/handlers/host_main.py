@@ -9,6 +9,7 @@ blocks the event loop cannot keep the process alive. The same thread dispatches 
 their threads, so they do not wait for the event loop either.
 """
 
+import gc
 import importlib
 import os
 import signal
@@ -25,8 +26,6 @@ from typing import Any
 import trio
 
 from hooks.callables import is_async
-from hooks.configuration.discovery import load_code
-from hooks.configuration.sections import CodeSources
 from hooks.delivery import Delivery
 from hooks.execution.attempt import Exchange, Function, Outcome, Postponed, Succeeded, keep_tail
 from hooks.handlers import frames
@@ -427,20 +426,31 @@ def main() -> None:
         pipes.send(frames.REFUSED, f"host speaks version {frames.VERSION}, node {version}")
         return
     settings = more[0]
-    sys.path += settings["paths"]
+    gc.freeze()  # later collections skip the modules that are imported so far
     try:
-        share_with_folders(settings["paths"])
-        on_load = partial(pipes.send, frames.LOADING)
-        code = load_code(CodeSources(*settings["sources"]), on_load=on_load)
-        registry = code.registry
-        found = [[f.handler_id, f.where, f.pattern, _plain(f.options)] for f in registry.found]
-        problems = [[each.name, each.text, each.suggestion] for each in code.problems]
-        pipes.send(frames.READY, found, problems, code.files)
+        registry = _load(pipes, settings["sources"], settings["paths"])
     except BaseException:  # including SystemExit from a module: report it to the node
         pipes.send(frames.REFUSED, keep_tail(traceback.format_exc(), _READ_BYTES))
         return
     limits = HookLimits(**settings["limits"])
     trio.run(_Server(pipes, registry, limits, settings).serve, reader)
+
+
+def _load(pipes: _Pipes, sources: Sequence[Any], paths: Sequence[str]) -> Registry:
+    """Import the code of the handlers, and tell the node what was found."""
+    if not any(sources):  # the first webhook waits for this process, so it imports little
+        pipes.send(frames.READY, [], [], [])
+        return Registry()
+    from hooks.configuration.discovery import load_code
+    from hooks.configuration.sections import CodeSources
+
+    sys.path += paths
+    share_with_folders(paths)
+    code = load_code(CodeSources(*sources), on_load=partial(pipes.send, frames.LOADING))
+    found = [[f.handler_id, f.where, f.pattern, _plain(f.options)] for f in code.registry.found]
+    problems = [[each.name, each.text, each.suggestion] for each in code.problems]
+    pipes.send(frames.READY, found, problems, code.files)
+    return code.registry
 
 
 def _plain(options: Mapping[str, object]) -> dict[str, object]:

@@ -17,9 +17,13 @@ class LazyHost(Runner):
         self._is_wanted = trio.Event()
 
     async def run(self) -> None:
-        """Wait for the first attempt, then keep the host running until cancelled."""
+        """Wait until the host is needed, then keep it running until cancelled."""
         await self._is_wanted.wait()
         await self._host.keep_alive()
+
+    def prepare(self) -> None:
+        """Start the host."""
+        self._is_wanted.set()
 
     async def execute(self, attempt: Attempt) -> Outcome:
         """Start the host if necessary, and run the attempt."""

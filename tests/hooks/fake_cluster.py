@@ -167,7 +167,7 @@ class FakePort:
         self.connected.set()
         self.responses_to_lose = 0  # this many operations are applied but lose their response
         self.response_delay_s = 0.0  # delay between applying an operation and responding
-        self.events_read = 0
+        self.events_read = self.reads = 0
         self.labels: dict[str, str] = {}
         self.is_upgraded = False
         self.has_jobs = True
@@ -205,10 +205,14 @@ class FakePort:
         found = self.cluster.read(from_revision, events_max, bytes_max)
         found = [event for event in found if event.revision <= self.revision]
         self.events_read += len(found)
+        self.reads += 1
         return found
 
     def members(self) -> list[tuple[str, str]]:
         return self.cluster.members
+
+    def is_connected(self, node: str) -> bool:
+        return node != self.node
 
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int

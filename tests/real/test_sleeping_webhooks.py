@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from hooks.execution.service import HOST_STARTED_FROM_WEBHOOKS
 from tests.hooks.receiver import running_receiver
+from tests.real.bench_endpoints.site import children_of
+from tests.real.endpoints import for_each
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
 from tests.real.test_rollback import restart
@@ -38,6 +41,42 @@ async def test_sleeping_webhooks_wake_although_a_node_is_dead(tmp_path: Path) ->
             for number in range(COUNT):
                 await client.publish(f"shop.{number}.paid", b"2")
             await arrived(receiver, 2 * COUNT)
+
+
+@pytest.mark.slow
+async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: Path) -> None:
+    """With this idle time, the search for groups that nobody has joined comes too late."""
+    with running_receiver() as receiver:
+        settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 3600000\n"
+        async with (
+            RealCluster(tmp_path, settings=settings) as cluster,
+            cluster.client("a") as client,
+        ):
+
+            def has_noticed(label: str) -> bool:
+                log = cluster.nodes[label].log()
+                return log.rfind("peer disconnected peer=c") >= log.rfind("peer connected peer=c")
+
+            for number in range(COUNT):
+                await client.webhooks.create(receiver.url, "shop.>", name=f"s{number}")
+            await cluster.kill("c")
+            await until(lambda: has_noticed("a") and has_noticed("b"))
+            await client.publish("shop.paid", b"1")
+            await until(lambda: len(receiver.received) >= COUNT)
+
+
+@pytest.mark.full
+async def test_the_handler_host_starts_once_there_are_many_webhooks(tmp_path: Path) -> None:
+    """No event is needed for that."""
+    async with RealCluster(tmp_path, "a", settings=OPENED) as cluster, cluster.client() as client:
+
+        async def create(number: int) -> None:
+            await client.webhooks.create("http://127.0.0.1:9/", f"shop.{number}.>")
+
+        await for_each(range(1, HOST_STARTED_FROM_WEBHOOKS), create)
+        assert children_of(cluster.nodes["a"].pid) == []
+        await create(0)
+        await until(lambda: children_of(cluster.nodes["a"].pid))
 
 
 @pytest.mark.full

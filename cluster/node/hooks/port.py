@@ -258,6 +258,9 @@ class HookPort:
     def members(self) -> list[tuple[str, str]]:
         return sorted((row[0], row[2]) for row in self._replica.machine.members)
 
+    def is_connected(self, node: str) -> bool:
+        return (core := self._replica.core) is not None and core.is_connected(node)
+
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int
     ) -> list[list[tuple[str, bytes]]] | None:

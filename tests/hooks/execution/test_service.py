@@ -4,6 +4,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks.registry import HookContext
+from pubsub import groups
 from pubsub.topics import Pattern
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.waiting import until
@@ -126,6 +127,32 @@ async def test_idle_handlers_share_one_operation_for_their_floors(clock: MockClo
         sent = [name for _, name in fleet.cluster.submitted if name != "group.keepalive"]
         assert sent == ["group.advance"]
         assert [fleet.cluster.describe_group(name)["floor"] for name in "hg"] == [last, last]
+
+
+async def test_many_handlers_catch_up_in_long_slices(clock: MockClock) -> None:
+    """Each slice costs each of them a visit, even if none of its events is for them."""
+    async with running_fleet() as fleet:
+        for number in range(32):
+            fleet.add_handler(f"h{number}", returns_immediately, pattern="orders.>")
+        for _ in range(16 * fleet.limits.read_events_max):
+            fleet.cluster.put("k")
+        fleet.cluster.do("publish", "orders.paid", None, b"")
+        (a,) = await fleet.start("a")
+        await until(lambda: len(fleet.ended) == 32)
+        assert a.port.reads < 16
+
+
+async def test_nodes_that_start_together_join_different_groups_first(clock: MockClock) -> None:
+    """No handler waits for its first member until the nodes have joined nearly all groups."""
+    async with running_fleet() as fleet:
+        names = [f"h{number}" for number in range(256)]
+        for name in names:
+            fleet.add_handler(name, returns_immediately, partitions=1)
+        for node in await fleet.start("a", "b"):
+            node.port.response_delay_s = 1
+        await until(lambda: len(groups.names(fleet.cluster.connection)) == len(names))
+        joins = sum(name == "group.join" for _, name in fleet.cluster.submitted)
+        assert joins < 1.5 * len(names)
 
 
 async def test_a_refused_definition_keeps_only_that_handler_from_running(clock: MockClock) -> None:

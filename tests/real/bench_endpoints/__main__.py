@@ -15,7 +15,14 @@ import trio
 from hooks.limits import HOOKS_MAX
 from pubsub.limits import GROUPS_MAX
 from tests.cleanup import scratch_folder
-from tests.real.bench_endpoints.scenarios import FAILOVER, SCENARIOS, STARTUP, Figures, Row
+from tests.real.bench_endpoints.scenarios import (
+    FAILOVER,
+    FIRST_START,
+    SCENARIOS,
+    STARTUP,
+    Figures,
+    Row,
+)
 from tests.real.bench_endpoints.site import Population, open_site
 
 NONE: Final = Population()
@@ -38,7 +45,7 @@ async def measure(folder: Path, populations: list[Population], scenarios: list[s
                     figures |= (found := await SCENARIOS[name](site, empty))
                     for row, value in found.items():
                         print(f"{title}: {row.name.strip()}: {value:.2f}", file=sys.stderr)
-            for row in (FAILOVER, STARTUP):
+            for row in (FAILOVER, STARTUP, FIRST_START):
                 if row in figures and population != NONE:
                     added = Row(f"  added to {row.name}", ADDED_S_MAX)
                     figures[added] = figures[row] - table[NONE][row]

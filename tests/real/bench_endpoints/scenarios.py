@@ -23,7 +23,7 @@ import trio
 from cluster.gateway.call import PREFIX
 from tests.cleanup import kill_at_exit
 from tests.gateway.gateways import gateway_process
-from tests.real.bench_endpoints.site import TIMEOUT_S, Site
+from tests.real.bench_endpoints.site import TIMEOUT_S, Site, children_of
 from tests.real.endpoints import for_each, loopback_socket
 from tests.real.ports import HOST, free_port_numbers
 
@@ -45,6 +45,7 @@ class Row(NamedTuple):
 
 
 Figures = dict[Row, float]
+FIRST_START: Final = Row("first start, s")
 STARTUP: Final = Row("start-up, s")
 FAILOVER: Final = Row("failover, s")
 
@@ -63,9 +64,13 @@ async def idle(site: Site, empty: Site) -> Figures:
 
 
 def _memory(site: Site) -> int:
-    """Return the resident memory of the largest node in bytes."""
-    files = [Path(f"/proc/{node.pid}/statm") for node in site.cluster.nodes.values()]
-    return max(int(file.read_text().split()[1]) for file in files) * os.sysconf("SC_PAGE_SIZE")
+    """Return the resident memory of the largest node and its child processes, in bytes."""
+
+    def pages(pid: int) -> int:
+        own = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+        return own + sum(map(pages, children_of(pid)))
+
+    return max(pages(node.pid) for node in site.cluster.nodes.values()) * os.sysconf("SC_PAGE_SIZE")
 
 
 async def puts(site: Site, empty: Site) -> Figures:
@@ -155,7 +160,7 @@ async def restarts(site: Site, empty: Site) -> Figures:
         found[Row("  until deliveries, s")] = trio.current_time() - began
     began = trio.current_time()
     await cluster.start(leader)
-    return found | {STARTUP: trio.current_time() - began}
+    return found | {STARTUP: trio.current_time() - began, FIRST_START: site.first_start_s}
 
 
 async def fan_out(site: Site, empty: Site) -> Figures:

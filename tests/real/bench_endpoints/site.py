@@ -69,6 +69,7 @@ class Site(NamedTuple):
     cluster: RealCluster
     client: Client
     receiver: Receiver
+    first_start_s: float  # until all nodes of the new cluster were ready
 
     def cpu_seconds(self) -> float:
         """Return the CPU time so far of the nodes and their child processes."""
@@ -107,6 +108,12 @@ class Site(NamedTuple):
         await until(have_joined, timeout_s=TIMEOUT_S)
 
 
+def children_of(pid: int) -> list[int]:
+    """Return the ids of the child processes of a process."""
+    files = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for file in files for child in file.read_text().split()]
+
+
 @asynccontextmanager
 async def open_site(folder: Path, population: Population) -> AsyncIterator[Site]:
     """Start and populate a cluster."""
@@ -119,9 +126,11 @@ async def open_site(folder: Path, population: Population) -> AsyncIterator[Site]
         )
         if population.handlers:
             settings += f"[limits.hooks]\nhandlers_max = {population.handlers}\n"
+        began = trio.current_time()
         cluster = await stack.enter_async_context(RealCluster(folder, settings=settings))
+        first_start_s = trio.current_time() - began
         client = await stack.enter_async_context(cluster.client(timeout_ms=1000 * TIMEOUT_S))
-        site = Site(population, cluster, client, receiver)
+        site = Site(population, cluster, client, receiver, first_start_s)
         await for_each(
             range(population.webhooks), lambda n: site.add_webhook("c", f"customers.{n}.>", port, n)
         )
