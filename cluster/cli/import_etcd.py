@@ -110,6 +110,9 @@ async def _import_etcd(
                 raise Failure(f"cannot read {url}: {error}", hint=hint, code=code) from None
             keys = len(snapshot)
             async with cli.client() as client:
+                if source.is_port_of((await client.status())["cluster_id"] or ""):
+                    hint = "Nothing was imported. Give --from the URL of the etcd to copy."
+                    raise Failure(f"{url} is the etcd port of this cluster", hint=hint)
                 await _compare(client, snapshot, overwrite)
             async with cli.writer(break_glass, timeout_s=timeout_s) as client:
                 revision = await _write(cli, client, snapshot)

@@ -81,6 +81,9 @@ async def test_keys_and_leases_are_copied(tmp_path: Path) -> None:
         assert json.loads(again.stdout)["written"] == 1
         assert await target("get", "many/7", "--print-value-only") == "7"
 
+        itself = await cluster.cli("import", "etcd", "--from", store.urls[0])
+        assert (itself.returncode, "of this cluster" in itself.stderr) == (1, True), itself.stderr
+
 
 @pytest.mark.full
 async def test_a_source_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:

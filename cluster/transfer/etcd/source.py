@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError
 
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.errors import AUTH_NOT_ENABLED, Code
+from cluster.gateway.etcd.view import numeric_id
 from cluster.transfer.etcd.channel import CallFailed, Channel, NoResponse
 
 PAGE_KEYS_MIN: Final = 16
@@ -30,6 +31,7 @@ class Source:
         self._channel = channel
         self._credentials = credentials
         self._metadata: dict[str, str] = {}
+        self._cluster_id = 0
 
     async def log_in(self) -> None:
         """Get a token. Like etcdctl, ignore the credentials if authentication is off."""
@@ -46,7 +48,13 @@ class Source:
 
     async def revision(self) -> int:
         """Return the current revision, with a linearizable read."""
-        return int((await self._call("KV/Range", key=b"\0", count_only=True)).header.revision)
+        header = (await self._call("KV/Range", key=b"\0", count_only=True)).header
+        self._cluster_id = header.cluster_id
+        return int(header.revision)
+
+    def is_port_of(self, cluster_id: str) -> bool:
+        """Check whether the last revision came from the etcd port of this Tremula cluster."""
+        return self._cluster_id == numeric_id(cluster_id)
 
     async def pages(self, revision: int) -> AsyncGenerator[pb.Message, None]:
         """Yield all keys at a revision. A page's `count` includes the keys of later pages."""
