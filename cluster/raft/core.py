@@ -493,7 +493,7 @@ class Core(Replicator):
         silent = [v for v in remaining.voters if v != self.name and not self.is_responsive(v)]
         if name in self.members.voters and len(remaining.voters) - len(silent) < remaining.quorum:
             # Neither the removal nor any later entry could commit.
-            detail = f"without {name} too few voters answer: {', '.join(silent)} do not"
+            detail = f"without {name} too few voters respond: {', '.join(silent)} do not"
             return Rejected("quorum_at_risk", f"{detail}; repair or remove them first")
         return None
 

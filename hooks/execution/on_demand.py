@@ -1,7 +1,7 @@
 """Open a lane for a stored webhook when its group has work, and close it when it is idle.
 
 A woken group is joined only by its *home* node, which a hash of its name chooses among the
-connected nodes. The other nodes join if it turns out to be busy, or if its home node does not come.
+connected nodes. The other nodes join if it turns out to be busy, or if its home node does not join.
 These choices affect only speed: the group's fencing tokens keep any number of members correct, and
 the cluster decides whether a group may sleep (`pubsub.consumer_groups.sleeping`). This module only
 reads local state.
@@ -33,14 +33,14 @@ EXAMINED_MAX: Final = 256  # groups in one turn: about 5 ms
 JOINS_MAX: Final = 64  # in flight; opening their lanes takes about 15 ms
 BURST_CHECKPOINT_FACTOR: Final = 15
 """While many groups wait for a member, their first checkpoints are this much later, so that
-deliveries get the processors first."""
-SHARED_AFTER_EVENTS: Final = 32  # sharing a group costs about as much as so many deliveries
+deliveries get CPU time first."""
+SHARED_AFTER_EVENTS: Final = 32  # sharing a group costs about as much as this many deliveries
 SWEEPS_PER_IDLE_TIME: Final = 5
 
 
 @dataclass(slots=True)
 class _Opened:
-    """What an open lane was built from, and when it last showed activity."""
+    """The group and webhook that a lane was opened for, and its last activity."""
 
     group_id: int
     webhook: StoredWebhook
@@ -172,7 +172,7 @@ class OnDemandLanes:
                     self._wanted[group] = None
 
     def _sweep(self) -> bool:
-        """Queue the groups that are busy or that nobody has joined. Return whether any is awake."""
+        """Queue the groups that are busy or have no members. Return whether any is awake."""
         awake = sleeping.runnable(self._port.connection)
         before, self._watched = self._watched, {}
         nodes, joining = self._present_nodes(), self._joining_nodes()

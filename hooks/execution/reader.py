@@ -1,6 +1,8 @@
 """Route the events of the log to the handlers of one node.
 
-The log is read once for all handlers, and each event goes only to those that match it.
+The log is read once for all handlers, and each event goes only to those that match it. A handler
+that has caught up is a *follower* (not in Raft's sense): it shares one position with all others,
+and costs nothing until an event matches it.
 """
 
 from collections.abc import Sequence

@@ -139,9 +139,8 @@ class HookService:
         self._wakeup = trio.Event()
         self.changed = trio.Event()  # set and replaced whenever a lane may have changed
         self._nursery: trio.Nursery | None = None
-        self._apply_placements(
-            ActiveConfig(registered={}, publish_topics=())
-        )  # until the cluster state is read
+        # These placements apply until the cluster state is read.
+        self._apply_placements(ActiveConfig(registered={}, publish_topics=()))
 
     def _make_session(self, predecessor: "HookService | None") -> MemberSession:
         return MemberSession(
@@ -358,7 +357,7 @@ class HookService:
             self._end_visit(lane, nursery, now_ms)
 
     def _end_visit(self, lane: Lane, nursery: trio.Nursery, now_ms: int) -> None:
-        """Send a lane's checkpoint if it is due, and decide what brings the lane back."""
+        """Send a lane's checkpoint if it is due, and schedule the lane's next visit."""
         agenda, work = self._lanes.agenda, lane.work
         if lane.is_gone:
             if lane.is_on_demand:
