@@ -41,6 +41,7 @@ class Apply:
         "_pack",
         "_shared_terms",
         "base_revision",
+        "completed_events",
         "connection",
         "copied_bytes",
         "correction",
@@ -83,6 +84,7 @@ class Apply:
         )
         self.meta: Meta | None = None  # of the current operation
         self.summaries = SummaryCache()
+        self.completed_events = 0  # by consumer groups since start: a measure of load, not state
         self._lookup = EventLookup()
         # The newest revision of each user topic, cached here until it is written to SQLite. Inside
         # `atomically`, `published` covers only its steps, and `published_before` covers the

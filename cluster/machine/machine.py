@@ -120,6 +120,11 @@ class Machine:
         """How far the wall clock is ahead of the steady one."""
         return self._apply.correction.offset_ms
 
+    @property
+    def event_traffic(self) -> int:
+        """A counter of the events that were written or consumed. It is not state."""
+        return self.revision + self._apply.completed_events
+
     def to_wall_ms(self, steady_ms: int) -> int:
         """Convert a steady time to the wall clock."""
         return self._apply.correction.wall_ms_at(steady_ms)

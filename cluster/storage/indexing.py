@@ -1,9 +1,10 @@
 """`index.db`: the node's event index, and the task that keeps it up to date.
 
 The task follows the log in slices of under a millisecond, or two when it flushes a thousand events.
-Writes have priority: under heavy load it waits until it lags by INDEX_LAG_EVENTS_MAX, and under any
-load it uses a tenth of the time. The write path only reports runs of events with the same terms, as
-in most streams, so that those need not be read again. Queries scan whatever is not indexed yet.
+Writers and consumers have priority: under heavy load it waits until it lags by
+INDEX_LAG_EVENTS_MAX, and under any load it uses a tenth of the time. The write path only reports
+runs of events with the same terms, as in most streams, so that those need not be read again.
+Queries scan whatever is not indexed yet.
 
 The file is derived data, so no problem with it stops a node. It is rebuilt if it is missing or
 corrupt, or belongs to another cluster, format or log. After a disk error the task retries later.
@@ -18,7 +19,6 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -44,7 +44,7 @@ from pubsub.log import Columns
 POLL_INTERVAL_S: Final = 0.1  # events that arrive within this time are indexed together
 PAUSE_S: Final = 0.001  # between two slices
 BUSY_LATE_S: Final = 0.002  # waking up this late means that the event loop is busy
-BUSY_EVENTS: Final = 200  # per LOOK_EVERY_S; above this the write path needs the time
+BUSY_EVENTS: Final = 200  # written or consumed per POLL_INTERVAL_S; more means heavy load
 BUSY_SHARE: Final = 0.1  # of the event loop's time, while any entries are being applied
 RETRY_S: Final = 5.0  # after a disk error
 SLICE_S: Final = 0.0003  # then requests that arrived meanwhile are served
@@ -70,6 +70,10 @@ class AppliedLog:
     @property
     def revision(self) -> int:
         return self._storage.machine.revision
+
+    @property
+    def event_traffic(self) -> int:
+        return self._storage.machine.event_traffic
 
     @property
     def first_revision(self) -> int:
@@ -148,8 +152,8 @@ class EventIndex:
         self._written_bytes = 0
         self._is_notified = False
         self._is_written_to = False  # entries were applied since the last slice
-        self._polled_at = -inf
-        self._polled_revision = 0
+        self._polled_at = 0.0
+        self._polled_traffic = 0
         self._changed = trio.Event()
         self._turn = trio.Lock()  # held by `run`, or during a pause
         self._following = trio.CancelScope()
@@ -326,13 +330,14 @@ class EventIndex:
         await self._changed.wait()
         self._changed = trio.Event()
         self._is_notified = False
+        self._polled_at, self._polled_traffic = trio.current_time(), self._log.event_traffic
         await trio.sleep(POLL_INTERVAL_S)
         pause_s = PAUSE_S
         while self._has_work():
             started = trio.current_time()
             await trio.sleep(pause_s)
             late_s = trio.current_time() - started - pause_s
-            is_busy = late_s > BUSY_LATE_S or self._writes_are_busy()
+            is_busy = late_s > BUSY_LATE_S or self._has_heavy_traffic()
             if not self.may_grow() or (is_busy and self.lag <= INDEX_LAG_EVENTS_MAX):
                 await trio.sleep(POLL_INTERVAL_S)
                 continue
@@ -349,16 +354,16 @@ class EventIndex:
                 self._written_bytes = 0
                 await self._blocking(_checkpoint, self.path)
 
-    def _writes_are_busy(self) -> bool:
-        """Check whether so many events have arrived since the last poll that indexing would slow
-        them."""
+    def _has_heavy_traffic(self) -> bool:
+        """Check whether so many events were written or consumed since the last poll that indexing
+        would slow them."""
         now = trio.current_time()
         if now - self._polled_at < POLL_INTERVAL_S:
             return False
-        revision = self._log.revision
-        arrived, self._polled_revision = revision - self._polled_revision, revision
+        traffic = self._log.event_traffic
+        events, self._polled_traffic = traffic - self._polled_traffic, traffic
         elapsed, self._polled_at = now - self._polled_at, now
-        return arrived > BUSY_EVENTS * elapsed / POLL_INTERVAL_S
+        return events > BUSY_EVENTS * elapsed / POLL_INTERVAL_S
 
     def _has_work(self) -> bool:
         if self._problem is not None:

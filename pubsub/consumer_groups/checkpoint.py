@@ -158,6 +158,7 @@ def record(
     for item in progress.values():
         if _advances(item, stored[item.partition]):
             completed += item.completed_count
+    apply.completed_events += completed
     apply.connection.execute(
         "UPDATE consumer_groups SET token = ?, completed = completed + ?, dead = dead + ?,"
         " dead_held = dead_held + ? WHERE id = ?",

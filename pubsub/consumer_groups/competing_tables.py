@@ -317,6 +317,7 @@ class CompetingGroup:
         """Write the counts, the cursor and the floor, as far as they changed."""
         execute = self._apply.connection.execute
         if self.is_changed:
+            self._apply.completed_events += self.completed
             execute(
                 "UPDATE consumer_groups SET token = ?, dead_held = ?, completed = completed + ?,"
                 " dead = dead + ? WHERE id = ?",

@@ -35,6 +35,7 @@ class FakeLog:
     def __init__(self, events: int = 0) -> None:
         self.connection = apsw.Connection(":memory:")
         self.connection.execute(log.SCHEMA)
+        self.consumed = 0
         self.append(events)
 
     def append(self, events: int, first: int | None = None) -> None:
@@ -56,6 +57,10 @@ class FakeLog:
     @property
     def revision(self) -> int:
         return log.last_revision(self.connection)
+
+    @property
+    def event_traffic(self) -> int:
+        return self.revision + self.consumed
 
     @property
     def first_revision(self) -> int:
@@ -398,6 +403,22 @@ async def test_the_index_yields_to_a_busy_loop(
         assert indexed.index.lag > INDEX_LAG_EVENTS_MAX // 4
         indexed.log.append(2 * INDEX_LAG_EVENTS_MAX)
         await until(lambda: indexed.index.lag <= INDEX_LAG_EVENTS_MAX)
+        nursery.cancel_scope.cancel()
+    indexed.index.close()
+
+
+async def test_the_index_yields_to_consumers(tmp_path: Path, autojump_clock: object) -> None:
+    """A backlog that is being consumed quickly is indexed afterwards."""
+    indexed = IndexedLog(tmp_path, FakeLog(5 * indexing.BUSY_EVENTS))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(indexed.index.run)
+        lags = []
+        for _ in range(20):
+            indexed.log.consumed += 2 * indexing.BUSY_EVENTS
+            await trio.sleep(POLL_INTERVAL_S / 2)
+            lags.append(indexed.index.lag)
+        assert set(lags) == {indexed.log.revision}
+        await indexed.catch_up()
         nursery.cancel_scope.cancel()
     indexed.index.close()
 
