@@ -119,7 +119,13 @@ def renew(apply: Apply, members: Any) -> list[str] | Rejection:
         return malformed("members: expected a list of strings")
     if len(members) > RENEWED_MEMBERS_MAX:
         return Rejection("limit_exceeded", f"group.renew: at most {RENEWED_MEMBERS_MAX} members")
-    return [each for each in members if isinstance(keepalive(apply, each), Rejection)]
+    rows = apply.connection.executemany(
+        "UPDATE group_sessions SET deadline_ms = ttl_ms + ?1"
+        " WHERE member = ?2 AND deadline_ms > ?1 RETURNING member",
+        [(apply.elapsed_ms, each) for each in members],
+    )
+    renewed = {member for (member,) in rows}
+    return [each for each in members if each not in renewed]
 
 
 def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:

@@ -18,6 +18,7 @@ from tests.waiting import until
 
 TIMEOUT_S: Final = 300
 MEMBERS_PER_CONNECTION: Final = 50
+FIRST_CHECKPOINTS_S: Final = 7  # a new member checkpoints once, 5 s after its join
 _HANDLER: Final = """
 [[hooks.handlers]]
 name = "c{number}"
@@ -144,6 +145,8 @@ async def open_site(folder: Path, population: Population) -> AsyncIterator[Site]
             await members.start(_consume, cluster, range(first, last))
         if population.handlers:
             await site.wait_for_handlers()
+        if population.handlers or population.groups:
+            await trio.sleep(FIRST_CHECKPOINTS_S)
         yield site
 
 
