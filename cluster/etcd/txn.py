@@ -27,9 +27,9 @@ from cluster.machine.entry import Entry
 from pubsub.rejection import Rejection
 
 # A step is about a microsecond.
-_PASSED_STEPS: Final = 2  # a row that a compare or a range scans
-_RETURNED_STEPS: Final = 5
-_DELETED_STEPS: Final = 8  # plus one for every 32 bytes of its key
+_PASSED_STEPS: Final = 3  # a row that a compare or a range scans
+_RETURNED_STEPS: Final = 8
+_DELETED_STEPS: Final = 8  # plus one for every 32 bytes of its key, and up to 8 for its value
 _LEASED_STEPS: Final = 16
 _CONTENDER_STEPS: Final = 80
 _STEPS_MAX: Final = ETCD_DELETED_KEYS_MAX * _DELETED_STEPS
@@ -182,7 +182,7 @@ class _Transaction:
             f" WHERE {keys.condition(key, end)} ORDER BY key LIMIT :limit",
             {**keys.bindings(key, end), "limit": self._steps // _DELETED_STEPS + 1},
         ).fetchall()
-        steps = sum(_DELETED_STEPS + len(row[0]) // 32 for row in rows)
+        steps = sum(_DELETED_STEPS + len(row[0]) // 32 + 2 * min(row[1] // 250, 4) for row in rows)
         leased = [row[0] for row in rows if row[2]]
         steps += _LEASED_STEPS * len(leased) + _CONTENDER_STEPS * locks.count_among(
             connection, leased
@@ -200,7 +200,8 @@ class _Transaction:
         self._history.flush()
         self._charge_range(key, end, options.revision)
         if options.sort == "value":
-            self._spend(0, ranges.value_bytes(self._apply.connection, key, end, options.revision))
+            size = ranges.value_bytes(self._apply.connection, key, end, options.revision)
+            self._spend(0, 2 * size)  # sorting copies the values
         return [head, *self._read(key, end, options)]
 
     def _options(self, given: Any) -> ranges.Options:

@@ -220,7 +220,6 @@ class Node:
             await self.peering.find_cluster()
         raft_log, storage, engine = self.replica.open(self.transport, self._make_core)
         self.replica.on_tick.append(self.peering.sync_members)
-        self.replica.on_leader.append(self.etcd_port.update_soon)  # a Put's header has its term
         self.peering.engine = engine
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
         self.peering.administration = administration = Administration(
@@ -325,6 +324,7 @@ class Node:
     def _make_readiness(self, core: Core) -> Readiness:
         self.readiness = Readiness(self.name, core, self.transport, self.read_index)
         self.replica.on_leader.append(self.readiness.leader_changed)
+        self.replica.on_leader.append(self.etcd_port.update_soon)  # a Put's header has its term
         return self.readiness
 
     def _make_housekeeping(

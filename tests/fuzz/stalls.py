@@ -506,13 +506,13 @@ async def etcd(request: Meter) -> None:
         for key, end in (b"a", b"b"), (b"a", b"u"), (b"a1/000001", b""):
             options = {"sort": sort, "descending": True, "revision": before - 4_000 * (end == b"u")}
             await request("etcd.range", key, end, options)
-    await request("etcd.txn", [[b"a", b"h", "mod", ">", 0]], [])
+    await request("etcd.txn", [[b"a", b"f1", "mod", ">", 0]], [])
     await request("etcd.txn", [[b"a", b"d", "value", ">", b""]], [])
-    for sort in "create", "value":
-        await request("etcd.txn", [], [["range", b"a", b"b2", {"keys_only": True, "sort": sort}]])
-    await request("etcd.txn", [], [["range", b"a", b"h", {"sort": "mod", "limit": 1}]])
-    await request("etcd.txn", [], [["range", b"a", b"", {"revision": before - 35_000}]])
-    await request("etcd.txn", [], [["delete", b"a", b"b1", False]])
+    for sort, end in ("create", b"b2"), ("value", b"a3"):
+        await request("etcd.txn", [], [["range", b"a", end, {"keys_only": True, "sort": sort}]])
+    await request("etcd.txn", [], [["range", b"a", b"f1", {"sort": "mod", "limit": 1}]])
+    await request("etcd.txn", [], [["range", b"a", b"", {"revision": before - 25_000}]])
+    await request("etcd.txn", [], [["delete", b"a", b"a3/000800", False]])
     await request("lease.grant", HOUR_MS, 1)
     contenders = [["put", b"%d/1" % n, b"", 1, True] for n in range(650)]
     nested = [["txn", [], contenders[n::9], []] for n in range(9)]
@@ -520,7 +520,7 @@ async def etcd(request: Meter) -> None:
     await request("etcd.txn", [], [["delete", b"0", b"8", False]])
     await request("lease.revoke", 1)
     await request("veto.set", {"name": "r", "keys": "c", "require": "true"})
-    await request("etcd.txn", [], [["delete", b"c", b"d1", False]])
+    await request("etcd.txn", [], [["delete", b"c", b"c3/000800", False]])
     head, _ = await request("etcd.raise_revision", 10**9)
     await large_values(request)
     await request("etcd.txn", [], [["delete", b"k/000070", b"k/000086", False]])

@@ -99,18 +99,15 @@ class Bench:
 
     def _measure_side_effects(self) -> None:
         with self._only_ours() as port:
-            alone, native = self._rate("Put", None, port), self._native_rate(self._cluster)
+            alone, native = self._rate("Put", None, port), self._native_rate(self._cluster, "on")
             with idle_watches(port):
-                native_beside, beside = (
-                    self._native_rate(self._cluster),
-                    self._rate("Put", None, port),
-                )
+                native_beside = self._native_rate(self._cluster)
+                beside = self._rate("Put", None, port)
         with paused(our_processes(self._cluster) + self._etcd.processes()):
             trio.from_thread.run(self._plain.leader)
-            without = self._native_rate(self._plain)
+            without = self._native_rate(self._plain, "off")
         self._add("Put beside 1,000 idle watches: to alone", beside / alone, 0.9)
         self._add("native put beside 1,000 idle watches: to alone", native_beside / native, 0.9)
-        self._add("native put, port off (/s)", without)
         self._add("native put, port on: to off", native / without, 0.85)
 
     @contextmanager
@@ -138,8 +135,12 @@ class Bench:
             self._add(f"{name}, {IN_FLIGHT} in flight: {system} (us of CPU each)", cost)
         return found.calls / found.seconds
 
-    def _native_rate(self, cluster: RealCluster) -> float:
-        return ours(cluster, NATIVE_PUTS, self._seconds)["/s"]
+    def _native_rate(self, cluster: RealCluster, port: str | None = None) -> float:
+        found = ours(cluster, NATIVE_PUTS, self._seconds)
+        if port is not None:
+            self._add(f"native put, port {port} (/s)", found["/s"])
+            self._add(f"native put, port {port} (us of CPU each)", found["us"])
+        return found["/s"]
 
     def _watch_latency(self, system: str, port: int) -> float:
         with (
