@@ -75,10 +75,10 @@ def settle(
     row = leasing_groups.load(apply, group)
     if row is None:
         return tables.reject_not_competing(apply.connection, group)
-    if not isinstance(row, Queue) and any(i[2] == "ack" and i[3] is not None for i in items):
-        return malformed("ack: only jobs have a result")
     if acks:
         return _complete_all(apply, row, member, acks)
+    if not isinstance(row, Queue) and any(i[2] == "ack" and i[3] is not None for i in items):
+        return malformed("ack: only jobs have a result")
     leases = _Leases(apply, row, member)
     verdicts = {item[0]: steps for item in items if (steps := verdict_steps(item[2], item[3]))}
     if problem := check_cost(apply, units, verdicts, set(leases.dying(items))):
