@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
-from cluster.client.link import Link, greet
+from cluster.client.link import Link, greet, receive_all
 from cluster.client.link import Owner as LinkOwner
 from cluster.client.options import ClientOptions
 from cluster.client.token_source import TokenSource
@@ -156,7 +156,8 @@ class Connector:
             link = await self._greet(session, token, owner)
             owner.link_up(link)
             try:
-                await link.run()
+                # A dialer whose sockets another event loop watches has its own way to receive.
+                await link.run(getattr(self._network, "receive_all", receive_all))
             finally:
                 self._link_lost_at = trio.current_time()
                 owner.link_lost(link)

@@ -8,7 +8,7 @@ This module does not retry and knows nothing about endpoints.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, Protocol
 
@@ -87,6 +87,15 @@ async def greet(session: Session, info: dict[str, object]) -> dict[str, Any]:
     raise ConnectionError(session.close_reason)
 
 
+ReceiveAll = Callable[[Session, Callable[[bytes], None]], Awaitable[None]]
+
+
+async def receive_all(session: Session, feed: Callable[[bytes], None]) -> None:
+    """Pass each received chunk to `feed`, until the session is closed."""
+    while chunk := await session.receive():
+        feed(chunk)
+
+
 class Link:
     """An established session with its calls in flight and its subscriptions."""
 
@@ -108,6 +117,7 @@ class Link:
         self.large_bytes = 0  # of large requests in flight
         self._large: dict[int, int] = {}  # their sizes by request ID
         self._owner = owner
+        self._reader = Reader(protocol.RESPONSE_BYTES_MAX)
         self._next_id = 1
         self._unsent: list[bytes] = []
         self._series: Series | None = None  # is sent after `_unsent`
@@ -224,51 +234,50 @@ class Link:
         if self.sinks.pop(request_id, None) is not None:
             self._queue(_pack((NO_REQUEST, "cancel", (request_id,), None)))
 
-    async def run(self) -> None:
+    async def run(self, receive: ReceiveAll = receive_all) -> None:
         """Receive and send until the session is closed."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send_when_woken)
-                await self._receive()
+                try:
+                    await receive(self.session, self._feed)
+                except ProtocolViolation as violation:
+                    self.session.close(f"protocol violation of the node: {violation.error}")
                 nursery.cancel_scope.cancel()
         finally:
             self.session.close()
 
-    async def _receive(self) -> None:
-        reader = Reader(protocol.RESPONSE_BYTES_MAX)
+    def _feed(self, chunk: bytes) -> None:
+        """Dispatch the responses that a chunk completes."""
         pending, large, on_result = self.pending, self._large, self._owner.on_result
+        self._reader.feed(chunk)
+        self.received_at = now = trio.current_time()
+        self.pinged = False
+        self.corked = True
         try:
-            while chunk := await self.session.receive():
-                reader.feed(chunk)
-                self.received_at = now = trio.current_time()
-                self.pinged = False
-                self.corked = True
+            # Every complete value ended in this chunk, so its length bounds their number.
+            for response in self._reader.take(len(chunk)):
                 try:
-                    # Every complete value ended in this chunk, so its length bounds their number.
-                    for response in reader.take(len(chunk)):
-                        try:
-                            request_id, status, value = response
-                        except (TypeError, ValueError):
-                            error = Malformed("a response is [id, status, value]")
-                            raise ProtocolViolation(error) from None
-                        if large:
-                            self.forget(request_id)
-                        if status == RESULTS:
-                            self.written_at = now
-                            self._dispatch_results(request_id, value)
-                            continue
-                        call = pending.pop(request_id, None) if status == OK else None
-                        if call is not None:
-                            if call.seq:
-                                self.written_at = now
-                            on_result(call, value)
-                        else:
-                            self._dispatch(request_id, status, value)
-                finally:
-                    self.corked = False
-                self.flush()
-        except ProtocolViolation as violation:
-            self.session.close(f"protocol violation of the node: {violation.error}")
+                    request_id, status, value = response
+                except (TypeError, ValueError):
+                    error = Malformed("a response is [id, status, value]")
+                    raise ProtocolViolation(error) from None
+                if large:
+                    self.forget(request_id)
+                if status == RESULTS:
+                    self.written_at = now
+                    self._dispatch_results(request_id, value)
+                    continue
+                call = pending.pop(request_id, None) if status == OK else None
+                if call is not None:
+                    if call.seq:
+                        self.written_at = now
+                    on_result(call, value)
+                else:
+                    self._dispatch(request_id, status, value)
+        finally:
+            self.corked = False
+        self.flush()
 
     def forget(self, request_id: Any) -> None:
         """Stop counting the bytes of a request that has finished or timed out."""

@@ -28,7 +28,7 @@ from cluster.diagnosis import (
 from cluster.errors import Rejected, TremulaError
 from cluster.findings import Finding
 from cluster.gateway.call import Call, json_response
-from cluster.gateway.trio_guest import SameThreadClient
+from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
 from cluster.net.network import Dialer, Session, TcpNetwork
 from cluster.runbooks import describe_finding
 from hooks.control.stage import merge
@@ -66,6 +66,12 @@ class _NamedDialer:
         return await self._network.connect(host, port, tls, name)
 
 
+class _GuestDialer(_NamedDialer):
+    """The dialer of clients that live on the gateway's event loop. See `Connector`."""
+
+    receive_all = staticmethod(receive_on_loop)
+
+
 class Nodes:
     """The nodes of the cluster."""
 
@@ -93,7 +99,8 @@ class Nodes:
             names = self.names
 
             def network(nursery: trio.Nursery) -> Dialer:
-                return _NamedDialer(TcpNetwork(nursery), names)
+                dialer = _NamedDialer if self.host is own_thread else _GuestDialer
+                return dialer(TcpNetwork(nursery), names)
 
             return Portal([*names], tls=self._tls, options=options, network=network, host=self.host)
 

@@ -22,6 +22,8 @@ from cluster.client.link import Link
 from cluster.client.portal import Host
 from cluster.client.requesting import in_ms
 from cluster.errors import TremulaError
+from cluster.net.byte_session import TcpSession, TlsSession
+from cluster.net.network import Session
 
 
 class SameThreadClient(AsyncioClient):
@@ -65,6 +67,42 @@ class SameThreadClient(AsyncioClient):
         if isinstance(result, TremulaError):
             raise result
         return result
+
+
+async def receive_on_loop(session: Session, feed: Callable[[bytes], None]) -> None:
+    """Like `link.receive_all`, but let the host's loop watch the socket. Hot path.
+
+    As a guest, trio waits for sockets in a thread, so each response would need the GIL twice.
+    """
+    assert isinstance(session, TcpSession | TlsSession), "the gateway uses the real network"
+    tcp = session.tcp if isinstance(session, TlsSession) else session
+    if tcp.closed:
+        return
+    loop, descriptor, closed = asyncio.get_running_loop(), tcp.fileno(), trio.Event()
+    failures: list[Exception] = []
+
+    def on_readable() -> None:
+        try:
+            if chunk := session.receive_nowait():
+                feed(chunk)
+        except Exception as error:
+            failures.append(error)
+            stop()
+
+    def stop() -> None:
+        if not closed.is_set():  # afterwards the descriptor may belong to another socket
+            loop.remove_reader(descriptor)
+            closed.set()
+
+    tcp.on_close = stop
+    loop.add_reader(descriptor, on_readable)
+    try:
+        await closed.wait()
+    finally:
+        stop()
+        tcp.on_close = None
+    if failures:
+        raise failures[0]
 
 
 @asynccontextmanager

@@ -56,6 +56,7 @@ class TcpSession:
         "_writing",
         "close_reason",
         "closed",
+        "on_close",
         "peer",
     )  # fmt: skip
 
@@ -65,6 +66,7 @@ class TcpSession:
         self.peer = peer
         self.closed = False
         self.close_reason: str | None = None
+        self.on_close: Callable[[], None] | None = None  # called while the socket is still open
         self._socket = sock
         self._spawn = spawn
         self._pending = bytearray()
@@ -77,21 +79,32 @@ class TcpSession:
     def buffered_bytes(self) -> int:
         return len(self._pending)
 
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
     async def receive(self) -> bytes:
         # Waiting first is fair (a flooding peer cannot keep the loop) and saves the failing call.
         while not self.closed:
             try:
                 await trio.lowlevel.wait_readable(self._socket)
-                data = self._socket.recv(RECEIVE_BYTES)
-            except (BlockingIOError, InterruptedError):
-                continue
             except (OSError, trio.ClosedResourceError) as error:
                 self.close(f"receive failed: {error}")
-                break
-            if not data:
-                self.close("closed by the peer")
-            return data
+            if data := self.receive_nowait():
+                return data
         return b""
+
+    def receive_nowait(self) -> bytes:
+        """Return the bytes that have arrived, which may be none."""
+        try:
+            data = self._socket.recv(RECEIVE_BYTES)
+        except (BlockingIOError, InterruptedError):
+            return b""
+        except OSError as error:
+            self.close(f"receive failed: {error}")
+            return b""
+        if not data:
+            self.close("closed by the peer")
+        return data
 
     def send_nowait(self, data: bytes) -> None:
         """Send or buffer `data`. Close the session if the peer reads too slowly."""
@@ -136,6 +149,8 @@ class TcpSession:
         self.closed = True
         self.close_reason = reason
         self._pending.clear()
+        if self.on_close is not None:
+            self.on_close()
         trio.lowlevel.notify_closing(self._socket)
         self._socket.close()
         self._drained.unpark_all()
@@ -161,13 +176,13 @@ class TcpSession:
 class TlsSession:
     """A `Session` with TLS over a `TcpSession`. Call `handshake` once, before anything else."""
 
-    __slots__ = ("_incoming", "_outgoing", "_raw", "_tls", "peer")
+    __slots__ = ("_incoming", "_outgoing", "_tls", "peer", "tcp")
 
     def __init__(
         self, raw: TcpSession, context: ssl.SSLContext, server_side: bool, server_name: str | None
     ) -> None:
         self.peer = raw.peer
-        self._raw = raw
+        self.tcp = raw
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         host = None if server_name is None else host_in_certificate(server_name)
@@ -175,15 +190,15 @@ class TlsSession:
 
     @property
     def closed(self) -> bool:
-        return self._raw.closed
+        return self.tcp.closed
 
     @property
     def close_reason(self) -> str | None:
-        return self._raw.close_reason
+        return self.tcp.close_reason
 
     @property
     def buffered_bytes(self) -> int:
-        return self._raw.buffered_bytes
+        return self.tcp.buffered_bytes
 
     async def handshake(self) -> None:
         """Perform the TLS handshake, or raise OSError. The caller applies the timeout."""
@@ -195,14 +210,14 @@ class TlsSession:
                 self._flush()
                 received = await self._feed()
                 first = first or received
-                if self._raw.closed:
-                    raise ConnectionError(f"TLS handshake: {self._raw.close_reason}") from None
+                if self.tcp.closed:
+                    raise ConnectionError(f"TLS handshake: {self.tcp.close_reason}") from None
             except ssl.SSLError as error:
                 self._flush()  # The alert tells the other side what was wrong.
                 if self._tls.server_side:
-                    self._raw.send_nowait(plaintext_response(first))
+                    self.tcp.send_nowait(plaintext_response(first))
                 reason = explain_error(error, self._tls)
-                self._raw.close(TlsFailure(f"TLS handshake: {reason}"))
+                self.tcp.close(TlsFailure(f"TLS handshake: {reason}"))
                 raise ssl.SSLError(error.errno, f"TLS: {reason}") from error
             else:
                 self._flush()
@@ -210,48 +225,49 @@ class TlsSession:
                 return
 
     async def receive(self) -> bytes:
-        while not self._raw.closed:
-            try:
-                data = self._read_available()
-            except ssl.SSLError as error:
-                self.close(TlsFailure(f"TLS: {explain_error(error, self._tls)}"))
-                break
-            if data:
+        while not self.tcp.closed:
+            if data := self._read_available():
                 return data
             await self._feed()
         return b""
 
+    def receive_nowait(self) -> bytes:
+        """See `TcpSession`."""
+        if data := self.tcp.receive_nowait():
+            self._incoming.write(data)
+        return b"" if self.tcp.closed else self._read_available()
+
     def send_nowait(self, data: bytes) -> None:
-        if self._raw.closed or not data:
+        if self.tcp.closed or not data:
             return
         try:
             done = self._tls.write(data)
             while done < len(data):
                 done += self._tls.write(memoryview(data)[done:])
         except ssl.SSLError as error:
-            self._raw.close(TlsFailure(f"TLS: {error}"))
+            self.tcp.close(TlsFailure(f"TLS: {error}"))
             return
         self._flush()
 
     def enable_keepalive(self) -> None:
-        self._raw.enable_keepalive()
+        self.tcp.enable_keepalive()
 
     def is_silent(self) -> bool:
-        return self._raw.is_silent()
+        return self.tcp.is_silent()
 
     async def drain(self) -> None:
-        await self._raw.drain()
+        await self.tcp.drain()
 
     def close(self, reason: str = "closed") -> None:
         """Send close_notify if the socket accepts it, and close immediately."""
-        if self._raw.closed:
+        if self.tcp.closed:
             return
         try:
             self._tls.unwrap()
         except (ssl.SSLError, ValueError):
             pass  # We do not wait for the peer's close_notify.
         self._flush()
-        self._raw.close(reason)
+        self.tcp.close(reason)
 
     def _read_available(self) -> bytes:
         """Return all decrypted data. One TCP chunk usually holds several records."""
@@ -259,20 +275,23 @@ class TlsSession:
         try:
             while part := self._tls.read(RECEIVE_BYTES):
                 parts.append(part)
-            self._raw.close("closed by the peer")  # b"" means close_notify.
+            self.tcp.close("closed by the peer")  # b"" means close_notify.
         except ssl.SSLWantReadError:
             if self._outgoing.pending:
                 self._flush()  # A key update requires a response.
         except ssl.SSLZeroReturnError:
-            self._raw.close("closed by the peer")
+            self.tcp.close("closed by the peer")
+        except ssl.SSLError as error:
+            self.close(TlsFailure(f"TLS: {explain_error(error, self._tls)}"))
+            return b""
         return b"".join(parts)
 
     async def _feed(self) -> bytes:
-        data = await self._raw.receive()
+        data = await self.tcp.receive()
         if data:
             self._incoming.write(data)
         return data
 
     def _flush(self) -> None:
         if self._outgoing.pending:
-            self._raw.send_nowait(self._outgoing.read())
+            self.tcp.send_nowait(self._outgoing.read())
