@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import resource
 import shutil
+import struct
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.real.processes import RealNode
+from tests.waiting import until_sync
 
 DISK_BYTES: Final = 96 << 20
 LEFT_BYTES: Final = 256 << 10
@@ -43,9 +45,21 @@ class SmallDisk:
             _, hard = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
             resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (size, hard))
             return
+        # A node stops if its next checkpoint does not fit, and this disk's reserve is small.
+        if left_bytes > LEFT_BYTES:
+            until_sync(lambda: self._pending_growth_bytes() < 1 << 20)
         stats = os.statvfs(self._ballast.parent)
         with self._ballast.open("wb") as ballast:
             ballast.write(b"\0" * (stats.f_bavail * stats.f_bsize - left_bytes))
+
+    def _pending_growth_bytes(self) -> int:
+        """Return by how much checkpoints will enlarge the state files on this disk."""
+        growth = 0
+        for index in self._ballast.parent.rglob("state.db-shm"):
+            # https://sqlite.org/walformat.html#the_wal_index_header
+            page_bytes, _, pages = struct.unpack_from("=HII", index.read_bytes(), 14)
+            growth += max(0, pages * page_bytes - index.with_name("state.db").stat().st_size)
+        return growth
 
     def clear(self) -> None:
         """Free the space. A file size limit has already ended with the process."""

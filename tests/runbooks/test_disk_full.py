@@ -10,7 +10,6 @@ from cluster.security.tls import client_context
 from tests.real.small_disk import small_disk
 from tests.runbooks.runbook import Step
 from tests.runbooks.site import Site
-from tests.waiting import until_sync
 
 
 def admin_tls(site: Site) -> SSLContext:
@@ -29,8 +28,6 @@ def test_a_full_disk_gets_its_space_back(site: Site) -> None:
         with open_client(f"{site.address('a')}:7470", tls=admin_tls(site)) as client:
             for _ in range(300):
                 client.request("publish", ["logs.app", None, bytes(50_000)])
-        # The reserve of this small disk could not take a checkpoint of all of them.
-        until_sync(lambda: (data / "state.db").stat().st_size > 300 * 50_000)
         disk.fill(None, 10 << 20)
         site.execute(Step("", "", "cluster kv put k v", "until it exits with 1", ["nearly full"]))
         site.follow("disk-full")
