@@ -76,7 +76,7 @@ class OnDemandLanes:
         self._watched: dict[str, tuple[int, int]] = {}  # group -> (completed, sweeps unserved)
         self._membership_counts: dict[str, int] = {}  # by member, at the last sweep
         self._sweep_ms: int | None = None
-        self._is_burst = False  # many groups were waiting at once, and not all have a lane yet
+        self._is_burst = False  # many groups woke together, and not all have a lane yet
 
     @property
     def is_settled(self) -> bool:

@@ -45,7 +45,7 @@ async def test_sleeping_webhooks_wake_although_a_node_is_dead(tmp_path: Path) ->
 
 @pytest.mark.slow
 async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: Path) -> None:
-    """With this idle time, the search for groups that nobody has joined comes too late."""
+    """With this idle time, the periodic scan for groups without members comes too late."""
     with running_receiver() as receiver:
         settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 3600000\n"
         async with (

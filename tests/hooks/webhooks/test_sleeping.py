@@ -242,7 +242,7 @@ def protected(driver: Driver) -> list[str]:
 
 
 def test_retention_waits_only_for_the_groups_of_its_current_scope() -> None:
-    """Nobody reads the groups of an earlier scope, so their floors never move."""
+    """The groups of an earlier scope have no consumers, so their offsets never advance."""
     driver = Driver()
     add(driver)
     driver.do("webhook.change", *arguments(version=2, scope="node"))
