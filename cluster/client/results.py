@@ -170,6 +170,7 @@ def entry_from_wire(row: list[Any]) -> Entry:
 
 def event_from_wire(fields: list[Any]) -> Event:
     """Decode an event, ignoring any extra fields from a newer node."""
-    values = [*fields[:_EVENT_FIELDS]]  # a node's own workers get an Event, which is immutable
-    values[3] = tuple(values[3])
-    return _new_tuple(Event, values)
+    if fields.__class__ is not list or len(fields) > _EVENT_FIELDS:
+        fields = [*fields[:_EVENT_FIELDS]]  # a node's own workers get an Event, which is immutable
+    fields[3] = tuple(fields[3])
+    return _new_tuple(Event, fields)

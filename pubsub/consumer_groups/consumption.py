@@ -10,19 +10,22 @@ others rewinds the pass to its floor. The others remember their position (`sent`
 sent twice.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import apsw
 
 from pubsub import groups
 from pubsub.consumer_groups.addressing import ADDRESSED, is_for_group, resolve
-from pubsub.consumer_groups.assignment import ASSIGNED, LOST, RELEASING, partition_of
+from pubsub.consumer_groups.assignment import ASSIGNED, LOST, RELEASING, partitions_of
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.events import Event
 from pubsub.limits import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX, TOPIC_MATCHES_CACHED_MAX
 from pubsub.rejection import Rejection
 from pubsub.subscription import EventSource
 from pubsub.topics import Pattern
+
+READ_AHEAD_MAX: Final = 4
+"""How many times its limit a pump may read, if the member owns only some of the partitions."""
 
 
 class AssignmentChange(NamedTuple):
@@ -96,7 +99,7 @@ class Consumption:
         limit: int,
         bytes_max: int = READ_BYTES_MAX,
     ) -> PumpOutput:
-        """Apply assignment changes, read up to `limit` events, and return those to send."""
+        """Apply assignment changes, and read the log for about `limit` events to send."""
         first_number = self.delivered + 1
         changes = self._reload_group(connection)
         if isinstance(changes, Rejection):
@@ -106,7 +109,10 @@ class Consumption:
             return PumpOutput(lost, first_number, [], None, changes, False)
         if not limit or not self.credits or not self._is_reading():
             return PumpOutput(changes, first_number, [], None, None, False)
-        found = source.read_events(self.next_revision, limit, bytes_max)
+        # The events of other members are passed over, which costs much less than sending them.
+        share = min(self.partitions // len(self._owned), READ_AHEAD_MAX)
+        events_max = max(limit, min(limit, self.credits) * share)
+        found = source.read_events(self.next_revision, events_max, bytes_max)
         # Uncompleted events that retention has deleted are skipped, as they are for handlers: the
         # group is unprotected, or the cap of the whole log took precedence.
         events = self._select_events(source, found)
@@ -143,17 +149,17 @@ class Consumption:
     def _select_events(self, source: EventSource, found: list[Event]) -> list[DeliveryItem]:
         """Select the events for this member, as far as its credits allow. Hot path."""
         active = {number: held for number, held in self._owned.items() if not held.releasing}
-        topics, partitions, credits = self._topics, self.partitions, self.credits
+        topics, credits = self._topics, self.credits
         events: list[DeliveryItem] = []
         next_revision = found[-1].revision + 1 if found else self.next_revision
-        matched: Event | None = None
-        for event in found:
-            topic = event.topic
-            wanted = topics.get(topic)
-            if not (self._matches(event) if wanted is None else wanted):
-                continue
-            matched, key = event, event.key
-            number = partition_of(topic if key is None else key, partitions)
+        matching = [
+            event
+            for event in found
+            if (wanted := topics.get(event.topic)) or (wanted is None and self._matches(event))
+        ]
+        keys = [event.topic if event.key is None else event.key for event in matching]
+        event: Event | None = None
+        for event, number in zip(matching, partitions_of(keys, self.partitions), strict=True):
             if number not in active:
                 continue
             held, revision = active[number], event.revision
@@ -162,13 +168,13 @@ class Consumption:
             if len(events) == credits:
                 next_revision = revision
                 break
-            if topic not in ADDRESSED:
+            if event.topic not in ADDRESSED:
                 events.append((number, held.token, event))
             elif (item := _resolved(source, number, held.token, event)) is not None:
                 events.append(item)
         self.next_revision, self.credits = next_revision, credits - len(events)
-        if matched is not None:
-            self.matched_to = max(self.matched_to, matched.revision)
+        if event is not None:
+            self.matched_to = max(self.matched_to, event.revision)
         return events
 
     def _matches(self, event: Event) -> bool:

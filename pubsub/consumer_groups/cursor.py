@@ -13,6 +13,7 @@ last revision before the first event that is open, settled but not included, or 
 Everything up to `reached` was received. After `forget`, `reached` may be lower than an open event.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
@@ -75,6 +76,12 @@ class CheckpointRow(NamedTuple):
     revisions: dict[int, Verdict | None]  # the events that it completes
 
 
+def _above(floor: int, revisions: Iterable[int]) -> list[int]:
+    """Return the revisions above `floor`, in order. Hot path."""
+    ordered = sorted(revisions)
+    return ordered[bisect_right(ordered, floor) :]
+
+
 class OwnedPartition:
     """A partition that a member owns under `token`, and its recorded progress."""
 
@@ -112,7 +119,7 @@ class OwnedPartition:
         release = self.releasing and is_all
         if not included and not release and not (floors_due and floor > self.floor):
             return None
-        done = sorted(revision for revision in included if revision > floor)
+        done = _above(floor, included)
         completed = len(included) - len(dead)
         return [self.number, self.token, floor, done, release, completed, dead]
 
@@ -180,11 +187,11 @@ class Cursor(OwnedPartition):
             waiting.append(min(self.open))
         floor = self.floor_below(self.reached, waiting)
         capacity = max(COMPLETIONS_MAX - len(self.completed_above), 0) if ahead else 0
-        for revision in sorted(revision for revision in included if revision > floor)[capacity:]:
+        for revision in _above(floor, included)[capacity:]:
             del included[revision]  # The highest wait; the floor is below them anyway.
         dead: list[list[Any]] = []
         effects: list[list[Any]] = []
-        for revision, verdict in included.items():
+        for revision, verdict in included.items() if any(included.values()) else ():
             if verdict is not None and verdict.error is not None:
                 dead_letter = [revision, verdict.attempts, verdict.error]
                 dead.append([*dead_letter, verdict.failures] if verdict.failures else dead_letter)

@@ -7,7 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub.consumer_groups.assignment import Partition, assign, partition_of, rendezvous
+from pubsub.consumer_groups.assignment import (
+    Partition,
+    assign,
+    partition_of,
+    partitions_of,
+    rendezvous,
+)
 
 MEMBERS = ("a", "b", "c")
 owners = st.none() | st.sampled_from(MEMBERS)
@@ -194,3 +200,9 @@ def test_a_partition_is_in_range(key: str, partitions: int) -> None:
     """Every key maps to a valid partition, and doubling the count splits each partition in two."""
     assert 0 <= partition_of(key, partitions) < partitions
     assert partition_of(key, partitions * 2) % partitions == partition_of(key, partitions)
+
+
+@given(st.lists(st.text()), st.sampled_from([1, 2, 16, 256]))
+def test_many_keys_map_as_each_does(keys: list[str], count: int) -> None:
+    """The bulk form is the same mapping."""
+    assert partitions_of(keys, count) == [partition_of(key, count) for key in keys]
