@@ -12,8 +12,8 @@ An event is stored as the msgpack array `[topic, key, data, meta]`:
 The revision, time, log index and ordinal are not stored with the event. They come from its batch.
 """
 
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, cast
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgpack
 
@@ -229,6 +229,9 @@ class Event(NamedTuple):
         return self.data[position] if position < len(self.data) else None
 
 
+E = TypeVar("E", bound=Event)
+
+
 def array_header(count: int) -> bytes:
     """Return the msgpack header for an array of `count` items."""
     if count < 16:
@@ -250,11 +253,25 @@ def decode(
     count = unpacker.read_array_header()
     for _ in range(min(skip, count)):
         unpacker.skip()
-    events: list[Event] = []
+    ordinals = range(skip, count if events_max > 0 else 0)
+    return decode_next(Event, unpacker, ordinals, first_revision, log_index, wall_ms, events_max)
+
+
+def decode_next(
+    kind: type[E],
+    unpacker: msgpack.Unpacker,
+    ordinals: Iterable[int],
+    first_revision: int,
+    log_index: int,
+    wall_ms: int,
+    events_max: int,
+) -> list[E]:
+    """Decode the next stored events as those at `ordinals` of a batch. Hot path."""
+    events: list[E] = []
     add, tell = events.append, unpacker.tell
     new = tuple.__new__  # a third of the cost of calling the class
     end = tell()
-    for ordinal, stored in enumerate(unpacker if events_max > 0 else (), skip):
+    for ordinal, stored in zip(ordinals, unpacker, strict=False):
         start, end = end, tell()
         if stored is None:
             continue
@@ -269,10 +286,10 @@ def decode(
             else:
                 actor, correlation_id, causation_id, hops, traceparent = expand_meta(meta)
         fields = (
-            first_revision + ordinal, topic, key, data, actor, correlation_id, causation_id, hops,
-            traceparent, wall_ms, log_index, ordinal, end - start,
+            first_revision + ordinal, topic, key, tuple(data), actor, correlation_id, causation_id,
+            hops, traceparent, wall_ms, log_index, ordinal, end - start,
         )  # fmt: skip
-        add(new(Event, fields))
+        add(new(kind, fields))
         if len(events) >= events_max:
             break
     return events

@@ -37,6 +37,7 @@ from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import registrations
 from hooks.webhooks import owners
 from pubsub import log
+from pubsub.consumer_groups.packed_events import PackedEvents
 from pubsub.events import Event
 from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
@@ -148,17 +149,25 @@ def _fetched(result: list[Any], request: _Request) -> Any:
     has_jobs = tables.is_queue(request.connection, request.args[0])
     topics: dict[str, bool] = {}  # whether all events of the topic are readable
 
+    def may_read(topic: str) -> bool:
+        if topic not in topics:
+            topics[topic] = request.allows(needs_for_pattern(topic))
+        return topics[topic]
+
     def is_readable(event: Event | int) -> bool:
         if isinstance(event, int):  # retention removed it
             return True
         if has_jobs:
             return event.data[1] != EVENT_TYPE or request.allows(needs_for_job(event))
-        if event.topic not in topics:
-            topics[event.topic] = request.allows(needs_for_pattern(event.topic))
-        return topics[event.topic]
+        return may_read(event.topic)
 
+    items = result[2]
+    if items and isinstance(items[0], PackedEvents):
+        if all(may_read(topic) for each in items for topic in each.topics()):
+            return result
+        items = [[each.attempt, event] for each in items for event in each.decode(Event)]
     # A redelivery has the original event as its third item.
-    leased = [item for item in result[2] if is_readable(item[2] if len(item) > 2 else item[1])]
+    leased = [item for item in items if is_readable(item[2] if len(item) > 2 else item[1])]
     return [*result[:2], leased, *result[3:]]
 
 

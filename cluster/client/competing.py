@@ -2,7 +2,8 @@
 
 pubsub/consumer_groups/lease.py tracks the leased events and decides when to send what. One fetch is
 in flight at a time, sized to the free capacity; the node parks it while there are no events. One
-`group.settle` is in flight at a time, and later settlements go with the next.
+`group.settle` is in flight at a time, and later settlements go with the next. If all are plain
+acks, the cheaper `group.ack` takes its place.
 
 A fetch has its own (client_id, seq), so that a parked fetch does not block the window of the
 client's other mutations. After an unknown outcome it is resent at once with the same seq and
@@ -20,18 +21,20 @@ from cluster.client.call import RETRY_WINDOW_REASONS, is_permanent
 from cluster.client.delivery import CLOSED, Delivery, Waiter
 from cluster.client.intake import Host
 from cluster.client.requesting import Requesting
-from cluster.client.results import event_from_wire
+from cluster.client.results import Event, event_from_wire
 from cluster.errors import (
     Closed,
     ConnectionLost,
     Fenced,
     Forbidden,
+    Malformed,
     QuotaExceeded,
     Rejected,
     TremulaError,
 )
 from pubsub.consumer_groups.cursor import Verdict
-from pubsub.consumer_groups.lease import LeasedEvents, QueuedVerdict
+from pubsub.consumer_groups.lease import LeasedEvents, QueuedVerdict, as_verdicts
+from pubsub.consumer_groups.packed_events import PackedEvents
 from pubsub.limits import FETCH_EVENTS_MAX, LEASE_MS_MIN
 
 FETCH_BYTES_MAX: Final = 1024 * 1024
@@ -55,6 +58,18 @@ def leased_events(prefetch: int | None, settings: dict[str, Any]) -> LeasedEvent
     )
 
 
+def _present(items: list[Any]) -> list[int]:
+    """Return the revisions in a fetch's result, except those that retention has removed."""
+    revisions: list[int] = []
+    for item in items:
+        if item[1].__class__ is bytes:
+            first = item[3]
+            revisions += [first + ordinal for ordinal in item[2]]
+        elif item[1].__class__ is not int:
+            revisions.append(item[1][0])
+    return revisions
+
+
 class CompetingIntake:
     """The events of one member. Implements `DeliveryOwner` and `Intake`."""
 
@@ -69,6 +84,7 @@ class CompetingIntake:
         self._fetching = False
         self._session_losses = 0  # how often the session was lost
         self._draining = False
+        self._asks_for_packed = self._sends_acks = True  # until a node of an old release refuses
         self._client_id = 0
         self._seq = 0
         self._has_capacity = trio.Event()
@@ -103,7 +119,7 @@ class CompetingIntake:
     @property
     def is_flushed(self) -> bool:
         """See `Intake`."""
-        return not self._leased.unsent and not self._settling
+        return not self._leased.has_unsent and not self._settling
 
     def expedite(self) -> None:
         """See `Intake`."""
@@ -138,7 +154,16 @@ class CompetingIntake:
 
     def settle(self, delivery: Delivery, verdict: Verdict | None, waiter: Waiter | None) -> None:
         """See `DeliveryOwner`. Hot path."""
-        if verdict is None or verdict.error is None:
+        if verdict is None and waiter is None:
+            leased = self._leased
+            try:
+                is_due = leased.ack(
+                    delivery.origin, delivery.token, delivery.revision, trio.current_time
+                )
+            except KeyError:
+                raise Fenced(self._host.group, delivery.revision) from None
+            self._on_settled(delivery, is_due)
+        elif verdict is None or verdict.error is None:
             self.settle_as(delivery, "ack", None, verdict, waiter)
         else:
             self.settle_as(delivery, "dead", verdict.error, verdict, waiter)
@@ -176,8 +201,11 @@ class CompetingIntake:
             is_due = leased.settle(delivery.origin, (item, verdict, waiter), now)
         except KeyError:
             raise Fenced(self._host.group, delivery.revision) from None
+        self._on_settled(delivery, is_due)
+
+    def _on_settled(self, delivery: Delivery, is_due: bool) -> None:
         delivery.is_settled = True
-        if self._awaits_capacity and leased.should_fetch:
+        if self._awaits_capacity and self._leased.should_fetch:
             self._awaits_capacity = False
             self._has_capacity.set()
         if is_due:
@@ -229,6 +257,7 @@ class CompetingIntake:
         while True:
             arguments = [
                 self._host.group, self._host.member, events_max, FETCH_BYTES_MAX, wait_ms, True,
+                *([True] if self._asks_for_packed else []),
             ]  # fmt: skip
             try:
                 return await self._requesting.request(
@@ -241,7 +270,9 @@ class CompetingIntake:
                 if error.code in RETRY_WINDOW_REASONS:
                     self._client_id = 0
                     return None
-                if is_permanent(error):
+                if isinstance(error, Malformed) and self._asks_for_packed:
+                    self._asks_for_packed = False
+                elif is_permanent(error):
                     return error
                 wait_ms = 0  # Collect whatever it leased now.
             await trio.sleep(BACKOFF_S)
@@ -266,11 +297,14 @@ class CompetingIntake:
             before, self._leased.lease_s = self._leased.lease_s, lease_s
             if self._leased.lease_s < before / 2:
                 self._lease_is_shorter.set()
-        present = [item[1][0] for item in items if item[1].__class__ is not int]
         now = trio.current_time()
-        lease = self._leased.take(token, started_at + waited_ms * 0.001, present, now)
+        lease = self._leased.take(token, started_at + waited_ms * 0.001, _present(items), now)
         for item in items:
             attempt, fields = item[0], item[1]
+            if fields.__class__ is bytes:
+                events = PackedEvents(*item).decode(Event)
+                self._ready += [Delivery(event, attempt, 0, token, self, lease) for event in events]
+                continue
             # Retention removed the event, so there is nothing to handle.
             if fields.__class__ is int:
                 self._queue_settlement([fields, token, "ack", None])
@@ -287,8 +321,8 @@ class CompetingIntake:
         The response to a repeated fetch may predate the new session, and another member may have
         the events. Those still leased are redelivered at once; the cluster rejects the other nacks.
         """
-        for _, fields, *_ in items:
-            revision = fields if isinstance(fields, int) else fields[0]
+        removed = [item[1] for item in items if isinstance(item[1], int)]
+        for revision in (*_present(items), *removed):
             self._queue_settlement([revision, token, "nack", [0, None]])
 
     async def _extend_leases(self) -> None:
@@ -313,13 +347,26 @@ class CompetingIntake:
 
     async def _settle(self) -> None:
         sent_at = trio.current_time()
-        self._in_flight = self._leased.take_batch(sent_at)
         self._settling = True
-        await self._send(self._in_flight, sent_at, is_certain=True)
+        if self._sends_acks and (acks := self._leased.take_acks(sent_at)):
+            await self._send_acks(acks, sent_at)
+        else:
+            self._in_flight = self._leased.take_batch(sent_at)
+            await self._send(self._in_flight, sent_at, is_certain=True)
         self._settling = False
         self._in_flight = []
-        if not self._leased.unsent:
+        if not self._leased.has_unsent:
             self._host.tell_news()
+
+    async def _send_acks(self, acks: list[tuple[int, list[int]]], sent_at: float) -> None:
+        """Send plain acks. No caller awaits them, and a refused one is delivered again."""
+        arguments = [self._host.group, self._host.member, acks]
+        response, is_certain = await self._host.submit("group.ack", arguments)
+        if isinstance(response, TremulaError):
+            self._sends_acks = False
+            await self._send(as_verdicts(acks), sent_at, is_certain=is_certain)
+        else:
+            self.problem = None
 
     async def _send(
         self, batch: list[QueuedVerdict[Waiter]], sent_at: float, *, is_certain: bool

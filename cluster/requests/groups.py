@@ -202,6 +202,7 @@ def group_fetch(
     *,
     wait_ms: Count | None = None,
     tells_lease: bool | None = None,
+    packed: bool | None = None,
 ) -> t.Lease:
     """Lease events of a competing group, waiting up to `wait_ms` if there are none."""
 
@@ -225,6 +226,20 @@ def group_settle(
     effects: list[tuple[int, Effects] | tuple[int, Effects, str]],
 ) -> list[t.Refusal]:
     """Acknowledge leased events, and apply the effects given for their revisions."""
+
+
+@Request(
+    "group.ack",
+    MUTATION,
+    "pubsub.consumer_groups.competing:ack",
+    "group.work()",
+    BOUNDED,
+    since=10,
+    guard="group",
+    wakes_fetches=True,
+)
+def group_ack(group: str, member: str, leases: list[t.LeaseAcks]) -> list[t.Refusal]:
+    """Acknowledge leased events without effects. It is a compact form of `group.settle`."""
 
 
 @Request(

@@ -105,13 +105,13 @@ class Dispatcher:
 
     def _start_fetch(self, call: _Call) -> None:
         client_id, seq, _, trace = call.meta
-        *args, wait_ms, reports_lease = call.checked()
+        *args, wait_ms, reports_lease, packed = call.checked()
         _, timeout_ms = call.caller.pending[call.id]
         # The empty response must arrive before the timeout.
         wait_ms = max(0, min(wait_ms or 0, timeout_ms * 9 // 10, timeout_ms - RESPONSE_MARGIN_MS))
         meta = call.caller.authorizer.meta_of(trace)
         self._fetches.start(
-            call.caller, call.id, [*args, wait_ms, reports_lease], (client_id, seq), meta
+            call.caller, call.id, [*args, wait_ms, reports_lease, packed], (client_id, seq), meta
         )
 
     def _start_in_task(self, call: _Call) -> None:

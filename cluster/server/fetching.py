@@ -29,7 +29,7 @@ from cluster.requests import REQUESTS
 from cluster.server.faults import ContainFault
 from cluster.server.idle_groups import IdleGroups
 from cluster.server.node import ServedNode
-from pubsub.consumer_groups import competing
+from pubsub.consumer_groups import competing, packed_events
 from pubsub.consumer_groups.addressing import ADDRESSED, is_for_group, resolve
 from pubsub.consumer_groups.competing import FetchState
 from pubsub.consumer_groups.consumption import read_one
@@ -81,6 +81,7 @@ class _Fetch:
         "deadline",
         "events_max",
         "operation",
+        "packed",
         "parked_at",
         "reports_lease",
         "request_id",
@@ -94,6 +95,7 @@ class _Fetch:
         events_max: int,
         until: float,
         reports_lease: bool | None,
+        packed: bool | None,
     ) -> None:
         self.caller = caller
         self.request_id = request_id
@@ -102,6 +104,7 @@ class _Fetch:
         self.parked_at = trio.current_time()
         self.deadline = until
         self.reports_lease = reports_lease
+        self.packed = packed
 
 
 class _Group:
@@ -165,11 +168,12 @@ class Fetches:
         meta: list[Any] | int | None,
     ) -> None:
         """Propose a fetch now if an event may be available, or else park it."""
-        name, member, events_max, bytes_max, wait_ms, reports_lease = args
+        name, member, events_max, bytes_max, wait_ms, reports_lease, packed = args
         arguments = [name, member, events_max, bytes_max]
         operation = pack_operation(*identity, FETCH, arguments, caller.principal, meta)
         until = trio.current_time() + wait_ms * 0.001
-        fetch = _Fetch(caller, request_id, operation, max(1, events_max), until, reports_lease)
+        events_max = max(1, events_max)
+        fetch = _Fetch(caller, request_id, operation, events_max, until, reports_lease, packed)
         group = self._groups.get(name)
         if group is None:
             group = self._groups[name] = _Group(name, self._on_woken)
@@ -376,8 +380,14 @@ class Fetches:
         token, deadline_ms, leased = result
         if not leased:
             group.retry_at = trio.current_time() + POLL_INTERVAL_S
-        group.has_jobs = is_queue(self._node.machine.connection, group.name)
-        found = self._with_jobs(group, leased) if group.has_jobs else self._with_events(leased)
+        connection = self._node.machine.connection
+        group.has_jobs = is_queue(connection, group.name)
+        found: list[Any]
+        if group.has_jobs:
+            found = self._with_jobs(group, leased)
+        else:
+            packed = packed_events.pack(connection, leased) if fetch.packed else None
+            found = packed or self._with_events(leased)
         response = [token, deadline_ms, found, waited_ms]
         if fetch.reports_lease:
             response.append(max(0, deadline_ms - self._node.machine.elapsed_ms))

@@ -15,7 +15,7 @@ from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import competing_tables as tables
 from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_leases import expire, next_due
-from pubsub.consumer_groups.competing_settle import settle
+from pubsub.consumer_groups.competing_settle import ack, settle
 from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.consumer_groups.event_summaries import BATCHES, EventSummary
 from pubsub.consumer_groups.group_settings import JOBS, is_stopped_sql
@@ -33,7 +33,7 @@ from pubsub.limits import (
 from pubsub.rejection import Rejection
 from pubsub.topics import compiled
 
-__all__ = ["FetchState", "expire", "fetch", "fetch_state", "next_due", "settle"]
+__all__ = ["FetchState", "ack", "expire", "fetch", "fetch_state", "next_due", "settle"]
 
 _BATCH_OF: Final = (
     "SELECT first_revision, count, length(events) FROM event_batches WHERE first_revision <= ?"

@@ -89,6 +89,20 @@ def settle(
     return refused
 
 
+def ack(apply: Apply, group: Any, member: Any, leases: Any) -> list[list[Any]] | Rejection:
+    """Like `settle` for plain acks. `leases` is `[[token, [revision, ...]], ...]`. Hot path."""
+    acks = _acks_by_lease(leases)
+    if not acks:
+        return malformed(
+            f"leases: expected a list of [token, [revision, ...]] with 1 to {SETTLE_ITEMS_MAX}"
+            " different revisions"
+        )
+    row = leasing_groups.load(apply, group)
+    if row is None:
+        return tables.reject_not_competing(apply.connection, group)
+    return _complete_all(apply, row, member, acks)
+
+
 def _apply_verdicts(
     apply: Apply,
     row: CompetingGroup,
@@ -150,6 +164,23 @@ def _plain_acks(items: Any) -> dict[int, int] | None:
         return None
     acks = dict(zip(revisions, tokens, strict=True))
     return acks if len(acks) == len(items) else None
+
+
+def _acks_by_lease(leases: Any) -> dict[int, int] | None:
+    """Return each revision's token, or None if the argument of `ack` is malformed. Hot path."""
+    acks: dict[int, int] = {}
+    count = 0
+    for lease in leases if leases.__class__ is list else ():
+        if lease.__class__ is not list or len(lease) != 2 or lease[1].__class__ is not list:
+            return None
+        token, revisions = lease
+        count += len(revisions)
+        if not is_count(token) or count > SETTLE_ITEMS_MAX:
+            return None
+        if set(map(type, revisions)) != {int} or min(revisions) < 0:
+            return None
+        acks |= dict.fromkeys(revisions, token)
+    return acks if len(acks) == count else None
 
 
 def _complete_all(

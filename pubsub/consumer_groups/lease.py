@@ -6,7 +6,7 @@ any unit; `LeasedEvents` uses seconds.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
@@ -74,6 +74,8 @@ class LeasedEvents(Generic[W]):
         self.lease_s = lease_s
         self.in_flight = 0
         self.unsent: deque[QueuedVerdict[W]] = deque()
+        self._acks: dict[int, list[int]] = {}  # plain acks that follow `unsent`, by token
+        self._ack_count = 0
         self._leases: dict[int, EventsLease] = {}  # by token
         self._unsent_at = inf  # when the oldest unsent verdict was queued
         self._awaited = 0  # unsent verdicts that a caller awaits
@@ -82,6 +84,11 @@ class LeasedEvents(Generic[W]):
     def should_fetch(self) -> bool:
         """Whether to fetch, because half of the capacity is free."""
         return self.in_flight * 2 <= self.events_max
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether any verdict waits to be sent."""
+        return bool(self._acks or self.unsent)
 
     def fetch_size(self, now: float) -> int:
         """Return how many events to fetch. Unsent verdicts become due, to make room for them."""
@@ -117,7 +124,22 @@ class LeasedEvents(Generic[W]):
 
         Raises KeyError if the member no longer holds it. Hot path.
         """
-        revision, token, _, _ = queued[0]
+        self._release(lease, queued[0][1], queued[0][0])
+        return self.queue_verdict(queued, now)
+
+    def ack(self, lease: object, token: int, revision: int, clock: Callable[[], float]) -> bool:
+        """Like `settle`, for an ack without effects that no caller awaits. Hot path."""
+        self._release(lease, token, revision)
+        revisions = self._acks.get(token)
+        if revisions is None:
+            if not self.has_unsent:
+                self._unsent_at = clock()
+            revisions = self._acks[token] = []
+        revisions.append(revision)
+        self._ack_count += 1
+        return self._ack_count + len(self.unsent) in (1, SETTLE_EVENTS)
+
+    def _release(self, lease: object, token: int, revision: int) -> None:
         known = self._leases[token]
         if known is not lease:
             raise KeyError(token)
@@ -125,19 +147,25 @@ class LeasedEvents(Generic[W]):
         if not known.revisions:
             del self._leases[token]
         self.in_flight -= 1
-        return self.queue_verdict(queued, now)
 
     def queue_verdict(self, queued: QueuedVerdict[W], now: float) -> bool:
         """Queue a verdict, even for an event that is not in flight, and return whether `due_at`
         changed. `now` matters only if the queue is empty. Hot path."""
         unsent = self.unsent
-        if not unsent:
+        if self._acks:
+            self._queue_acks()
+        elif not unsent:
             self._unsent_at = now
         unsent.append(queued)
         if queued[2] is not None:
             self._awaited += 1
             return True
         return len(unsent) in (1, SETTLE_EVENTS)
+
+    def _queue_acks(self) -> None:
+        """Move the plain acks to `unsent`, so that all verdicts keep their order."""
+        self.unsent += as_verdicts(self._acks.items())
+        self._acks, self._ack_count = {}, 0
 
     def drop_all(self) -> None:
         """Drop all leases, because the session has ended.
@@ -168,14 +196,27 @@ class LeasedEvents(Generic[W]):
 
     def due_at(self, *, is_ending: bool = False) -> float:
         """Return when the next settle request is due."""
-        if not self.unsent:
+        if not self.has_unsent:
             return inf
-        if self._awaited or is_ending or len(self.unsent) >= SETTLE_EVENTS:
+        if self._awaited or is_ending or self._ack_count + len(self.unsent) >= SETTLE_EVENTS:
             return 0.0
         return self._unsent_at + LINGER_S
 
+    def take_acks(self, now: float) -> list[tuple[int, list[int]]]:
+        """Take the `leases` of one `group.ack`. There are none if other verdicts wait too."""
+        taken: list[tuple[int, list[int]]] = []
+        capacity = 0 if self.unsent else SETTLE_ITEMS_MAX
+        for token, revisions in list(self._acks.items()):
+            if len(revisions) <= capacity:
+                capacity -= len(revisions)
+                self._ack_count -= len(revisions)
+                taken.append((token, self._acks.pop(token)))
+                self._unsent_at = now
+        return taken
+
     def take_batch(self, now: float) -> list[QueuedVerdict[W]]:
         """Take as many verdicts as fit into one request, with each event at most once."""
+        self._queue_acks()
         batch: list[QueuedVerdict[W]] = []
         named: dict[int, None] = {}
         size = steps = 0
@@ -196,6 +237,15 @@ class LeasedEvents(Generic[W]):
             batch.append(unsent.popleft())
         self._unsent_at = now
         return batch
+
+
+def as_verdicts(acks: Iterable[tuple[int, list[int]]]) -> list[QueuedVerdict[Any]]:
+    """Convert the `leases` of a `group.ack` to items of `group.settle`."""
+    return [
+        ([revision, token, "ack", None], None, None)
+        for token, revisions in acks
+        for revision in revisions
+    ]
 
 
 class LeasedJobs(LeasedEvents[W]):

@@ -8,7 +8,7 @@ before and after, not against the product's responses.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import apsw
 
@@ -174,13 +174,22 @@ def _affects_groups(entry: Entry) -> bool:
     return is_membership or any(operation in entry.command for operation in _OPERATIONS)
 
 
+def as_settle(name: str, args: Any) -> tuple[str, Any]:
+    """Return an operation, with a `group.ack` as the `group.settle` that it stands for."""
+    if name != "group.ack":
+        return name, args
+    group, member, leases = args
+    items = [[each, token, "ack", None] for token, revisions in leases for each in revisions]
+    return "group.settle", [group, member, items, []]
+
+
 def _operations(entries: Iterable[Entry]) -> Iterator[tuple[str, list]]:  # type: ignore[type-arg]
     for entry in entries:
         if entry.command[:1] == b"\x00" and _affects_groups(entry):
             for payload in (operations.unseal(entry.command[1:]) or [0, 0, 0, []])[3]:
                 operation = operations.unpack(payload)
                 if not isinstance(operation, Rejection):
-                    yield operations.unwrapped(operation[2], operation[3])
+                    yield as_settle(*operations.unwrapped(operation[2], operation[3]))
 
 
 def _check_group(before: Group, after: Group, step: Step) -> None:

@@ -163,6 +163,13 @@ class Acknowledgement(NamedTuple):
     ]
 
 
+class LeaseAcks(NamedTuple):
+    """Acknowledged events of one fetch."""
+
+    token: Token
+    revisions: list[int]
+
+
 class Refusal(NamedTuple):
     """An acknowledgement that came too late, or whose effects were rejected."""
 
@@ -182,12 +189,23 @@ class LeasedEvent(NamedTuple):
     redrives: int | None = None
 
 
+class PackedEvents(NamedTuple):
+    """Leased events of one log entry, in their stored form. Sent only with `packed`."""
+
+    attempt: int
+    stored: Annotated[bytes, Doc("One `[topic, key, data, meta]` in msgpack for each event.")]
+    ordinals: Annotated[list[int], Doc("The position of each event in its entry.")]
+    first_revision: Annotated[int, Doc("The revision of the event at position 0.")]
+    log_index: int
+    wall_ms: Time
+
+
 class Lease(NamedTuple):
     """The result of a fetch. Without events, the token and the deadline are 0."""
 
     token: Token
     deadline: Deadline
-    events: list[LeasedEvent]
+    events: list[LeasedEvent | PackedEvents]
     waited_ms: int
     remaining_ms: Annotated[int | None, Doc("The rest of the lease, with `tells_lease`.")] = None
 

@@ -21,6 +21,7 @@ from cluster.node.timers import TIMERS
 from pubsub.events import Event, expand_meta
 from pubsub.rejection import Rejection
 from simulation.node.archive import Archive
+from simulation.node.cursors import as_settle
 from simulation.violation import Violation
 
 
@@ -96,7 +97,8 @@ class Replica(Machine):
             return super()._run(name, args)
         apply, revision = self._apply, self._apply.revision
         clocks = (apply.steady_ms, apply.elapsed_ms, apply.wall_ms)
-        step = Step(name, args, *clocks, *expand_meta(apply.meta)[:3])
+        modelled_name, modelled_args = as_settle(name, args)
+        step = Step(modelled_name, modelled_args, *clocks, *expand_meta(apply.meta)[:3])
         self._running.append(step)
         step.result = super()._run(name, args)
         self._running.pop()

@@ -32,7 +32,7 @@ async def test_narrow_grants_cover_the_state_behind_a_name(tmp_path: Path) -> No
     """The steps share one node, because filling it takes seconds."""
     async with two_tenants(tmp_path) as tenants:
         for step in (
-            _check_redactions, _check_refusals, _check_groups,
+            _check_redactions, _check_refusals, _check_groups, _check_packed,
             _check_members, _check_webhooks, _check_headers, _check_documented_grants,
             _check_orphans,
         ):  # fmt: skip
@@ -129,6 +129,25 @@ async def _check_groups(tenants: Tenants) -> None:
         _, status, value = await shop.client.receive()
         assert SECRET not in repr(value)
     assert value[3]["grant"] == "topics.read:>"
+    assert SECRET not in repr(shop.received)
+
+
+async def _check_packed(tenants: Tenants) -> None:
+    """Check that events are sent in their stored form only if the caller may read all of them."""
+    admin, shop = tenants.admin, await tenants.caller(*SHOP_GRANTS)
+    group, options = "shop-packed", {"mode": "competing"}
+    own, foreign = ["shop.packed", None, b"own"], ["vault.packed", None, SECRET.encode()]
+    await admin.do("group.define", group, "*.packed", 1, "latest", 1, options)
+    await admin.do("publish_batch", [own, foreign] * 10 + [own] * 20)
+    await admin.do("group.join", group, "first", HOUR_MS)
+    await admin.do("group.fetch", group, "first", 20, 1 << 20)
+    await admin.do("group.leave", "first", group)  # its events count as not delivered
+    await admin.do("group.define", group, "shop.packed", 1, "latest", 2, options)
+    await shop.do("group.join", group, "second", HOUR_MS)
+    fetch = ["group.fetch", group, "second", 20, 1 << 20, 0, False, True]
+    assert [item[1][1] for item in (await shop.do(*fetch))[2]] == ["shop.packed"] * 10
+    ((_, stored, ordinals, *_),) = (await shop.do(*fetch))[2]
+    assert (stored.count(b"own"), len(ordinals)) == (20, 20)
     assert SECRET not in repr(shop.received)
 
 

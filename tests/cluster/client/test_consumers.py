@@ -371,3 +371,21 @@ async def test_members_of_a_competing_group_share_the_events() -> None:
             nursery.cancel_scope.cancel()
         assert sorted(received) == list(range(100))
         assert await completed(client) == 100
+
+
+@MODES
+async def test_a_backlog_arrives_as_a_subscriber_gets_it(mode: str) -> None:
+    """Large fetches are packed, but every field and its type is the same, also of system events."""
+    async with cluster_of(2) as cluster, client_of(cluster) as client:
+        await client.group("g").create(">", mode=mode, start="latest")
+        first = await client.put("k", b"v")
+        await client.publish("t.b", b"x", headers={"h": "v"}, content_type="text/plain")
+        await publish_events(client, 0, 300)
+        last = await client.put("k", b"w")
+        count = last - first + 1
+        async with client.subscribe(">", start=first) as subscription:
+            expected = [await anext(subscription) for _ in range(count)]
+        async with client.group("g").consume() as consumer:
+            received = [(await anext(consumer)).event for _ in range(count)]
+        assert [(type(each), each) for each in received] == [(type(e), e) for e in expected]
+        assert await completed(client) == count - 1

@@ -12,7 +12,7 @@ from cluster.client.delivery import Delivery
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.partitioned import UNCONFIRMED_MAX, PartitionedIntake
 from cluster.client.requesting import Requesting
-from cluster.errors import Rejected, TremulaError
+from cluster.errors import Malformed, Rejected, TremulaError
 from pubsub.consumer_groups.assignment import ASSIGNED
 
 MORE = 50
@@ -186,5 +186,51 @@ async def test_expedited_acks_do_not_wait_for_a_batch(mock_clock: Any) -> None:
             intake.expedite()
             await trio.testing.wait_all_tasks_blocked()
             assert intake.is_flushed
-        assert [name for name, _ in cluster.submitted] == ["group.checkpoint", "group.settle"]
+        assert [name for name, _ in cluster.submitted] == ["group.checkpoint", "group.ack"]
         nursery.cancel_scope.cancel()
+
+
+class OldCluster(Cluster):
+    """Knows neither `group.ack` nor the argument `packed` of `group.fetch`."""
+
+    async def request(self, name: str, args: Any = (), **_: Any) -> Any:
+        if len(args) > 6:
+            raise Malformed("too many arguments")
+        return await super().request(name, args)
+
+    async def submit(self, name: str, arguments: list[Any]) -> tuple[Any, bool]:
+        response = await super().submit(name, arguments)
+        return (Malformed("unknown request"), True) if name == "group.ack" else response
+
+
+async def test_an_old_cluster_gets_the_old_requests(autojump_clock: Any) -> None:
+    """The member repeats a refused fetch and refused acks in the old form, and then keeps to it."""
+    cluster = OldCluster()
+    cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
+    cluster.may_answer.set()
+    async with _fetching(cluster) as intake:
+        for _ in range(2):
+            await trio.sleep(1.0)
+            delivery = intake.next_nowait()
+            assert delivery is not None
+            delivery.ack_nowait()
+        await trio.sleep(1.0)
+        assert [(name, arguments[2]) for name, arguments in cluster.submitted] == [
+            ("group.ack", [(7, [5])]),
+            ("group.settle", [[5, 7, "ack", None]]),
+            ("group.settle", [[6, 7, "ack", None]]),
+        ]
+        assert (cluster.lost, intake.is_flushed) == ([], True)
+
+
+async def test_packed_events_of_a_lost_session_are_nacked(autojump_clock: Any) -> None:
+    """Their revisions come from the batch's first revision and their positions."""
+    cluster = Cluster()
+    cluster.answer = [7, 0, [[1, b"", [1, 3], 10, 0, 0]], 0]
+    async with _fetching(cluster) as intake:
+        intake.invalidate()
+        intake.start_fetching()
+        cluster.may_answer.set()
+        await trio.sleep(1.0)
+        ((_, (_, _, items, _)),) = cluster.submitted
+        assert [item[:3] for item in items] == [[11, 7, "nack"], [13, 7, "nack"]]

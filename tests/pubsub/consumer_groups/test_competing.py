@@ -450,3 +450,37 @@ def test_disabling_ordering_affects_only_new_events() -> None:
     assert fetch(machine, "b")[2] == [[3, 1]]
     settle(machine, (1, 1, "ack", None))
     assert fetch(machine, "b")[2] == [[2, 1]]
+
+
+@pytest.mark.parametrize("member", ["a", "b"])
+def test_an_ack_is_a_settle_with_plain_acks(member: str) -> None:
+    """Both have the same result and leave the same state, also for wrong tokens and members."""
+    leases = [[1, [2, 1, 5]], [2, [4]], [9, [3]]]
+    acked, settled = machines = [make("k", "l", "m", "n", "o", "k", ordered=True) for _ in "ab"]
+    for machine in machines:
+        fetch(machine, events_max=3)
+        fetch(machine)
+    items = [(each, token, "ack", None) for token, revisions in leases for each in revisions]
+
+    refused = acked.do(competing.ack, "g", member, leases)
+    assert refused == settle(settled, *items, member=member)
+    assert [item[0] for item in refused] == ([5, 3] if member == "a" else [2, 1, 5, 4, 3])
+    assert acked.dump() == settled.dump()
+
+
+@pytest.mark.parametrize(
+    "leases",
+    [
+        None, [], [1], [[1]], [[1, 1]], [[1, []]], [[-1, [1]]], [["1", [1]]], [[1, [1, True]]],
+        [[1, [1, [2]]]], [[1, [1, -2]]], [[1, [1, 1]]], [[1, [1]], [2, [1]]],
+        [[1, list(range(limits.SETTLE_ITEMS_MAX))], [2, [5_000]]],
+    ],
+)  # fmt: skip
+def test_a_malformed_ack_changes_nothing(leases: Any) -> None:
+    """Not even its valid part is applied."""
+    machine = make("k", "l")
+    fetch(machine)
+    before = machine.dump()
+
+    assert code(machine.do(competing.ack, "g", "a", leases)) == "malformed"
+    assert machine.dump() == before

@@ -126,3 +126,32 @@ def test_a_settle_batch_is_bounded_and_has_no_duplicates() -> None:
         events.queue_verdict(outcome, 0.0)
     batches = [[item[0] for item, _, _ in events.take_batch(0.0)] for _ in range(4)]
     assert batches == [[1, 2], [1], [3], [4]]
+
+
+def test_plain_acks_are_sent_by_token() -> None:
+    """One request takes whole leases up to its limit, and the rest stays due."""
+    events: LeasedEvents[str] = LeasedEvents(1_000, 30.0)
+    leases = {1: range(600), 2: range(600, 1_200), 3: range(1_200, 1_300)}
+    for token, revisions in leases.items():
+        lease = events.take(token, 0.0, revisions, 0.0)
+        for revision in revisions:
+            events.ack(lease, token, revision, float)
+
+    assert events.take_acks(0.0) == [(1, [*leases[1]]), (3, [*leases[3]])]
+    assert (events.in_flight, events.due_at()) == (0, 0.0)
+    assert events.take_acks(0.0) == [(2, [*leases[2]])]
+    assert not events.has_unsent
+
+
+def test_plain_acks_keep_their_place_among_other_verdicts() -> None:
+    """While other verdicts wait, acks go with them, and all keep their order."""
+    events: LeasedEvents[str] = LeasedEvents(4, 30.0)
+    lease = events.take(1, 0.0, [1, 2], 0.0)
+    events.ack(lease, 1, 1, float)
+    events.extend(16.0)
+    events.ack(lease, 1, 2, float)
+
+    assert events.take_acks(16.0) == []
+    batches = [[(item[0], item[2]) for item, _, _ in events.take_batch(16.0)] for _ in range(2)]
+    assert batches == [[(1, "ack"), (2, "extend")], [(2, "ack")]]
+    assert not events.has_unsent
