@@ -24,7 +24,7 @@ from cluster.client.dispatcher import Dispatcher
 from cluster.client.intake import Host
 from cluster.client.link import Link
 from cluster.client.redelivery_queue import RedeliveryQueue
-from cluster.client.results import event_from_wire
+from cluster.client.results import Event, event_from_wire
 from cluster.errors import (
     Closed,
     ConnectionLost,
@@ -40,6 +40,7 @@ from cluster.errors import (
 from pubsub.consumer_groups.assignment import ASSIGNED, RELEASING
 from pubsub.consumer_groups.cursor import CheckpointBudget, CheckpointRow, Cursor, Verdict
 from pubsub.consumer_groups.failures import Failure, size_of, to_wire, with_failure
+from pubsub.consumer_groups.packed_events import PackedEvents
 from pubsub.limits import CHECKPOINT_EFFECTS_MAX
 
 LINGER_S: Final = 0.05
@@ -251,6 +252,8 @@ class PartitionedIntake:
         # negative if more than the prefetch is in flight
         self._credits_used = self._prefetch - held - granted
         arguments = [self._host.group, self._host.member, granted]
+        if link.node_info.get("packs_events"):
+            arguments.append(True)
         self._id = link.open_sink(self, arguments, "group.consume")
 
     def link_lost(self) -> None:
@@ -264,10 +267,13 @@ class PartitionedIntake:
     # --- Sink ---
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`; an event is `[partition, token, event]`. Hot path."""
+        """See `Sink`; an event is `[partition, token, event]`, unless they are packed. Hot path."""
         if first_number != self._next_number and self._link is not None:
             self._link.session.close(f"event {self._next_number} of a group is missing")
             return
+        if is_packed := events[0][0].__class__ is list:
+            ((numbers, tokens, packed),) = events
+            events = list(zip(numbers, tokens, PackedEvents(*packed).decode(Event), strict=True))
         self._next_number += len(events)
         ready, cursors = self.ready.append, self.cursors
         unwanted = 0
@@ -282,7 +288,8 @@ class PartitionedIntake:
             ):
                 unwanted += 1
                 continue
-            delivery = Delivery(event_from_wire(fields), 1, number, token, self, cursor)
+            event = fields if is_packed else event_from_wire(fields)
+            delivery = Delivery(event, 1, number, token, self, cursor)
             if len(item) > 3:
                 delivery.stand_for(event_from_wire(item[3]), item[4])
             ready(delivery)

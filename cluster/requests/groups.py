@@ -182,7 +182,7 @@ def group_checkpoint(
 
 
 @Request("group.consume", STREAM, "cluster.server.consumption:consume", "group.work()", BOUNDED)
-def group_consume(group: str, member: str, credits: Count) -> None:
+def group_consume(group: str, member: str, credits: Count, packed: bool | None = None) -> None:
     """Stream the events and assignment changes of a member of a partitioned group."""
 
 

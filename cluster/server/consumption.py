@@ -26,6 +26,7 @@ from cluster.storage.backlogs import OpenIndex, with_lag
 from pubsub import groups, log
 from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.failures import REPORTED_SINCE
+from pubsub.consumer_groups.split_batches import SPLIT_FROM_EVENTS
 from pubsub.limits import CREDITS_MAX
 from pubsub.rejection import Rejection
 
@@ -36,13 +37,19 @@ class GroupStream(Stream):
     """One member's stream of one group."""
 
     REQUEST = "group.consume"
-    __slots__ = ("consumption",)
+    __slots__ = ("consumption", "packed")
 
     def __init__(
-        self, streams: Streams, caller: Caller, request_id: int, consumption: Consumption
+        self,
+        streams: Streams,
+        caller: Caller,
+        request_id: int,
+        consumption: Consumption,
+        packed: bool,
     ) -> None:
         super().__init__(streams, caller, request_id)
         self.consumption = consumption
+        self.packed = packed  # whether the member accepts events in their stored form
 
     def can_idle(self, scanned_to: int) -> bool:
         idle, consumption = self._streams.idle_groups, self.consumption
@@ -76,21 +83,25 @@ class GroupStream(Stream):
             self.send_bookmark()
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
-        sent = self.consumption.pump(node, node.machine.connection, events_max)
+        consumption, machine = self.consumption, node.machine
+        lags = machine.revision - consumption.next_revision >= SPLIT_FROM_EVENTS
+        batches = self._streams.split_batches if self.packed and lags else None
+        sent = consumption.pump(node, machine.connection, events_max, batches=batches)
+        items = sent.events if sent.packed is None else [sent.packed]
         # The group may have another pattern by now, or the caller other rights. A replayed or
         # redriven event may be of an earlier pattern, or of an earlier group with this name.
         authorizer = self.caller.authorizer
-        if (sent.changes or sent.events) and (
-            refusal := authorizer.refusal(self.REQUEST, [self.consumption.group])
+        if (sent.changes or items) and (
+            refusal := authorizer.refusal(self.REQUEST, [consumption.group])
             or authorizer.refusal_of_events(each[3] for each in sent.events if len(each) > 3)
         ):
             self.finish(refusal)
             return False
         for change in sent.changes:
             self.caller.send(self.request_id, CHANGE, change)
-        if sent.events:
-            self.caller.send(self.request_id, EVENTS, (sent.first_number, sent.events))
-            self.count(len(sent.events))
+        if items:
+            self.caller.send(self.request_id, EVENTS, (sent.first_number, items))
+            self.count(consumption.delivered + 1 - sent.first_number)
         if sent.bookmark is not None:
             self.caller.send(self.request_id, BOOKMARK, sent.bookmark)
             self.is_silent = False
@@ -100,12 +111,19 @@ class GroupStream(Stream):
 
 
 def consume(
-    streams: Streams, caller: Caller, request_id: int, group: str, member: str, credits: int
+    streams: Streams,
+    caller: Caller,
+    request_id: int,
+    group: str,
+    member: str,
+    credits: int,
+    packed: bool | None,
 ) -> None:
     """`group.consume`: stream the member's partitions for as long as it is a member."""
     streams.check_limit(caller)
     consumption = Consumption(group, member, min(credits, CREDITS_MAX))
-    streams.node.read_index(partial(_begin, streams, caller, request_id, consumption))
+    stream = GroupStream(streams, caller, request_id, consumption, bool(packed))
+    streams.node.read_index(partial(_begin, streams, stream))
 
 
 def describe(context: ReadContext, group: str, connection: apsw.Connection) -> dict[str, Any]:
@@ -139,14 +157,9 @@ def list_groups(
     return EncodedList(map(encode, with_lag(connection, context.node.open_index, described)))
 
 
-def _begin(
-    streams: Streams,
-    caller: Caller,
-    request_id: int,
-    consumption: Consumption,
-    error: TremulaError | None,
-) -> None:
+def _begin(streams: Streams, stream: GroupStream, error: TremulaError | None) -> None:
     """Start the stream after the read barrier."""
+    caller, request_id, consumption = stream.caller, stream.request_id, stream.consumption
     if not caller.is_pending(request_id):  # It timed out, or the client has disconnected.
         return
     described = groups.describe(streams.node.machine.connection, consumption.group)
@@ -157,4 +170,4 @@ def _begin(
         caller.respond(request_id, error)
         return
     caller.detach(request_id)
-    streams.add(GroupStream(streams, caller, request_id, consumption))
+    streams.add(stream)

@@ -124,6 +124,7 @@ class Handshake:
             "series": SERIES_NAMES,
             "watches_prefixes": True,
             "watches_queues": True,
+            "packs_events": True,
             "request_values_max": self._limits.request_values_max,
             **({"traces_outcomes": True} if is_traced else {}),
             **({"ancestors": ancestors} if ancestors else {}),

@@ -39,6 +39,7 @@ from cluster.server.idle_groups import IdleGroups
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from pubsub import log, retention
+from pubsub.consumer_groups.split_batches import SplitBatches
 from pubsub.events import JOB_CANCELLING, SYSTEM_TOPICS
 from pubsub.limits import CREDITS_MAX, READ_BYTES_MAX
 from pubsub.reader_index import ReaderIndex
@@ -224,6 +225,7 @@ class Streams:
         self.events_delivered = 0
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle
         self.idle_groups = IdleGroups(node)
+        self.split_batches = SplitBatches()
         self.node = node
         self._limits = limits
         self._flush = flush

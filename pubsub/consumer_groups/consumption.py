@@ -10,6 +10,8 @@ others rewinds the pass to its floor. The others remember their position (`sent`
 sent twice.
 """
 
+from collections.abc import Sequence
+from itertools import compress
 from typing import Final, NamedTuple
 
 import apsw
@@ -18,6 +20,8 @@ from pubsub import groups
 from pubsub.consumer_groups.addressing import ADDRESSED, is_for_group, resolve
 from pubsub.consumer_groups.assignment import ASSIGNED, LOST, RELEASING, partitions_of
 from pubsub.consumer_groups.idle_floors import Idle
+from pubsub.consumer_groups.packed_events import PackedEvents
+from pubsub.consumer_groups.split_batches import SplitBatch, SplitBatches
 from pubsub.events import Event
 from pubsub.limits import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX, TOPIC_MATCHES_CACHED_MAX
 from pubsub.rejection import Rejection
@@ -40,6 +44,14 @@ class AssignmentChange(NamedTuple):
 DeliveryItem = tuple[int, int, Event] | tuple[int, int, Event, Event, int]
 
 
+class PackedItem(NamedTuple):
+    """Takes the place of many items: the partition and the token of each event, and the events."""
+
+    partitions: list[int]
+    tokens: list[int]
+    events: PackedEvents
+
+
 class PumpOutput(NamedTuple):
     """The messages that one pump produces for the member, in this order."""
 
@@ -49,6 +61,7 @@ class PumpOutput(NamedTuple):
     bookmark: int | None  # all events of the owned partitions up to here were sent
     refusal: Rejection | None  # ends the stream: the group or the membership is gone
     more: bool  # pump again: the end of the log was not reached and credits are left
+    packed: PackedItem | None = None  # instead of `events`
 
 
 class _PartitionState:
@@ -98,8 +111,12 @@ class Consumption:
         connection: apsw.Connection,
         limit: int,
         bytes_max: int = READ_BYTES_MAX,
+        batches: SplitBatches | None = None,
     ) -> PumpOutput:
-        """Apply assignment changes, and read the log for about `limit` events to send."""
+        """Apply assignment changes, and read the log for about `limit` events to send.
+
+        With `batches`, the events of large batches are packed.
+        """
         first_number = self.delivered + 1
         changes = self._reload_group(connection)
         if isinstance(changes, Rejection):
@@ -112,18 +129,27 @@ class Consumption:
         # The events of other members are passed over, which costs much less than sending them.
         share = min(self.partitions // len(self._owned), READ_AHEAD_MAX)
         events_max = max(limit, min(limit, self.credits) * share)
-        found = source.read_events(self.next_revision, events_max, bytes_max)
         # Uncompleted events that retention has deleted are skipped, as they are for handlers: the
         # group is unprotected, or the cap of the whole log took precedence.
-        events = self._select_events(source, found)
-        self.delivered += len(events)
+        events: list[DeliveryItem] = []
+        packed, has_read = None, True
+        if batches is not None and (split := batches.at(connection, self.next_revision)):
+            packed = self._read_packed(split, events_max)
+        elif found := source.read_events(self.next_revision, events_max, bytes_max):
+            events = self._read_decoded(source, found)
+        else:
+            has_read = False
+        count = len(events)
         if events:
             self._reported_revision = events[-1][2].revision
+        elif packed is not None:
+            count = len(packed.partitions)
+            self._reported_revision = packed.events.first_revision + packed.events.ordinals[-1]
+        self.delivered += count
+        self.credits -= count
         due = self.next_revision - 1 - self._reported_revision >= BOOKMARK_REVISIONS
-        more = bool(found) and self.credits > 0
-        return PumpOutput(
-            changes, first_number, events, self.bookmark() if due else None, None, more
-        )
+        bookmark, more = self.bookmark() if due else None, has_read and self.credits > 0
+        return PumpOutput(changes, first_number, events, bookmark, None, more, packed)
 
     def bookmark(self) -> int | None:
         """Return the revision up to which all events were sent, or None if no partition is
@@ -146,45 +172,74 @@ class Consumption:
     def _is_reading(self) -> bool:
         return not self.paused and any(not held.releasing for held in self._owned.values())
 
-    def _select_events(self, source: EventSource, found: list[Event]) -> list[DeliveryItem]:
-        """Select the events for this member, as far as its credits allow. Hot path."""
-        active = {number: held for number, held in self._owned.items() if not held.releasing}
-        topics, credits = self._topics, self.credits
-        events: list[DeliveryItem] = []
-        next_revision = found[-1].revision + 1 if found else self.next_revision
+    def _read_decoded(self, source: EventSource, found: list[Event]) -> list[DeliveryItem]:
+        """Return the items for this member among decoded events. Hot path."""
+        topics = self._topics
         matching = [
             event
             for event in found
             if (wanted := topics.get(event.topic)) or (wanted is None and self._matches(event))
         ]
         keys = [event.topic if event.key is None else event.key for event in matching]
-        event: Event | None = None
-        for event, number in zip(matching, partitions_of(keys, self.partitions), strict=True):
-            if number not in active:
-                continue
-            held, revision = active[number], event.revision
+        numbers = partitions_of(keys, self.partitions)
+        events: list[DeliveryItem] = []
+        for at in self._select([each.revision for each in matching], numbers, found[-1].revision):
+            number, event = numbers[at], matching[at]
+            token = self._owned[number].token
+            if event.topic not in ADDRESSED:
+                events.append((number, token, event))
+            elif (item := _resolved(source, number, token, event)) is not None:
+                events.append(item)
+        return events
+
+    def _read_packed(self, split: SplitBatch, events_max: int) -> PackedItem | None:
+        """Return this member's events among the next ones of a batch. Hot path."""
+        first = split.batch.first_revision
+        start = self.next_revision - first
+        stop = min(start + events_max, split.batch.count)
+        revisions: Sequence[int] = range(first + start, first + stop)
+        numbers = split.partitions(self.partitions)[start:stop]
+        if unwanted := {each for each in split.distinct_topics if not self._wants(each)}:
+            matches = [topic not in unwanted for topic in split.topics[start:stop]]
+            revisions, numbers = [*compress(revisions, matches)], [*compress(numbers, matches)]
+        if not (chosen := self._select(revisions, numbers, first + stop - 1)):
+            return None
+        numbers = [numbers[at] for at in chosen]
+        tokens = [self._owned[number].token for number in numbers]
+        return PackedItem(numbers, tokens, split.pack([revisions[at] - first for at in chosen]))
+
+    def _select(self, revisions: Sequence[int], numbers: list[int], read_to: int) -> list[int]:
+        """Choose among the group's events up to `read_to`, given with their partitions.
+
+        Return the positions of this member's, as far as its credits allow, and move on. Hot path.
+        """
+        active = {number: held for number, held in self._owned.items() if not held.releasing}
+        chosen: list[int] = []
+        credits = self.credits
+        self.next_revision, matched_to = read_to + 1, revisions[-1] if revisions else 0
+        for at in compress(range(len(numbers)), map(active.__contains__, numbers)):
+            held, revision = active[numbers[at]], revisions[at]
             if revision <= held.sent or revision in held.completed:
                 continue
-            if len(events) == credits:
-                next_revision = revision
+            if len(chosen) == credits:
+                self.next_revision = matched_to = revision
                 break
-            if event.topic not in ADDRESSED:
-                events.append((number, held.token, event))
-            elif (item := _resolved(source, number, held.token, event)) is not None:
-                events.append(item)
-        self.next_revision, self.credits = next_revision, credits - len(events)
-        if event is not None:
-            self.matched_to = max(self.matched_to, event.revision)
-        return events
+            chosen.append(at)
+        self.matched_to = max(self.matched_to, matched_to)
+        return chosen
 
     def _matches(self, event: Event) -> bool:
         assert self.pattern is not None, "followed before it reads"
-        topic = event.topic
-        if topic in ADDRESSED:  # The addressed group decides, not the topic.
+        if event.topic in ADDRESSED:  # The addressed group decides, not the topic.
             return is_for_group(event, self.group, self.pattern)
-        if len(self._topics) >= TOPIC_MATCHES_CACHED_MAX:
-            self._topics.clear()
-        self._topics[topic] = wanted = self.pattern.matches(topic)
+        return self._wants(event.topic)
+
+    def _wants(self, topic: str) -> bool:
+        assert self.pattern is not None, "followed before it reads"
+        if (wanted := self._topics.get(topic)) is None:
+            if len(self._topics) >= TOPIC_MATCHES_CACHED_MAX:
+                self._topics.clear()
+            self._topics[topic] = wanted = self.pattern.matches(topic)
         return wanted
 
     def _reload_group(self, connection: apsw.Connection) -> list[AssignmentChange] | Rejection:

@@ -1,10 +1,10 @@
-"""Send leased events in their stored form, so that only the consumer decodes them.
+"""Send a group's events in their stored form, so that only the consumer decodes them.
 
 Decoding events and encoding them again is a third of what a node spends on a large fetch.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 import apsw
@@ -27,7 +27,7 @@ E = TypeVar("E", bound=Event)
 
 
 class PackedEvents(NamedTuple):
-    """Leased events of one log entry. It takes the place of their items in a fetch's result."""
+    """Events of one log entry. It takes the place of their items in a response."""
 
     attempt: int
     stored: bytes  # the events, one after the other, in the format of `pubsub.events`
@@ -68,14 +68,15 @@ def pack(connection: apsw.Connection, leased: list[list[int]]) -> list[PackedEve
         end = bisect_left(revisions, following, at)
         ordinals = [revision - first for revision in revisions[at:end]]
         skips_left -= ordinals[-1] + 1
-        if skips_left < 0 or (stored := _stored(batch.blob, ordinals)) is None:
+        if skips_left < 0 or (events := split(batch.blob, ordinals)) is None:
             return None
+        stored = b"".join(events)
         packed.append(PackedEvents(1, stored, ordinals, first, batch.log_index, batch.wall_ms))
         at = end
     return packed
 
 
-def _stored(blob: bytes, ordinals: list[int]) -> bytes | None:
+def split(blob: bytes, ordinals: Sequence[int]) -> list[bytes] | None:
     """Return these events of a batch, or None if one needs an item of its own. Hot path."""
     unpacker = _unpacker(blob)
     unpacker.read_array_header()
@@ -83,7 +84,7 @@ def _stored(blob: bytes, ordinals: list[int]) -> bytes | None:
     starts = [tell()]
     starts += [skip() or tell() for _ in range(ordinals[-1] + 1)]
     events = [blob[starts[each] : starts[each + 1]] for each in ordinals]
-    return b"".join(events) if _NEED_AN_ITEM.isdisjoint([event[:2] for event in events]) else None
+    return events if _NEED_AN_ITEM.isdisjoint([event[:2] for event in events]) else None
 
 
 def _unpacker(stored: bytes) -> msgpack.Unpacker:

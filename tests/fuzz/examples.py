@@ -116,7 +116,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "group.renew": [["m"]],
     "group.leave": ["n", "parts"],
     "group.checkpoint": ["parts", "m", [PROGRESS], [[0, Id.DEAD, EFFECTS, []]]],
-    "group.consume": ["parts", "m", 1],
+    "group.consume": ["parts", "m", 1, True],
     "group.fetch": ["shop", "m", 1, 1_000, 0, True, True],
     "group.ack": ["shop", "m", [[1, [Id.EVENT]]]],
     "group.settle": ["shop", "m", SETTLE_ITEMS, [[Id.EVENT, EFFECTS]]],

@@ -32,6 +32,14 @@ class Source:
         return None
 
 
+def items_of(sent: PumpOutput) -> list[Any]:
+    """Return the items of a pump, whether or not they are packed."""
+    if sent.packed is None:
+        return sent.events
+    numbers, tokens, events = sent.packed
+    return list(zip(numbers, tokens, events.decode(Event), strict=True))
+
+
 class Member:
     """A member's stream, with the changes and events received on it."""
 

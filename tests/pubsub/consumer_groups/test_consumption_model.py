@@ -7,17 +7,19 @@ happen in any order.
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from pubsub import groups
+from pubsub.consumer_groups import split_batches
 from pubsub.consumer_groups.assignment import ASSIGNED, RELEASING
 from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.cursor import CheckpointBudget, Cursor
 from pubsub.rejection import Rejection
-from tests.pubsub.consumer_groups.test_consumption import Source
+from tests.pubsub.consumer_groups.test_consumption import Source, items_of
 from tests.pubsub.small_machine import SmallMachine
 
 MEMBERS = st.sampled_from(["a", "b", "c"])
@@ -33,9 +35,12 @@ class Stream:
         self.consumption = Consumption("g", member, 1_000)
         self.cursors: dict[int, Cursor] = {}
         self.position = 0
+        self.batches = None if member == "c" else split_batches.SplitBatches()
 
     def pump(self, limit: int) -> None:
-        sent = self.consumption.pump(Source(self.machine), self.machine.connection, limit)
+        source, connection = Source(self.machine), self.machine.connection
+        with patch.object(split_batches, "SPLIT_FROM_EVENTS", 3):
+            sent = self.consumption.pump(source, connection, limit, batches=self.batches)
         for kind, number, token in sent.changes:
             self.fold()
             self.position = 0
@@ -51,7 +56,7 @@ class Stream:
                 assert cursor is not None
                 assert cursor.token == token
                 del self.cursors[number]
-        for number, token, event, *_ in sent.events:
+        for number, token, event, *_ in items_of(sent):
             cursor = self.cursors[number]
             assert cursor.token == token
             assert not cursor.releasing
