@@ -34,7 +34,7 @@ async def write(context):
 def patient(context):
     with Path(__file__).with_name("starts").open("a") as starts:
         starts.write("+")
-    time.sleep(2.5)
+    time.sleep(5)
 
 @job("work")
 def endless(context):
@@ -135,7 +135,7 @@ async def test_a_function_returns_a_result_or_effects(site: Site) -> None:
 async def test_a_job_may_take_longer_than_a_short_lease(site: Site) -> None:
     """The node extends the lease, so the job runs only once."""
     async with open_client(site.endpoint) as client:
-        await client.queue("short").define(lease="1s")
+        await client.queue("short").define(lease="2s")
         assert await (await client.submit("short", "patient")).wait(timeout="20s") is None
         assert (site.folder / "starts").read_text() == "+"
 
