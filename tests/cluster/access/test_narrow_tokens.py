@@ -32,7 +32,10 @@ SEEDS: Final = range(*map(int, os.environ.get("TREMULA_ACCESS_SEEDS", "0:2").spl
 ROUNDS: Final = 12
 ROWS: Final = [row for row in REQUESTS.values() if row.kind not in (Kind.INTERNAL, Kind.ONE_WAY)]
 READS: Final = (Kind.NODE_INFO, Kind.READ, Kind.PAGE, Kind.SEARCH, Kind.QUERY, Kind.STREAM)
-READS_KEYS: Final = {"keys.read key", "range()", "prefix()", "txn()", "lock.read()", "locks.read()"}
+READS_KEYS: Final = {
+    "keys.read key", "range()", "prefix()", "txn()", "lock.read()", "locks.read()", "etcd.range()",
+    "etcd.txn()",
+}  # fmt: skip
 LISTS_NAMES: Final = {"observe", "topics.read:hooks.>"}
 
 _GROUPS: Final = "(SELECT id FROM consumer_groups WHERE pattern != 'hooks.job' AND name IN \
@@ -157,6 +160,7 @@ async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path)
     others = (
         "SELECT name, enabled, policy FROM hooks WHERE name NOT LIKE 'ep_shop--%'",
         "SELECT * FROM endpoints WHERE id NOT LIKE 'ep_shop--%'",
+        "SELECT * FROM group_sessions NATURAL JOIN group_members WHERE member LIKE '%-m'",
     )
     async with two_tenants(tmp_path) as tenants:
         before = [*map(tenants.rows, others)]
@@ -169,7 +173,7 @@ async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path)
     expected = {row.name for row in own}
     assert len(expected - run.accepted) < len(expected) / 3
     unexpected = {REQUESTS[name].permission for name in run.accepted - expected}
-    assert (
-        unexpected
-        <= {"", "pattern()", "subscribe()", "read()", "query()", "respond()"} | READS_KEYS
-    )
+    # A member that is in no group needs no grant. `others` covers those in a group.
+    without_grant = {"", "member()", "members()"}
+    for_topics = {"pattern()", "subscribe()", "read()", "query()", "respond()"}
+    assert unexpected <= without_grant | for_topics | READS_KEYS
