@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import apsw
 import msgpack
@@ -43,13 +43,16 @@ _SELECT_FROM: Final = (
 )
 _SPARSE_BATCHES_MAX: Final = 1_024
 _SPARSE_SHARE: Final = 16
-_SHARED_FROM_EVENTS: Final = 64
+SHARED_FROM_EVENTS: Final = 64
+"""Smaller batches are not worth caching, and many of them are decoded in one read."""
 _SHARED_BYTES_MAX: Final = 256 * 1024
 _SHARED_BATCHES_MAX: Final = 16
 _revision_of: Final = attrgetter("revision")
 _size_of: Final = attrgetter("size_bytes")
 _NIL: Final = b"\xc0"
 _TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # packed size
+
+T = TypeVar("T")
 
 
 class Compacted(NamedTuple):
@@ -105,10 +108,11 @@ class Batch:
             self.blob, self.first_revision, self.log_index, self.wall_ms, skip, events_max
         )
 
-    def cache_decoded(self) -> None:
-        """Cache the decoded events, because batches in the tail have many readers."""
+    def cache_decoded(self) -> "Batch":
+        """Cache the decoded events, for a batch that has many readers. Return the batch."""
         if self._events is None:
             self._events = self.events(self.first_revision, self.count)
+        return self
 
 
 def append(connection: apsw.Connection, batch: Batch) -> None:
@@ -372,6 +376,32 @@ def replace_data(
     return resized
 
 
+class RecentBatches(Generic[T]):
+    """An LRU cache of the result of `convert` for large stored batches.
+
+    The members of a group read the same backlog at about the same time, each in several steps.
+    """
+
+    def __init__(self, convert: Callable[[Batch], T]) -> None:
+        self._convert = convert
+        self._recent: dict[int, tuple[Batch, T]] = {}  # by first revision
+
+    def get(self, batch: Batch) -> T | None:
+        """Return the converted batch, or None if it is too small or too large to cache."""
+        if batch.count < SHARED_FROM_EVENTS or len(batch.blob) > _SHARED_BYTES_MAX:
+            return None
+        known = self._recent.pop(batch.first_revision, None)
+        if known is None or known[0] != batch:  # retention and erasure rewrite batches
+            known = batch, self._convert(batch)
+        self._recent[batch.first_revision] = known
+        if len(self._recent) > _SHARED_BATCHES_MAX:
+            del self._recent[next(iter(self._recent))]
+        return known[1]
+
+    def clear(self) -> None:
+        self._recent.clear()
+
+
 class Tail:
     """An in-memory cache of the newest batches, so that readers at the head avoid SQLite.
 
@@ -386,7 +416,7 @@ class Tail:
         self._batches: deque[Batch] = deque()
         self._events = 0
         self._bytes = 0
-        self._recently_read: dict[int, Batch] = {}  # older batches, by their first revision
+        self.decoded = RecentBatches(Batch.cache_decoded)  # of those before the tail
 
     @property
     def first_revision(self) -> int | None:
@@ -410,7 +440,7 @@ class Tail:
 
     def forget(self, up_to_revision: int) -> None:
         """Drop every batch that begins at or below a revision that retention removed."""
-        self._recently_read.clear()
+        self.decoded.clear()
         batches = self._batches
         while batches and batches[0].first_revision <= up_to_revision:
             oldest = batches.popleft()
@@ -420,25 +450,8 @@ class Tail:
     def clear(self) -> None:
         """Drop all batches. Readers use the stored log until new ones arrive."""
         self._batches.clear()
-        self._recently_read.clear()
+        self.decoded.clear()
         self._events = self._bytes = 0
-
-    def decoded(self, batch: Batch) -> Batch:
-        """Return a stored batch with its events decoded, shared with its other recent readers.
-
-        The members of a group read the same backlog at about the same time, each in several steps.
-        """
-        if batch.count < _SHARED_FROM_EVENTS or len(batch.blob) > _SHARED_BYTES_MAX:
-            return batch
-        recent = self._recently_read
-        known = recent.pop(batch.first_revision, None)
-        if known is not None and known.blob == batch.blob:  # retention and erasure rewrite batches
-            batch = known
-        batch.cache_decoded()
-        recent[batch.first_revision] = batch
-        if len(recent) > _SHARED_BATCHES_MAX:
-            del recent[next(iter(recent))]
-        return batch
 
     def read(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event] | None:
         """Read like the module's `read`, or return None if the tail starts too late."""
@@ -470,8 +483,8 @@ def read_events(
         return events
     collected = _EventCollector(events_max, bytes_max)
     for batch in batches(connect(), from_revision):
-        is_bulk = events_max >= _SHARED_FROM_EVENTS
-        if not collected.add(tail.decoded(batch) if is_bulk else batch, from_revision):
+        decoded = tail.decoded.get(batch) if events_max >= SHARED_FROM_EVENTS else None
+        if not collected.add(decoded or batch, from_revision):
             break
     return collected.events
 

@@ -26,8 +26,8 @@ from cluster.storage.backlogs import OpenIndex, with_lag
 from pubsub import groups, log
 from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.failures import REPORTED_SINCE
-from pubsub.consumer_groups.split_batches import SPLIT_FROM_EVENTS
 from pubsub.limits import CREDITS_MAX
+from pubsub.log import SHARED_FROM_EVENTS
 from pubsub.rejection import Rejection
 
 COMPETING = "competing"
@@ -84,7 +84,7 @@ class GroupStream(Stream):
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
         consumption, machine = self.consumption, node.machine
-        lags = machine.revision - consumption.next_revision >= SPLIT_FROM_EVENTS
+        lags = machine.revision - consumption.next_revision >= SHARED_FROM_EVENTS
         batches = self._streams.split_batches if self.packed and lags else None
         sent = consumption.pump(node, machine.connection, events_max, batches=batches)
         items = sent.events if sent.packed is None else [sent.packed]

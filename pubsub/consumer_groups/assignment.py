@@ -41,7 +41,7 @@ def partition_of(key: str, partitions: int) -> int:
 
 
 def partitions_of(keys: Iterable[str], partitions: int) -> list[int]:
-    """Return the `partition_of` each key, in a third of the time. Hot path."""
+    """Return the `partition_of` each key. Hot path."""
     mask = partitions - 1
     return [checksum & mask for checksum in map(zlib.crc32, map(str.encode, keys))]
 

@@ -5,13 +5,13 @@ Decoding events and encoding them again is a third of what a node spends on a la
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import apsw
 import msgpack
 
 from pubsub import log
-from pubsub.events import GROUP_EVENT_REDRIVEN, GROUP_EVENT_REPLAYED, Event, decode_next, topic_name
+from pubsub.events import GROUP_EVENT_REDRIVEN, GROUP_EVENT_REPLAYED, E, decode_next, topic_name
 
 PACKED_FROM_EVENTS: Final = 16
 """Fewer events are not worth locating in their batches."""
@@ -22,8 +22,6 @@ _NEED_AN_ITEM: Final = frozenset(
     for stored in (None, [GROUP_EVENT_REPLAYED, *[None] * 3], [GROUP_EVENT_REDRIVEN, *[None] * 3])
 )
 """The first two bytes of a removed event, a replay and a redrive."""
-
-E = TypeVar("E", bound=Event)
 
 
 class PackedEvents(NamedTuple):

@@ -4,8 +4,6 @@ Every member passes over the whole log. Those that work through the same backlog
 finding each event's topic and partition, and none of them needs the events decoded.
 """
 
-from typing import Final
-
 import apsw
 import msgpack
 
@@ -13,11 +11,6 @@ from pubsub import log
 from pubsub.consumer_groups.assignment import partitions_of
 from pubsub.consumer_groups.packed_events import PackedEvents, split
 from pubsub.events import topic_name
-
-SPLIT_FROM_EVENTS: Final = 64
-"""Smaller batches are decoded, many in one read."""
-_BATCH_BYTES_MAX: Final = 256 * 1024
-_CACHED_BATCHES_MAX: Final = 16
 
 
 class SplitBatch:
@@ -50,24 +43,18 @@ class SplitBatch:
         )
 
 
-class SplitBatches:
-    """The recently read batches of a node."""
+class SplitBatches(log.RecentBatches[SplitBatch | None]):
+    """The recently split batches of a node."""
 
     def __init__(self) -> None:
-        self._recent: dict[int, tuple[log.Batch, SplitBatch | None]] = {}  # by first revision
+        super().__init__(_split_batch)
 
     def at(self, connection: apsw.Connection, revision: int) -> SplitBatch | None:
         """Return the batch that contains `revision`, or None if its events must be decoded."""
         batch = next(log.batches(connection, revision), None)
-        if batch is None or batch.first_revision > revision:
-            return None
-        if batch.count < SPLIT_FROM_EVENTS or len(batch.blob) > _BATCH_BYTES_MAX:
-            return None
-        known = self._recent.pop(batch.first_revision, None)
-        if known is None or known[0] != batch:  # retention and erasure rewrite batches
-            stored = split(batch.blob, range(batch.count))
-            known = batch, None if stored is None else SplitBatch(batch, stored)
-        self._recent[batch.first_revision] = known
-        if len(self._recent) > _CACHED_BATCHES_MAX:
-            del self._recent[next(iter(self._recent))]
-        return known[1]
+        return None if batch is None or batch.first_revision > revision else self.get(batch)
+
+
+def _split_batch(batch: log.Batch) -> SplitBatch | None:
+    stored = split(batch.blob, range(batch.count))
+    return None if stored is None else SplitBatch(batch, stored)

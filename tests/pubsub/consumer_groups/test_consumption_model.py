@@ -13,7 +13,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from pubsub import groups
+from pubsub import groups, log
 from pubsub.consumer_groups import split_batches
 from pubsub.consumer_groups.assignment import ASSIGNED, RELEASING
 from pubsub.consumer_groups.consumption import Consumption
@@ -39,7 +39,7 @@ class Stream:
 
     def pump(self, limit: int) -> None:
         source, connection = Source(self.machine), self.machine.connection
-        with patch.object(split_batches, "SPLIT_FROM_EVENTS", 3):
+        with patch.object(log, "SHARED_FROM_EVENTS", 3):
             sent = self.consumption.pump(source, connection, limit, batches=self.batches)
         for kind, number, token in sent.changes:
             self.fold()
