@@ -94,3 +94,23 @@ def test_a_silent_endpoint_is_never_green(guarded: DashboardWithTokens) -> None:
         dashboard.open_screen(screen, text)
         assert (page.evaluate(GREEN), dashboard.enabled_actions()) == (0, []), screen
     assert all("401" in each for each in page.failed_requests)
+
+
+@pytest.mark.slow
+def test_an_owners_grants_decide_which_actions_are_enabled(guarded: DashboardWithTokens) -> None:
+    """Managing one owner's webhooks enables nothing on those of another, which it may only read."""
+    dashboard = guarded.dashboard
+    grants = ["webhooks.manage:acme", "webhooks.read:rival", "topics.read:acme.>"]
+    dashboard.open_screen("overview", "Sign in")
+    dashboard.sign_in(guarded.token("acme", grants=grants))
+    for owner, pattern, verbs in (
+        ("acme", "acme.>", {"Test", "Edit", "Recover", "Rotate the secret", "Disable", "Delete"}),
+        ("acme", "audit.>", {"Test", "Disable", "Delete"}),
+        ("rival", "acme.>", set()),
+    ):
+        definition = {"url": "http://127.0.0.1:1/", "pattern": pattern, "owner": owner}
+        name = guarded.api("POST", "/webhooks", {"definition": definition})["webhook"]
+        dashboard.open_screen(f"webhooks?webhook={name}", "No deliveries yet.")
+        dashboard.page.wait(f"document.querySelector('.detail')?.innerText.includes('{name}')")
+        expected = {f"{verb} …" for verb in {*verbs, "New webhook"}}
+        assert set(dashboard.enabled_actions()) == expected, definition
