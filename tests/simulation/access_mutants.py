@@ -81,7 +81,7 @@ ACCESS_MUTANTS = [
     Mutant(a_new_secret_revives_a_token, "revoked token of .* is valid", pinned=TOKENS, begin=2),
     Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS, begin=1),
     Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS, begin=1),
-    Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS, begin=3),
+    Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS),
     Mutant(
         reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS, begin=4
     ),

@@ -80,14 +80,16 @@ class Tokens(ClientsWorkload):
 
     def check(self, events: Sequence[Event]) -> None:
         """Check that each token wrote only under its own prefix, and never after its revocation."""
-        if misuses := self.misuses + self._ticket_holder.misuses:
-            raise Violation("; ".join(misuses))
+        misuses = self.misuses + self._ticket_holder.misuses
         for event in events:
             actor = event.actor or ""
             if actor.startswith("token:") and event.topic == "hooks.kv.write_committed":
                 name = actor.removeprefix("token:")
                 if not (event.key or "").startswith(f"{name}/"):
-                    raise Violation(f"{actor} wrote {event.key}")
+                    misuses.append(f"{actor} wrote {event.key}")
+                    break
+        if misuses:
+            raise Violation("; ".join(misuses))
 
     async def _watch(self) -> None:
         while True:
