@@ -336,8 +336,8 @@ class Core(Replicator):
         index = self.log.last.index + 1
         self._append_own(command, index)
         self.proposals.wait(index, self.term, 0, callers)
-        self._batch_delay.appended(len(proposals), self.proposals.in_flight)
-        self._record_append(self._now)
+        self._batch_delay.appended(self._now, len(proposals), self.proposals.in_flight)
+        self._record_append(self._now, len(proposals))
         responded: Forwarded | None = None
         for position, origin in enumerate(origins):
             if origin is not None and origin is not responded:

@@ -19,11 +19,15 @@ COMMIT_NOTICE_S = 0.001
 The next entries usually carry it, and a separate message costs both sides a wake-up.
 """
 STREAM_S = 0.003
-"""If entries arrive at least this often, a notice waits for the next one, for up to twice the last
-interval."""
+"""Operations that arrive at least this often are a stream. A notice then waits for the next entry,
+for up to twice the last interval."""
+STREAM_ENTRY_S = 0.008
+"""The longest interval between the entries of a stream, however many operations they have."""
 DEFER_S = 0.006
-"""In such a stream, entries for peers that the majority does not need are batched for up to this
-long. That saves those peers most messages and fsyncs, and the leader most replies."""
+"""In a stream, entries for peers that the majority does not need are batched for up to this long.
+That saves those peers most messages and fsyncs, and the leader most replies."""
+DEFER_INTERVALS = 4
+"""Or for this many intervals between entries, if that is longer."""
 DEFERRED_ENTRIES_MAX = 32
 """A peer that lacks more entries is catching up, and never waits."""
 
@@ -48,7 +52,7 @@ class Replicator(Consensus):
         self._notice_at = float("inf")
         self._deferred_until = float("inf")
         self._appended_at = float("-inf")
-        self._append_interval = float("inf")  # between the last two client entries
+        self._stream_interval = 0.0  # between the last two client entries, or 0 outside a stream
         super().__init__(**arguments)
 
     def progress(self) -> dict[str, Progress]:
@@ -93,11 +97,13 @@ class Replicator(Consensus):
         The voters that are furthest ahead form the majority. When the wait ends, all peers get the
         newest entry together, so a faster one takes the place of a slow or failed one.
         """
-        until, self._deferred_until = min(self._deferred_until, now + DEFER_S), float("inf")
-        # Entries of the same tick are full, and sending them together would save little.
-        if heartbeat or not 0 < self._append_interval <= STREAM_S or now >= until:
+        until, interval = self._deferred_until, self._stream_interval
+        self._deferred_until = float("inf")
+        if heartbeat or not interval or now >= until:
             return []
-        if now == self._appended_at and now + self._append_interval >= until:
+        if until == float("inf"):
+            until = now + max(DEFER_S, DEFER_INTERVALS * interval)
+        if now == self._appended_at and now + interval >= until:
             return []
         voters, last_index = self.members.voters, self.log.last.index
         ranked = sorted(
@@ -115,15 +121,14 @@ class Replicator(Consensus):
             self._deferred_until = until
         return deferred
 
-    def _record_append(self, now: float) -> None:
-        """Record the time at which a client entry was appended."""
-        self._append_interval, self._appended_at = now - self._appended_at, now
+    def _record_append(self, now: float, operations: int) -> None:
+        """Record a client entry. Those of one tick are full, so they do not count as a stream."""
+        interval, self._appended_at = now - self._appended_at, now
+        is_stream = interval <= min(operations * STREAM_S, STREAM_ENTRY_S)
+        self._stream_interval = interval if is_stream else 0.0
 
     def _notice_due(self, now: float) -> float:
-        due = now + COMMIT_NOTICE_S
-        if self._append_interval > STREAM_S:
-            return due
-        return max(due, self._appended_at + 2 * self._append_interval)
+        return max(now + COMMIT_NOTICE_S, self._appended_at + 2 * self._stream_interval)
 
     def _heartbeat_message(self, progress: Progress) -> Message:
         """Return a message without entries that commits what the peer is known to have."""

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.errors import LeaderChanged, NoLeader, NotLeader
 from cluster.machine import operations
-from cluster.raft.batch_delay import MAX_DELAY_S
+from cluster.raft.batch_delay import MAX_DELAY_S, MIN_DELAY_S
 from cluster.raft.core import UNAPPLIED_ENTRIES_MAX, Bounds
 from cluster.raft.leader import COMMIT_NOTICE_S
 from cluster.raft.log import ForgottenEntries
@@ -88,7 +88,7 @@ def test_proposals_are_batched_at_the_unapplied_limit() -> None:
 
 
 def test_callers_that_come_back_together_share_an_entry() -> None:
-    """The first returning caller waits for the others, for at most MAX_DELAY_S."""
+    """The first returning caller waits for the others, for MIN_DELAY_S if entries are frequent."""
     nodes = ensemble_with_leader()
     core = nodes.core("a")
     outcomes: list[object] = []
@@ -102,7 +102,7 @@ def test_callers_that_come_back_together_share_an_entry() -> None:
     nodes.settle()
     last = core.log.last.index
     propose("x")
-    assert core.deadline() == pytest.approx(nodes.now + MAX_DELAY_S)
+    assert core.deadline() == pytest.approx(nodes.now + MIN_DELAY_S)
     propose("y")
     assert (core.log.last.index, core.has_work()) == (last, False)
     propose("z")
@@ -111,9 +111,9 @@ def test_callers_that_come_back_together_share_an_entry() -> None:
     assert outcomes[3:] == [(last + 1, 0), (last + 1, 1), (last + 1, 2)]
 
     propose("x")
-    nodes.advance(MAX_DELAY_S / 2)
+    nodes.advance(MIN_DELAY_S / 2)
     assert core.log.last.index == last + 1
-    nodes.advance(MAX_DELAY_S)
+    nodes.advance(MIN_DELAY_S)
     assert core.log.last.index == last + 2
     nodes.settle()
     propose("x")  # after an unsuccessful wait, the leader appends immediately

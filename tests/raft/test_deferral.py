@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
-from cluster.raft.leader import DEFER_S, STREAM_S
+from cluster.machine import operations
+from cluster.raft.leader import DEFER_INTERVALS, DEFER_S, STREAM_ENTRY_S, STREAM_S
 from tests.raft.ensemble import Ensemble, ensemble_with_leader
 
 INTERVAL_S = STREAM_S / 3
@@ -46,6 +49,27 @@ def test_entries_at_a_low_rate_go_to_all_peers() -> None:
         nodes.advance(STREAM_S)
         write(nodes, key)
         assert len({nodes.core(name).log.last.index for name in "abc"}) == 1
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "lag_max"),
+    [(0.9 * STREAM_ENTRY_S, range(1, DEFER_INTERVALS + 1)), (1.1 * STREAM_ENTRY_S, [0])],
+)
+def test_large_entries_are_a_stream_at_longer_intervals(
+    interval_s: float, lag_max: Sequence[int]
+) -> None:
+    """A follower then lacks a few entries at most. Above STREAM_ENTRY_S it lacks none."""
+    nodes, lags = ensemble_with_leader(), []
+    for _ in range(20):
+        nodes.advance(interval_s)
+        for key in "12345678":
+            payload = operations.pack(0, 0, "set", [key, "v"])
+            nodes.core("a").proposals.add(payload, lambda result: None)
+        nodes.step("a")
+        nodes.settle()
+        indexes = [nodes.core(name).log.last.index for name in "abc"]
+        lags.append(max(indexes) - min(indexes))
+    assert max(lags) in lag_max
 
 
 def test_a_deferred_follower_serves_its_own_clients_at_once() -> None:
