@@ -22,7 +22,8 @@ from cluster.node.replica import Replica
 from cluster.storage.datadir import INCOMING, LOG, STATE
 from cluster.storage.housekeeping import Housekeeping
 
-POLL_INTERVAL_S: Final = 0.25
+POLL_INTERVAL_S: Final = 1.0  # for deleted copies, and for erasures that a snapshot brings
+TEMPORARY_POLL_INTERVAL_S: Final = 0.25
 RETRY_S: Final = 2.0
 _LIVE: Final = frozenset(f"{name}{end}" for name in (LOG, STATE) for end in ("", "-wal", "-shm"))
 _COPIES: Final = (LOG, STATE, "forgotten-")
@@ -48,6 +49,7 @@ class Purger:
         self._on_erased = on_erased
         self._steps = self._scrubbed_to = 0
         self._purged: Purge | None = None  # the last purge of this process
+        self._stepped = trio.Event()
 
     def applied(self) -> None:
         """Note that entries were applied. Hot path."""
@@ -55,6 +57,7 @@ class Purger:
         if (steps := machine.operations["erasure.step"][0]) != self._steps:
             self._steps = steps
             self._on_erased(machine.revision)
+            self._stepped.set()
 
     def findings(self) -> Iterator[Finding]:
         """Report unfinished erasures. Only the leader does, so that each is listed once."""
@@ -65,7 +68,9 @@ class Purger:
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            await trio.sleep(POLL_INTERVAL_S)
+            with trio.move_on_after(POLL_INTERVAL_S):
+                await self._stepped.wait()
+                self._stepped = trio.Event()
             last = table.last_finished(self._replica.machine.connection)
             if last is not None and last.done_index is not None:
                 await self._catch_up(last.id, last.done_index)
@@ -103,7 +108,7 @@ class Purger:
         engine.snapshots.close()  # transfers start again, with snapshots that have no remains
         for path in list(self._replica.directory.path.glob(f"{_TEMPORARY}*")):
             while path.exists():  # noqa: ASYNC110
-                await trio.sleep(POLL_INTERVAL_S)
+                await trio.sleep(TEMPORARY_POLL_INTERVAL_S)
 
     def _copies(self) -> list[str]:
         """List copies of the databases. The node does not delete them: one may be the last copy of

@@ -17,7 +17,7 @@ from pubsub.rejection import Rejection
 
 LEASES_SINCE: Final = 10
 """The entry version that introduced leases."""
-_UNLOGGED_MS: Final = 1_000
+_UNLOGGED_MS: Final = 750  # an idle leader checks this every 250 ms
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS leases(

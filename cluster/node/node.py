@@ -381,7 +381,7 @@ class Node:
         of_jobs = JobFindings(lambda: self.machine, lambda: clocks.stamps() is not None)
         of_tokens = partial(check_tokens, self, clocks.stamps)
         self.checks += [clocks.findings, of_groups, of_jobs, of_tokens]
-        return LeaderTimers(
+        timers = LeaderTimers(
             lambda: self.machine,
             clocks,
             self.client,
@@ -389,6 +389,8 @@ class Node:
             self.config.limits.hooks,
             lambda: self.hooks.file_webhooks(),
         )
+        self.on_applied.append(timers.applied)
+        return timers
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
         raft = self.config.raft

@@ -25,6 +25,7 @@ from cluster.terminal import protect_streams
 
 WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = 0.1
+IDLE_RETRY_S: Final = 1.0  # while nothing is buffered; each write also retries the buffer
 FINAL_FLUSH_S: Final = 1.0  # how long to wait for a slow reader at exit
 _NUMBERS: Final = {"stdout": 1, "stderr": 2}
 # a pipe accepts this many bytes whole, or reports that it is full
@@ -137,10 +138,10 @@ class NonBlockingStreams:
 
     async def run(self, report_lost: Callable[[int, str], None]) -> None:
         """Retry buffered output until cancelled, and report lost lines once the log works again."""
-        reported = 0
+        reported, is_empty = 0, False
         while True:
-            await trio.sleep(RETRY_S)
-            self._write_buffered()
+            await trio.sleep(IDLE_RETRY_S if is_empty else RETRY_S)
+            is_empty = self._write_buffered()
             if self.lost > reported and all(each.is_drained() for each in self._all[-1:]):  # stderr
                 count, reported = self.lost - reported, self.lost
                 report_lost(count, self.problem)

@@ -7,6 +7,7 @@ on every node.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 import apsw
@@ -32,7 +33,8 @@ from pubsub.jobs import changes
 from pubsub.limits import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
 from pubsub.publishing import delayed, message_ids, replies
 
-POLL_INTERVAL_S: Final = 0.05  # unless something is known to be due sooner
+POLL_INTERVAL_S: Final = 0.05  # while entries are applied, unless something is due sooner
+IDLE_POLL_INTERVAL_S: Final = 0.25  # otherwise; retention and replays have no stored due time
 POLL_INTERVAL_MIN_S: Final = 0.01  # batches timers that expire close together
 PAUSE_MIN_S: Final = 0.001  # between two rounds of overdue work
 RETENTION_PAUSE_FACTOR: Final = 100  # checks that delete nothing use at most 1% of the time
@@ -74,7 +76,7 @@ class LeaderTimers:
     """Proposes everything that is due, a bounded slice of each kind in turn.
 
     The pause between two rounds is as long as the last round, which leaves half of the time for
-    other work.
+    other work. On a follower the task sleeps.
     """
 
     def __init__(
@@ -97,19 +99,33 @@ class LeaderTimers:
         self._file_webhooks = file_webhooks
         self._abandon_due_ms = 0  # on the steady clock
         self._retention_due = 0.0  # on trio's clock
+        self._due_times: list[tuple[Timer, int]] = []
+        self._due_times_index = -1  # the applied index at which they were read
+        self._pause = trio.CancelScope()
+        self._poll_at: float | None = None  # the next poll if an idle pause is cut short
+
+    def applied(self) -> None:
+        """Shorten an idle pause, because new entries may have set timers. Hot path."""
+        if self._poll_at is not None and self._clocks.stamps() is not None:
+            # Not immediately, which would delay the hooks of those entries.
+            poll_at = max(self._poll_at, trio.current_time() + POLL_INTERVAL_MIN_S)
+            self._pause.deadline, self._poll_at = min(self._pause.deadline, poll_at), None
 
     async def run(self) -> None:
         """Propose due operations until cancelled."""
         pause_s = POLL_INTERVAL_S
         while True:
-            await trio.sleep(pause_s)
+            self._poll_at = trio.current_time() + POLL_INTERVAL_S
+            with trio.move_on_after(pause_s) as self._pause:
+                await trio.sleep_forever()
+            index = self._machine().applied_index
             if (offset_ms := self._clocks.new_offset()) is not None:
                 await self._propose("clock.correct", [offset_ms])
             began = trio.current_time()
             await self._move_slots()
             has_more = await self._propose_due()
             took_s = trio.current_time() - began
-            pause_s = max(took_s, PAUSE_MIN_S) if has_more else self._idle_s()
+            pause_s = max(took_s, PAUSE_MIN_S) if has_more else self._time_to_next_poll(index)
 
     async def _move_slots(self) -> None:
         """Move the slots of schedules whose time zone rules have changed."""
@@ -143,10 +159,9 @@ class LeaderTimers:
     ) -> list[tuple[str, list[object]]]:
         connection = self._machine().connection
         due: list[tuple[str, list[object]]] = []
-        for each in TIMERS:
-            next_ms = each.next_ms(connection)
+        for each, next_ms in self._read_due_times():
             now_ms = steady_ms if each.is_steady else elapsed_ms
-            if next_ms is None or next_ms > now_ms:
+            if next_ms > now_ms:
                 continue
             if each.plan is None:
                 due.append((each.operation, [now_ms, *each.slice]))
@@ -168,6 +183,15 @@ class LeaderTimers:
                 self._retention_due = began + min(took_s * RETENTION_PAUSE_FACTOR, 1.0)
         return due
 
+    def _read_due_times(self) -> list[tuple[Timer, int]]:
+        """Return the timers that are set, and when each is due."""
+        machine = self._machine()
+        if machine.applied_index != self._due_times_index:
+            self._due_times_index = machine.applied_index
+            times = ((each, each.next_ms(machine.connection)) for each in TIMERS)
+            self._due_times = [(each, next_ms) for each, next_ms in times if next_ms is not None]
+        return self._due_times
+
     def _abandon_arguments(self, steady_ms: int) -> list[object] | None:
         """Return the arguments of `webhook.abandon` if that is due."""
         machine, limit_ms = self._machine(), self._disabled_retention_ms
@@ -180,15 +204,20 @@ class LeaderTimers:
         self._abandon_due_ms = steady_ms + min(limit_ms, ABANDON_INTERVAL_MS)
         return None
 
-    def _idle_s(self) -> float:
-        """Return the time until the next poll, which is shorter if something is known to be due."""
+    def _time_to_next_poll(self, polled_index: int) -> float:
+        """Return the pause after a poll that began at the applied index `polled_index`."""
         stamps = self._clocks.stamps()
         if stamps is None:
-            return POLL_INTERVAL_S
-        connection = self._machine().connection
-        known = [each.next_ms(connection) for each in TIMERS if each.is_steady]
-        left_s = [(next_ms - stamps[0]) / 1000 for next_ms in known if next_ms is not None]
-        return min(max(min(left_s, default=POLL_INTERVAL_S), POLL_INTERVAL_MIN_S), POLL_INTERVAL_S)
+            return inf
+        is_idle = self._machine().applied_index == polled_index and not self._slots.is_checking
+        steady_ms, elapsed_ms = stamps
+        pauses_s = [
+            max((next_ms - steady_ms) / 1000, POLL_INTERVAL_MIN_S)
+            if each.is_steady
+            else max((next_ms - elapsed_ms) / 1000, POLL_INTERVAL_S)
+            for each, next_ms in self._read_due_times()
+        ]
+        return min([IDLE_POLL_INTERVAL_S if is_idle else POLL_INTERVAL_S, *pauses_s])
 
     def _report_lost_events(self) -> None:
         known, self._lost = (

@@ -22,6 +22,11 @@ class SlotRefresh:
         self._after = ""  # the last schedule name checked
         self._next_check = 0.0
 
+    @property
+    def is_checking(self) -> bool:
+        """Whether the current check has more pages."""
+        return bool(self._after)
+
     def reset(self) -> None:
         """Reset while this node is not the leader, so that it checks as soon as it is elected."""
         self._after, self._next_check = "", 0.0

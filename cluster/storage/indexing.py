@@ -170,7 +170,8 @@ class EventIndex:
     def applied(self) -> None:
         """Note that entries were applied. Hot path."""
         self._is_written_to = True
-        if not self._is_notified:
+        # Keepalives and checkpoints have no events.
+        if not self._is_notified and (self._merger is None or self._has_work()):
             self._is_notified = True
             self._changed.set()
 

@@ -12,7 +12,13 @@ import trio.testing
 from cluster.errors import NotLeader
 from cluster.machine.operations import pack, unpack
 from cluster.node.local_client import LocalClient
-from cluster.node.timers import POLL_INTERVAL_MIN_S, POLL_INTERVAL_S, SLICE, LeaderTimers
+from cluster.node.timers import (
+    IDLE_POLL_INTERVAL_S,
+    POLL_INTERVAL_MIN_S,
+    POLL_INTERVAL_S,
+    SLICE,
+    LeaderTimers,
+)
 from pubsub.limits import MESSAGE_ID_WINDOW_MS
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver, put
@@ -29,12 +35,14 @@ class Node:
         self.proposed: list[tuple[str, list[int]]] = []
         self.answer: Callable[[object], object] = lambda result: result
         self.holds = False
+        self.polls = 0
         self.lost: list[list[str]] = []
 
     def stamps(self) -> tuple[int, int] | None:
         return (self.driver.wall_ms, self.driver.elapsed_ms) if self.leads else None
 
     def new_offset(self) -> int | None:
+        self.polls += 1
         return None
 
     def submit(self, payload: bytes, done: Done) -> None:
@@ -276,3 +284,42 @@ async def test_a_group_that_loses_events_to_the_cap_is_reported_once(
     await run_timers(node, 3)
     assert node.lost == [["g"]]
     assert "retention.trim" in node.names()
+
+
+@pytest.mark.parametrize(("leads", "polls_max"), [(True, 10 / IDLE_POLL_INTERVAL_S), (False, 1)])
+async def test_an_idle_node_rarely_polls(
+    autojump_clock: trio.testing.MockClock, leads: bool, polls_max: float
+) -> None:
+    """A leader polls slowly while nothing is applied, and a follower not at all."""
+    node = Node()
+    node.leads = leads
+    node.driver.entry(put("later", b"v", 60_000))
+    timers = node.timers()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(timers.run)
+        for _ in range(100):
+            await trio.sleep(0.1)
+            if not leads:
+                timers.applied()
+        nursery.cancel_scope.cancel()
+    assert 1 <= node.polls <= polls_max
+
+
+@pytest.mark.parametrize("led", [True, False])
+async def test_an_applied_entry_ends_an_idle_pause(
+    autojump_clock: trio.testing.MockClock, led: bool
+) -> None:
+    """It may have set a timer, or be the first entry of this node's term."""
+    node = Node()
+    node.leads = led
+    timers = node.timers()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(timers.run)
+        await trio.sleep(2 * POLL_INTERVAL_S)
+        node.driver.entry(put("short", b"v", 1))
+        node.driver.wall_ms += 1
+        node.leads = True
+        timers.applied()
+        await trio.sleep(2 * POLL_INTERVAL_MIN_S)
+        assert node.names() == ["kv.expire"]
+        nursery.cancel_scope.cancel()

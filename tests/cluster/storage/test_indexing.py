@@ -137,6 +137,23 @@ async def run_index(indexed: IndexedLog, *steps: Callable[[], Any]) -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_entries_without_events_do_not_wake_the_index(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    """An idle cluster still applies keepalives."""
+    indexed = IndexedLog(tmp_path, FakeLog(5))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(indexed.index.run)
+        await indexed.catch_up()
+        await trio.sleep(1)
+        indexed.index.applied()
+        assert not indexed.index._changed.is_set()
+        indexed.log.append(1)
+        await indexed.catch_up()
+        assert indexed.covered() == 6
+        nursery.cancel_scope.cancel()
+
+
 async def test_the_index_waits_for_disk_space(tmp_path: Path, autojump_clock: MockClock) -> None:
     """Queries work without it, and the rest of the node needs the remaining space."""
     indexed = IndexedLog(tmp_path, FakeLog(50))
