@@ -43,6 +43,8 @@ MEMBER_TTL_MS: Final = 10_000
 """After this long without a keepalive, the cluster reassigns a member's work."""
 LEASE_MARGIN: Final = 0.1
 """The fraction of its session time by which a member stops before the session can expire."""
+KEEPALIVE_INTERVAL: Final = 0.3
+"""The fraction of its session time after which a member sends a keepalive."""
 PREFETCH_PARTITIONED: Final = 1_024
 CLOSE_TIMEOUT_S: Final = 5.0
 """Time allowed for committing acks and leaving the group."""
@@ -91,6 +93,7 @@ class Consumer:
         self._ended: TremulaError | None = None
         self._changed = trio.Event()
         self._keepalive_at = 0.0
+        self._clock_offset_s = 0.0  # the cluster's elapsed clock minus trio's clock
         self._may_share = True  # see `_renew_together`
         self._session_lost = trio.Event()
         self._loss_error: TremulaError | None = None
@@ -299,6 +302,7 @@ class Consumer:
         response, _ = await self.submit("group.join", [self.group, self.member, self._ttl_ms])
         if isinstance(response, TremulaError):
             return response
+        self._clock_offset_s = (response - self._ttl_ms) / 1000 - trio.current_time()
         self._renew(sent_at)
         return None
 
@@ -325,7 +329,11 @@ class Consumer:
             self._renew(sent_at)
 
     def _schedule_keepalive(self, now: float) -> None:
-        self._keepalive_at = now + self._ttl_ms / 3000
+        """Choose the next multiple of the interval on the cluster's clock, so that the keepalives
+        of all clients share a few log entries. One that is imminent is skipped."""
+        latest = now + self._ttl_ms / 3000
+        interval_s = self._ttl_ms * KEEPALIVE_INTERVAL / 1000
+        self._keepalive_at = latest - (latest + self._clock_offset_s) % interval_s
 
     async def _renew_together(self, now: float) -> bool:
         """Renew the sessions of the client's consumers that have this TTL, in one request.

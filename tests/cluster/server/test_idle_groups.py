@@ -8,6 +8,7 @@ from typing import Any
 
 import apsw
 import pytest
+import trio
 
 from cluster.client import Client
 from cluster.client.consumer import Consumer
@@ -118,3 +119,15 @@ async def test_the_consumers_of_a_client_share_their_keepalives() -> None:
         await client.request("group.leave", [names[0]])
         await until(lambda: consumers[0].lost and consumers[0].is_alive)
         assert [each.lost for each in consumers] == [1, 0, 0, 0]
+
+
+async def test_members_that_join_at_different_times_send_their_keepalives_together() -> None:
+    """Their keepalives can then share a log entry. None waits for more than a third of its TTL."""
+    async with idle_consumers("partitioned", 1) as (cluster, _, (first,)):
+        await trio.sleep(0.4)
+        cluster.node.clock_ms = round(1000 * (trio.current_time() + first._clock_offset_s))
+        async with client_of(cluster) as other, other.group("g0").consume(ttl_ms=3_000) as second:
+            await until(lambda: count_of(cluster, "group.keepalive") >= 6)
+            apart_s = (second._keepalive_at - first._keepalive_at + 0.45) % 0.9 - 0.45
+            assert abs(apart_s) < 0.2
+            assert second._keepalive_at - trio.current_time() <= 1
