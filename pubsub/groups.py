@@ -528,8 +528,7 @@ def _floor(connection: apsw.Connection, group: str, partition: int) -> int | Non
         (group, partition),
     ).get
     if floor is None and (row := tables.load_group(connection, group)) is not None:
-        unstored = tables.unstored_partitions(connection, row.id)
-        return unstored[partition].floor if partition < len(unstored) else None
+        return tables.unstored_floor(connection, row.id) if partition < row.partitions else None
     return floor
 
 

@@ -109,12 +109,17 @@ class OnDemandLanes:
         self._examine(now_ms)
         self._is_burst |= len(self._wanted) > JOINS_MAX
         self._joining = [lane for lane in self._joining if not lane.is_settled]
-        for queue in (self._wanted, self._shared):
+        for queue in (self._wanted, self._shared) if self._may_open else ():
             for group in pop_first(queue, JOINS_MAX - len(self._joining)):
                 self._open(group, may_share=queue is self._shared)
         self._is_burst &= not self.is_settled
-        can_open = len(self._joining) < JOINS_MAX and not self.is_settled
+        can_open = self._may_open and not self.is_settled
         return now_ms if self._changed or can_open else self._sweep_ms
+
+    @property
+    def _may_open(self) -> bool:
+        """Whether half of the joins have ended. Lanes that open together share a log entry."""
+        return len(self._joining) <= JOINS_MAX // 2
 
     def refresh(self, lane: Lane) -> None:
         """Apply a change or the deletion of a lane's webhook. This must precede its assignments,

@@ -138,22 +138,25 @@ def load_partitions(
         (group_id,),
     )
     stored = [Partition(*row) for row in rows]
-    return stored or unstored_partitions(connection, group_id)[: 1 if slowest_only else None]
+    if stored or (floor := unstored_floor(connection, group_id)) is None:
+        return stored
+    query = "SELECT partitions FROM consumer_groups WHERE id = ?"
+    count = 1 if slowest_only else int(connection.execute(query, (group_id,)).get)
+    return [Partition(number, None, 0, None, floor) for number in range(count)]
 
 
-def unstored_partitions(connection: apsw.Connection, group_id: int) -> list[Partition]:
-    """Return the partitions of a group that is asleep or only woken, or [] for any other."""
+def unstored_floor(connection: apsw.Connection, group_id: int) -> int | None:
+    """Return the floor of a group that is asleep or only woken, or None for any other."""
     row = connection.execute(
-        "SELECT state, revision, partitions FROM group_sleepers JOIN consumer_groups"
-        f" ON id = group_id WHERE group_id = ? AND state != {ACTIVE}",
+        f"SELECT state, revision FROM group_sleepers WHERE group_id = ? AND state != {ACTIVE}",
         (group_id,),
     ).fetchone()
     if row is None:
-        return []
-    state, floor, count = row
+        return None
+    state, floor = row
     if state == ASLEEP:  # during apply, the log does not have the current entry's events yet
         floor = max(floor, log.last_revision(connection))
-    return [Partition(number, None, 0, None, floor) for number in range(count)]
+    return int(floor)
 
 
 def store_partitions(

@@ -16,7 +16,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups.addressing import ADDRESSED
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.consumer_groups.event_summaries import summarize
-from pubsub.consumer_groups.group_tables import ASLEEP, LOWEST_FLOORS_SQL, unstored_partitions
+from pubsub.consumer_groups.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_partitions
 from pubsub.limits import RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX
 from pubsub.log import Batch
 from pubsub.topics import Pattern
@@ -60,7 +60,7 @@ class _LaggingGroup:
             (group_id,),
         )
         self._floors = [int(floor) for (floor,) in rows] or [
-            partition.floor for partition in unstored_partitions(connection, group_id)
+            partition.floor for partition in load_partitions(connection, group_id)
         ]
         self._completed: frozenset[int] | None = None
         self._connection = connection

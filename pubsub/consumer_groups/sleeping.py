@@ -18,7 +18,6 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_settings
 from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.assignment import Partition
 from pubsub.consumer_groups.group_tables import ACTIVE, ASLEEP, WOKEN, Group
 
 SCHEMA: Final = """
@@ -90,15 +89,16 @@ def activate(apply: Apply, row: Group, owner: str | None = None) -> bool:
     This must precede any change to them. `owner` is its first member, which gets all of them.
     """
     connection = apply.connection
-    if not (partitions := tables.unstored_partitions(connection, row.id)):
+    if (floor := tables.unstored_floor(connection, row.id)) is None:
         return False
+    connection.execute(
+        "WITH RECURSIVE numbers(n) AS (VALUES(0) UNION ALL SELECT n + 1 FROM numbers LIMIT ?5)"
+        " INSERT OR REPLACE INTO group_partitions"
+        " SELECT ?1, n, ?2, iif(?2 IS NULL, 0, ?3 + 1 + n), NULL, ?4 FROM numbers",
+        (row.id, owner, row.token, floor, row.partitions),
+    )
     if owner is not None:
-        partitions = [
-            Partition(number, owner, row.token + 1 + number, None, floor)
-            for number, _, _, _, floor in partitions
-        ]
-        tables.store_token(connection, row.id, partitions[-1].token)
-    tables.store_partitions(connection, row.id, partitions)
+        tables.store_token(connection, row.id, row.token + row.partitions)
     # Events may have been addressed to it while it was WOKEN.
     _set_state(connection, row.id, ACTIVE, apply.revision)
     tables.record_change(apply, row.name)
