@@ -85,8 +85,8 @@ ACCESS_MUTANTS = [
     Mutant(
         reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS, begin=4
     ),
-    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=TOKENS, begin=1),
-    Mutant(a_ticket_never_expires, "ticket outlives its lifetime", pinned=TOKENS, begin=1),
+    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=TOKENS, begin=4),
+    Mutant(a_ticket_never_expires, "ticket outlives its lifetime", pinned=TOKENS, begin=2),
     Mutant(
         edit(
             "a_ticket_ignores_its_token",
@@ -95,7 +95,7 @@ ACCESS_MUTANTS = [
             "Rights('ticket', None)",
         ),
         "ticket outlives its token",
-        begin=1,
+        begin=4,
         pinned=TOKENS,
     ),
     Mutant(

@@ -31,7 +31,7 @@ def a_late_request_still_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 FORWARD_MUTANTS = [
-    Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS),
+    Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS, begin=3),
     Mutant(a_late_request_still_counts, "forwarded twice", pinned=FORWARDS, begin=1),
     Mutant(
         edit("an_event_goes_in_a_circle", plan.publish_item, "has_passed(path, target) or ", ""),

@@ -257,7 +257,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_node_that_is_cut_off_goes_on", Pool._watch_leases,
              "scope.cancel()", "pass"),
-        "after its lease", pinned=CUT_OFF,
+        "after its lease", pinned=CUT_OFF, begin=3,
     ),
     Mutant(
         edit("a_client_worker_ignores_the_timeout", Work._stop_reason,

@@ -52,7 +52,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("a_renewal_revives_a_lease", operations.renew, " AND deadline_ms > ?1", ""),
-        "the leases that a renewal found gone", pinned=LEASES, begin=1,
+        "the leases that a renewal found gone", pinned=LEASES, begin=4,
     ),
     Mutant(
         edit("time_without_a_leader_counts", ClusterClock.lead,
@@ -71,7 +71,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("a_key_joins_an_expired_lease", table.attach_problem, "apply.elapsed_ms", "-1"),
-        "which is gone", pinned=LEASES, begin=1,
+        "which is gone", pinned=LEASES, begin=4,
     ),
     Mutant(
         edit("a_renewal_makes_an_event", operations.renew,
@@ -115,7 +115,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("a_fence_lasts_as_long_as_its_key", queue.is_held, ", apply.elapsed_ms)", ", 0)"),
-        "whether a write with token", pinned=LOCKS,
+        "whether a write with token", pinned=LOCKS, begin=3,
     ),
     Mutant(
         edit("a_loss_makes_no_event", queue.key_detached,

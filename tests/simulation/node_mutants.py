@@ -503,16 +503,16 @@ MUTANTS = [
     Mutant(a_sync_does_nothing, f"{FOUND_LATER}|starts w|exited by itself", begin=4),
     # truncate matching entries; forget the vote; count the leader's copy early. A response from an
     # old term is lost with its connection here, so test_core_mutants.py plants that bug
-    Mutant(core(core_mutants.NoTrimming), "drops the committed entry", pinned=CUT, begin=7),
+    Mutant(core(core_mutants.NoTrimming), "drops the committed entry", pinned=CUT, begin=4),
     Mutant(votes_are_forgotten, "is not on its disk|votes for|starts "),
     # counting the leader's copy early shows only if no other copy is needed
     Mutant(core(core_mutants.OwnCopyAtOnce), "it is on the disks of", nodes=1),
     Mutant(core(core_mutants.CommitsOldTerms), "commits .* of term", begin=6),
     Mutant(core(core_mutants.AnybodysVote), "votes for|both lead", begin=2),
     # serve a read too early
-    Mutant(core(core_mutants.ReadsWithoutRounds), STALE, pinned=DEPOSED),
-    Mutant(core(core_mutants.ServesBeforeItsTerm), STALE),
-    Mutant(core(core_mutants.ReadsBeforeApplied), STALE, begin=1),
+    Mutant(core(core_mutants.ReadsWithoutRounds), STALE, pinned=DEPOSED, begin=4),
+    Mutant(core(core_mutants.ServesBeforeItsTerm), STALE, begin=6),
+    Mutant(core(core_mutants.ReadsBeforeApplied), STALE, begin=2),
     Mutant(reads_skip_the_quorum, STALE),
     # addresses
     Mutant(new_addresses_are_ignored, "not within 30 s", pinned=MOVES, begin=10),
@@ -564,7 +564,7 @@ MUTANTS = [
     ),
     Mutant(keys_are_not_waited_for, "out of order|in two states", pinned=COMPETING, begin=4),
     # delayed events, schedules, message ids, retention and replays
-    Mutant(a_new_leader_hurries_delayed_events, "is in the log . times", pinned=LATER),
+    Mutant(a_new_leader_hurries_delayed_events, "is in the log . times", pinned=LATER, begin=2),
     Mutant(a_cancelled_event_comes, "cancelled, but published|listed times", pinned=LATER, begin=1),
     Mutant(
         message_ids_end_with_their_leader,

@@ -144,6 +144,7 @@ WEBHOOK_MUTANTS = [
         ),
         "overtakes",
         pinned=WEBHOOKS,
+        begin=3,
     ),
     Mutant(
         edit("a_final_status_is_retried", webhook_settings.is_final, "status in finals or ", ""),
@@ -159,6 +160,7 @@ WEBHOOK_MUTANTS = [
         ),
         "gave up",
         pinned=WEBHOOKS,
+        begin=2,
     ),
     Mutant(
         edit(
@@ -241,6 +243,7 @@ WEBHOOK_MUTANTS = [
         ),
         "the start",
         pinned=WEBHOOKS,
+        begin=1,
     ),
     Mutant(
         edit(
