@@ -27,8 +27,8 @@ from tests.real.bench_endpoints.site import TIMEOUT_S, Site, children_of
 from tests.real.endpoints import for_each, loopback_socket
 from tests.real.ports import HOST, free_port_numbers
 
-PUTS: Final = 400
-PUT_ROUNDS: Final = 5
+PUTS: Final = 200
+PUT_ROUNDS: Final = 15
 IDLE_S: Final = 6
 FAN_OUT_MAX: Final = 1_000
 FAILOVER_WEBHOOKS: Final = 12  # so that the dead node would have run some of them
