@@ -93,6 +93,7 @@ class Consumer:
         self._ended: TremulaError | None = None
         self._changed = trio.Event()
         self._keepalive_at = 0.0
+        self._keepalive_timer = trio.CancelScope()
         self._clock_offset_s = 0.0  # the cluster's elapsed clock minus trio's clock
         self._may_share = True  # see `_renew_together`
         self._session_lost = trio.Event()
@@ -310,7 +311,7 @@ class Consumer:
         """Send keepalives until the session is lost."""
         self._schedule_keepalive(trio.current_time())
         while not self._session_lost.is_set():
-            with trio.move_on_at(self._keepalive_at):
+            with trio.move_on_at(self._keepalive_at) as self._keepalive_timer:
                 await self._session_lost.wait()
                 return
             sent_at = trio.current_time()
@@ -333,7 +334,10 @@ class Consumer:
         of all clients share a few log entries. One that is imminent is skipped."""
         latest = now + self._ttl_ms / 3000
         interval_s = self._ttl_ms * KEEPALIVE_INTERVAL / 1000
-        self._keepalive_at = latest - (latest + self._clock_offset_s) % interval_s
+        self._set_keepalive(latest - (latest + self._clock_offset_s) % interval_s)
+
+    def _set_keepalive(self, at: float) -> None:
+        self._keepalive_at = self._keepalive_timer.deadline = at
 
     async def _renew_together(self, now: float) -> bool:
         """Renew the sessions of the client's consumers that have this TTL, in one request.
@@ -353,14 +357,16 @@ class Consumer:
         if not others:
             return False
         sessions = {each: each._session_lost for each in (self, *others)}
-        for each in sessions:
-            each._schedule_keepalive(now)
+        self._schedule_keepalive(now)
+        for each in others:  # later, so that they do not wake up as long as this one renews them
+            each._set_keepalive(now + self._ttl_ms / 3000)
         try:
             members = [each.member for each in sessions]
             gone = await self._requesting.request("group.renew", [members], timeout_ms=self._ttl_ms)
         except TremulaError as error:
             for each in sessions if is_permanent(error) else ():  # an old node, or a lost grant
-                each._may_share, each._keepalive_at = False, now
+                each._may_share = False
+                each._set_keepalive(now)
             return not is_permanent(error)
         for each, lost in sessions.items():
             if each.member in gone:
@@ -376,8 +382,10 @@ class Consumer:
             pass  # The session will expire.
 
     def _renew(self, sent_at: float) -> None:
+        was_alive = self.is_alive
         self._lease.renew(sent_at)
-        self.tell_news()
+        if not was_alive:
+            self.tell_news()
 
     def _end(self, error: TremulaError) -> None:
         if self._ended is None:
