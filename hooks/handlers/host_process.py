@@ -245,7 +245,8 @@ class HostProcess:
                 exited_unprompted = True
                 nursery.cancel_scope.cancel()
         finally:
-            self._ready = trio.Event()  # send no new attempts to a dead process
+            if self.is_ready:  # otherwise attempts may be waiting for this event
+                self._ready = trio.Event()  # send no new attempts to a dead process
             signal_group(process)
             with trio.CancelScope(shield=True):
                 await process.wait()

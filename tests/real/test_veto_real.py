@@ -100,6 +100,14 @@ async def refuses(client: Client, key: str, value: str) -> str:
     return refused.value.reason
 
 
+async def is_allowed(client: Client, key: str, value: str) -> bool:
+    """Send a put, and return whether no rule vetoed it."""
+    try:
+        return await client.put(key, value) > 0
+    except Vetoed:
+        return False
+
+
 async def test_a_rule_from_one_file_applies_on_all_nodes(tmp_path: Path) -> None:
     """The rule applies from the first write and after a leader kill, until it is removed from the
     file."""
@@ -202,14 +210,13 @@ async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> N
         for pid in hosts_of(cluster.nodes["a"].pid):
             os.kill(pid, signal.SIGKILL)
 
-        async def answers() -> bool:
-            try:
-                return await client.put("texts/3", "a word") > 0
-            except Vetoed:
-                return False
+        # The first answer comes from the isolation process, while the main one may still start.
+        await until(partial(is_allowed, client, "texts/3", "a word"), "the rule allows again")
 
-        await until(answers, "the rule answers again")
-        assert await refuses(client, "texts/3", "a bad word") == "no bad words"
+        async def gives_its_reason() -> bool:
+            return await refuses(client, "texts/3", "a bad word") == "no bad words"
+
+        await until(gives_its_reason, "the rule refuses again")
 
 
 @pytest.mark.slow
@@ -230,13 +237,6 @@ async def test_rules_that_rewrite_and_rules_that_ask_a_subscriber(tmp_path: Path
                     await other.respond(request, "" if text == "good" else "not good")
 
         nursery.start_soon(answer)
-
-        async def is_answered() -> bool:
-            try:
-                return await client.put("asked/2", "good") > 0
-            except Vetoed:
-                return False
-
-        await until(is_answered, "the subscriber answers")
+        await until(partial(is_allowed, client, "asked/2", "good"), "the subscriber answers")
         assert await refuses(client, "asked/3", "evil") == "not good"
         nursery.cancel_scope.cancel()

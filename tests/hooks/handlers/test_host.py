@@ -2,7 +2,7 @@
 
 import os
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -25,8 +25,10 @@ SAMPLES = "tests.hooks.sample_handlers"
 
 
 @asynccontextmanager
-async def running(*modules: str, log: ListLog | None = None) -> AsyncIterator[Host]:
-    host = Host(modules, log or ListLog(), environment=os.environ, limits=LIMITS)
+async def running(
+    *modules: str, log: ListLog | None = None, files: Sequence[str] = ()
+) -> AsyncIterator[Host]:
+    host = Host(modules, log or ListLog(), files=files, environment=os.environ, limits=LIMITS)
     async with trio.open_nursery() as nursery:
         with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
@@ -248,6 +250,24 @@ async def test_a_host_killed_from_outside_is_started_again() -> None:
         await until(lambda: host.main.pid not in (None, first))
         assert await ready_pid(host) != first
         assert host.restarts == 1
+
+
+async def test_an_attempt_waits_through_a_failed_restart(tmp_path: Path) -> None:
+    """An attempt that arrives while the host cannot start runs after a later start succeeds."""
+    broken = tmp_path / "broken"
+    file = tmp_path / "fragile.py"
+    file.write_text(f"import os\nif os.path.exists({str(broken)!r}):\n    os._exit(3)\n")
+    async with running(SAMPLES, files=[str(file)]) as host, trio.open_nursery() as nursery:
+        broken.touch()
+        os.kill(await ready_pid(host), signal.SIGKILL)
+        restarts = await until(lambda: host.restarts)
+
+        async def repair() -> None:
+            await until(lambda: host.restarts > restarts, "a restart has failed")
+            broken.unlink()
+
+        nursery.start_soon(repair)
+        assert await run(host, "sleeps") == Succeeded()
 
 
 async def test_a_host_exits_with_its_node(tmp_path: Path) -> None:
