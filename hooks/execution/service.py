@@ -55,6 +55,8 @@ from pubsub.topics import Pattern
 HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
 """With so many webhooks, the handler host starts before the first event needs it. Its memory is
 then at most 7 kB per webhook, and a large fan-out does not wait for it."""
+HOST_STARTED_FROM_SHARING: Final = 500
+"""It also starts once so many webhooks repeat the pattern of another, and thus wake together."""
 _NAME_TAKEN: Final = "the webhook of an owner has this name: rename the handler in its file"
 
 
@@ -424,8 +426,10 @@ class HookService:
         if version == before:
             return
         self._assignments_version = version
-        if self.webhooks.is_enabled and sleeping.count(connection) >= HOST_STARTED_FROM_WEBHOOKS:
-            self.runners[HandlerType.WEBHOOK].prepare()
+        if self.webhooks.is_enabled:
+            count, patterns = sleeping.count(connection), sleeping.count_patterns(connection)
+            if count >= HOST_STARTED_FROM_WEBHOOKS or count - patterns >= HOST_STARTED_FROM_SHARING:
+                self.runners[HandlerType.WEBHOOK].prepare()
         if (changed := groups.changed_between(connection, before, version)) is None:
             lanes.mark_stale(lanes.by_name.values())
             self._on_demand.note_changes(None)

@@ -158,6 +158,11 @@ def count(connection: apsw.Connection) -> int:
     return int(connection.execute("SELECT count(*) FROM group_sleepers").get)
 
 
+def count_patterns(connection: apsw.Connection) -> int:
+    """Return the number of distinct patterns of the enrolled groups."""
+    return int(connection.execute("SELECT count(*) FROM sleeper_patterns").get)
+
+
 def matching(apply: Apply, topic: str) -> Iterator[str]:
     """Yield the names of the enrolled groups whose pattern matches a topic."""
     query = f"SELECT name FROM {_SLEEPERS} WHERE s.pattern = ?"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hooks.execution.service import HOST_STARTED_FROM_WEBHOOKS
+from hooks.execution.service import HOST_STARTED_FROM_SHARING, HOST_STARTED_FROM_WEBHOOKS
 from tests.hooks.receiver import running_receiver
 from tests.real.bench_endpoints.site import children_of
 from tests.real.endpoints import for_each
@@ -66,14 +66,20 @@ async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: P
 
 
 @pytest.mark.full
-async def test_the_handler_host_starts_once_there_are_many_webhooks(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("count", "pattern"),
+    [(HOST_STARTED_FROM_WEBHOOKS, "shop.{}.>"), (HOST_STARTED_FROM_SHARING + 1, "shop.>")],
+)
+async def test_the_handler_host_starts_once_there_are_many_webhooks(
+    tmp_path: Path, count: int, pattern: str
+) -> None:
     """No event is needed for that."""
     async with RealCluster(tmp_path, "a", settings=OPENED) as cluster, cluster.client() as client:
 
         async def create(number: int) -> None:
-            await client.webhooks.create("http://127.0.0.1:9/", f"shop.{number}.>")
+            await client.webhooks.create("http://127.0.0.1:9/", pattern.format(number))
 
-        await for_each(range(1, HOST_STARTED_FROM_WEBHOOKS), create)
+        await for_each(range(1, count), create)
         assert children_of(cluster.nodes["a"].pid) == []
         await create(0)
         await until(lambda: children_of(cluster.nodes["a"].pid))
