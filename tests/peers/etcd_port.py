@@ -34,6 +34,7 @@ IN_FLIGHT = 64
 IDLE_WATCHES = 1_000
 EVENTS_PER_S = 200
 WARM_UP_S = 0.3
+HISTORY_PAIRS = 4  # per round: single pairs differ by more than the history costs
 NATIVE_PUTS = ("-w", "put", "--depth", str(IN_FLIGHT))
 WORKLOADS = {"Put": etcd_workloads.puts, "Range": etcd_workloads.gets}
 
@@ -95,19 +96,25 @@ class Bench:
         with self._only_etcd() as port:
             ratio = mine / self._watch_latency("etcd", port)
         self._add("write to watcher: to etcd", ratio, 2, is_upper_bound=True)
-        self._measure_side_effects()
+        self._measure_idle_watches()
+        for _ in range(HISTORY_PAIRS):
+            self._measure_history()
 
-    def _measure_side_effects(self) -> None:
+    def _measure_idle_watches(self) -> None:
         with self._only_ours() as port:
-            alone, native = self._rate("Put", None, port), self._native_rate(self._cluster, "on")
+            alone, native = self._rate("Put", None, port), self._native_rate(self._cluster)
             with idle_watches(port):
                 native_beside = self._native_rate(self._cluster)
                 beside = self._rate("Put", None, port)
+        self._add("Put beside 1,000 idle watches: to alone", beside / alone, 0.9)
+        self._add("native put beside 1,000 idle watches: to alone", native_beside / native, 0.9)
+
+    def _measure_history(self) -> None:
         with paused(our_processes(self._cluster) + self._etcd.processes()):
             trio.from_thread.run(self._plain.leader)
             without = self._native_rate(self._plain, "off")
-        self._add("Put beside 1,000 idle watches: to alone", beside / alone, 0.9)
-        self._add("native put beside 1,000 idle watches: to alone", native_beside / native, 0.9)
+        with self._only_ours():
+            native = self._native_rate(self._cluster, "on")
         self._add("native put, port on: to off", native / without, 0.85)
 
     @contextmanager
