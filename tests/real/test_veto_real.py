@@ -213,10 +213,11 @@ async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> N
         # The first answer comes from the isolation process, while the main one may still start.
         await until(partial(is_allowed, client, "texts/3", "a word"), "the rule allows again")
 
-        async def gives_its_reason() -> bool:
-            return await refuses(client, "texts/3", "a bad word") == "no bad words"
+        async def reason_unless_timed_out() -> str | None:
+            reason = await refuses(client, "texts/3", "a bad word")
+            return None if reason == "no answer within 500 ms" else reason
 
-        await until(gives_its_reason, "the rule refuses again")
+        assert await until(reason_unless_timed_out, "the rule refuses again") == "no bad words"
 
 
 @pytest.mark.slow
