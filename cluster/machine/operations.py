@@ -34,7 +34,7 @@ from pubsub.arguments import is_count
 from pubsub.events import Meta, compress_meta
 from pubsub.rejection import Rejection
 
-VERSION: Final = 10
+VERSION: Final = 11
 """The newest entry version that this release supports.
 
 A leader writes a version only once every member supports it. A node stops at an unknown version,
