@@ -1,4 +1,4 @@
-"""Run nodes of the last release, from the repository's history and with this interpreter."""
+"""Run code of earlier releases, from the repository's history and with this interpreter."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ import pytest
 
 from tests.real.processes import ROOT
 
-COMMIT: Final = "eb56743"
-ENTRY_VERSION: Final = 9
+COMMITS: Final = {9: "eb56743", 10: "90c8bb6"}
+"""Releases 0.2.0 and 0.3.0, by their entry version."""
+ENTRY_VERSION: Final = max(COMMITS)
 
 
-def previous_release(folder: Path) -> dict[str, str]:
-    """Extract the release, and return the variables that make `python -m` run it.
+def previous_release(folder: Path, entry_version: int = ENTRY_VERSION) -> dict[str, str]:
+    """Extract a release, and return the variables that make `python -m` run it.
 
-    Its conditions do not work, because their library is no longer installed.
+    The conditions of 0.2.0 do not work, because their library is no longer installed.
     """
-    packages = ["cluster", "hooks", "pubsub", "tremula"]
-    archive = subprocess.run(["git", "archive", COMMIT, *packages], cwd=ROOT, capture_output=True)
+    commit, packages = COMMITS[entry_version], ["cluster", "hooks", "pubsub", "tremula"]
+    archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this copy of the repository lacks commit {COMMIT}")
+        pytest.skip(f"this copy of the repository lacks commit {commit}")
     folder.mkdir()
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
     return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}

@@ -37,15 +37,15 @@ async def restart(cluster: RealCluster, label: str, environment: dict[str, str])
     await cluster.start(label)
 
 
-async def send_every_request(client: Client) -> None:
+async def send_every_request(client: Client, entry_version: int) -> None:
     """Send the example of each request. Those of the new format must be refused harmlessly."""
 
     async def send(name: str, *arguments: Any) -> Any:
-        if REQUESTS[name].since > ENTRY_VERSION or name == "put":  # some puts have a lease
+        if REQUESTS[name].since > entry_version or name == "put":  # some puts have a lease
             with suppress(Rejected):
                 await client.request(name, arguments)
             return None
-        if name == "webhook.create":  # the last release cannot evaluate conditions here
+        if name == "webhook.create":  # release 0.2 cannot evaluate conditions here
             arguments[0].pop("filter")
         return await client.request(name, arguments)
 
@@ -72,22 +72,24 @@ def read_tables(data_dir: Path) -> dict[str, tuple[str, list[Any]]]:
 
 
 @pytest.mark.slow
-async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [pytest.param(9, marks=pytest.mark.full), ENTRY_VERSION])
+async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path, version: int) -> None:
     """Every request is sent to a new leader, and must leave an old follower with the same state.
 
     New tables must stay as they were created, because the last release does not maintain them.
     """
-    old = previous_release(tmp_path / "release")
+    old = previous_release(tmp_path / "release", version)
+    hold = dict.fromkeys(HOLD, str(version))
     async with RealCluster(tmp_path, tls=True, settings=SHORT_LOG, environment=old) as cluster:
         nodes = cluster.nodes
         for label in "ab":
-            await restart(cluster, label, HOLD)
+            await restart(cluster, label, hold)
         async with cluster.client("a") as client:
             await until(lambda: _lead(client, "a"))
             with pytest.raises(Rejected) as refusal:
                 await client.request("upgrade.confirm")
             assert refusal.value.code == "upgrade_incomplete"
-            await send_every_request(client)
+            await send_every_request(client, version)
         await cluster.until_converged()
         for label in "abc":
             await cluster.stop(label)
@@ -99,7 +101,7 @@ async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path) -> 
                 else:
                     assert rows == empty.execute(f"SELECT * FROM {name}").fetchall(), name
 
-        nodes["c"].environment = HOLD
+        nodes["c"].environment = hold
         await cluster.start(*"abc")
         async with cluster.client("a") as client:
             await until(lambda: _lead(client, "a"))
@@ -112,9 +114,9 @@ async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path) -> 
         await cluster.until_converged()
 
         for label in "abc":
-            await restart(cluster, label, HOLD)
+            await restart(cluster, label, hold)
         status = json.loads((await cluster.cli("upgrade", "status", "--json")).stdout)
-        assert (status["entry_version"], status["state"]) == (ENTRY_VERSION, "held")
+        assert (status["entry_version"], status["state"]) == (version, "held")
         confirmed = await cluster.cli("upgrade", "confirm", "--json")
         assert json.loads(confirmed.stdout) == {"entry_version": VERSION}
         async with cluster.client() as client:

@@ -89,7 +89,7 @@ async def test_the_handler_host_starts_once_there_are_many_webhooks(
 async def test_a_rolling_upgrade_keeps_webhooks_and_consumers_going(tmp_path: Path) -> None:
     """Events arrive in every mix of releases, and a backlog survives the migration."""
     with running_receiver() as receiver:
-        old = previous_release(tmp_path / "release")
+        old = previous_release(tmp_path / "release", 9)  # from before webhooks slept
         cluster = RealCluster(tmp_path, settings=OPENED, environment=old)
         async with cluster, cluster.client(timeout_ms=60_000) as client:
             for name in ("live", "held"):

@@ -15,7 +15,7 @@ from tests.runbooks.site import Site
 def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path) -> None:
     """`pip` only records the wheel's name, which decides the release that a node starts."""
     old = " ".join(map("=".join, previous_release(tmp_path / "release").items()))
-    start = f'grep -qs 0.3 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
+    start = f'grep -qs 0.4 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
     site.set_up(start=False)
     for name in "abc":
         site.programs[name] = ("sh", "-c", start, "cluster")
@@ -29,7 +29,6 @@ def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path
     site.wait_until_ready("abc")
     site.follow("upgrade", "Upgrade the nodes")
     site.run("cluster kv put greeting hello")
-    site.run("cluster lease grant 1m", exit_code=1)
     assert "cluster upgrade confirm" in site.run("cluster doctor || true")
 
     site.follow("upgrade", "Roll back")
@@ -41,4 +40,4 @@ def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path
             site.execute(step)
     site.wait_until_ready("c")
     site.follow("upgrade", "Confirm")
-    site.run("cluster lease grant 1m")
+    assert "hello" in site.run("cluster kv get greeting")
