@@ -1,15 +1,15 @@
 """The wording of release 0.2 for messages that become replicated data.
 
 The digest covers only the code of a rejected request, so its message can be reworded freely. But
-the rejection of an effect is stored in a dead letter, a schedule or an event, and a few results
-contain a message. Nodes of 0.2 also apply entries below version 10, so there these messages must
-stay byte for byte. Add a row when you reword one; test_released_wording.py pins them.
+the rejection of an effect is stored in a dead letter, a schedule or an event, that of a request in
+its session (up to version 10), and a few results contain a message. Nodes of 0.2 also apply entries
+below version 10, so there these messages must stay byte for byte. test_released_wording.py pins
+them, and test_released_apply.py those of version 10.
 """
 
 import re
 from typing import Final
 
-from pubsub.apply import Apply
 from pubsub.rejection import Rejection
 
 REWORDED_SINCE: Final = 10
@@ -76,9 +76,9 @@ _WORDINGS: Final = (
 _LABELS: Final = re.compile(r"(?:[\w.]+: )*")
 
 
-def for_entry(apply: Apply, message: str) -> str:
+def for_entry(version: int, message: str) -> str:
     """Return a message in the wording that the version of the current entry requires."""
-    if apply.version >= REWORDED_SINCE:
+    if version >= REWORDED_SINCE:
         return message
     text = _LABELS.sub("", message, count=1)
     for current, released in _WORDINGS:
@@ -87,11 +87,11 @@ def for_entry(apply: Apply, message: str) -> str:
     return message
 
 
-def rejection_for_entry(apply: Apply, rejection: Rejection) -> Rejection:
-    """Return an effect's rejection in the wording that the current entry requires."""
+def rejection_for_entry(version: int, rejection: Rejection) -> Rejection:
+    """Return a stored rejection in the wording that the current entry requires."""
     if rejection.code not in _REWORDED_CODES:
         return rejection
-    return Rejection(rejection.code, for_entry(apply, rejection.detail))
+    return Rejection(rejection.code, for_entry(version, rejection.detail))
 
 
 def _pattern(template: str) -> str:

@@ -301,7 +301,7 @@ class Machine:
         steady_ms = max(self.steady_ms, items[1])
         elapsed_ms = max(self.elapsed_ms, items[2])
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
-        version = apply.version = items[0]
+        version = apply.version = self._sessions.version = items[0]
         if version > self.entry_version:
             webhook_state.migrate(apply, self.entry_version)
             self.entry_version = version
@@ -452,7 +452,9 @@ class Machine:
         self._apply.is_result_needed = False
         result = self._run(name, args)
         self._apply.is_result_needed = True
-        return rejection_for_entry(self._apply, result) if result.__class__ is Rejection else result
+        if result.__class__ is Rejection:
+            return rejection_for_entry(self._apply.version, result)
+        return result
 
     def _roll_back(self) -> None:
         if self.connection.in_transaction:

@@ -25,6 +25,7 @@ import apsw
 import msgpack
 
 from cluster.limits import (
+    INTEGER_MAX,
     SESSION_BYTES_MAX,
     SESSION_GAPS_MAX,
     SESSION_IDLE_MS,
@@ -36,7 +37,9 @@ from cluster.limits import (
     SESSIONS_EXPIRED_MAX,
     SESSIONS_MAX,
 )
+from cluster.machine import session_messages
 from pubsub.rejection import Rejection
+from pubsub.released_wording import rejection_for_entry
 
 SCHEMA: Final = """
 CREATE TABLE sessions(
@@ -166,6 +169,8 @@ class Sessions:
         self._pack: Callable[[object], bytes] = packer.pack
         self._windows: dict[int, _Window] = {}
         self._touched: dict[int, _Window] = {}  # by the entry in progress
+        self._has_messages = False  # whether its results have any for `session_messages`
+        self.version = session_messages.SEPARATE_SINCE  # of the entry in progress
         self.count = int(self._execute("SELECT count(*) FROM sessions").get)
 
     def lookup(self, client_id: int, seq: int, actor: str | None) -> Any:
@@ -195,7 +200,7 @@ class Sessions:
             window.mark_seen(seq)
         window.fresh_seqs.append(seq)
         # An integer is always small, but the list of a batch or a transaction may be too large.
-        window.fresh_results.append(result if result.__class__ is int else self._bounded(result))
+        window.fresh_results.append(result if result.__class__ is int else self._storable(result))
 
     def is_next_seq(self, client_id: int, seq: int, actor: str | None) -> bool:
         """Check that `seq` directly follows the newest number that the session has seen."""
@@ -213,7 +218,7 @@ class Sessions:
         window.newest = first_seq + len(results) - 1
         window.fresh_seqs += range(first_seq, window.newest + 1)
         window.fresh_results += [
-            result if result.__class__ is int else self._bounded(result) for result in results
+            result if result.__class__ is int else self._storable(result) for result in results
         ]
 
     def flush(self, log_index: int, elapsed_ms: int) -> None:
@@ -235,6 +240,10 @@ class Sessions:
             contiguous = last - first + 1 == count and seqs == list(range(first, last + 1))
             if not contiguous:
                 first, last = min(seqs), max(seqs)
+            if self._has_messages:
+                session_messages.store(
+                    self._connection, client_id, log_index, seqs, window.fresh_results
+                )
             row = self._pack([window.fresh_results, None if contiguous else seqs])
             execute(
                 "INSERT INTO session_results VALUES(?, ?, ?, ?, ?, ?)",
@@ -252,6 +261,7 @@ class Sessions:
             if len(window.holes) > SESSION_GAPS_MAX:
                 self._raise_floor(client_id, window, window.holes[-SESSION_GAPS_MAX - 1][1])
         self._touched.clear()
+        self._has_messages = False
 
     def open(self, client_id: int, elapsed_ms: int, owner: str | None) -> int | Rejection:
         """Open a session under a number that was never used."""
@@ -275,6 +285,7 @@ class Sessions:
         self._touched.pop(client_id, None)
         execute = self._execute
         execute("DELETE FROM session_results WHERE client_id = ?", (client_id,))
+        session_messages.delete(self._connection, client_id, INTEGER_MAX)
         execute("DELETE FROM session_owners WHERE client_id = ?", (client_id,))
         execute("DELETE FROM sessions WHERE client_id = ?", (client_id,))
         closed = self._connection.changes()
@@ -308,8 +319,16 @@ class Sessions:
             window.size_bytes += len(new) - len(old)
         return True
 
-    def _bounded(self, result: Any) -> Any:
-        """Return the result, or a placeholder if it is too large to store."""
+    def _storable(self, result: Any) -> Any:
+        """Return a result in a form whose stored size is the same in every release.
+
+        A placeholder stands for one that is too large.
+        """
+        if session_messages.has_message(result):
+            if self.version >= session_messages.SEPARATE_SINCE:
+                self._has_messages = True
+                return result
+            result = rejection_for_entry(self.version, result)
         return FORGOTTEN if len(self._pack(result)) > SESSION_RESULT_BYTES_MAX else result
 
     def _touch(self, client_id: int) -> _Window | None:
@@ -354,16 +373,15 @@ class Sessions:
         if seq in window.fresh_seqs:
             return window.fresh_results[window.fresh_seqs.index(seq)]
         rows = self._execute(
-            "SELECT first_seq, results FROM session_results"
+            "SELECT log_index, first_seq, results FROM session_results"
             " WHERE client_id = ?1 AND first_seq <= ?2 AND last_seq >= ?2 ORDER BY log_index",
             (client_id, seq),
         ).fetchall()
-        for first, packed in rows:
+        for log_index, first, packed in rows:
             results, seqs = _unpack_row(packed)
-            if seqs is None:
-                return results[seq - first]
-            if seq in seqs:
-                return results[seqs.index(seq)]
+            if seqs is None or seq in seqs:
+                result = results[seq - first if seqs is None else seqs.index(seq)]
+                return session_messages.restore(self._connection, client_id, log_index, seq, result)
         return Rejection(
             "request_too_old",
             f"request {seq} of session {client_id} is too old: its result is no longer stored",
@@ -393,6 +411,7 @@ class Sessions:
             "DELETE FROM session_results WHERE client_id = ? AND log_index < ?",
             (client_id, kept_from),
         )
+        session_messages.delete(self._connection, client_id, kept_from)
         self._raise_floor(client_id, window, floor)
 
     def _raise_floor(self, client_id: int, window: _Window, floor: int) -> None:

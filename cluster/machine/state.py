@@ -26,7 +26,7 @@ from cluster.erasure import table as erasure_table
 from cluster.etcd import history as key_history
 from cluster.leases import table as lease_table
 from cluster.locks import queue as lock_queue
-from cluster.machine import kv, sessions
+from cluster.machine import kv, session_messages, sessions
 from cluster.machine.corruption import (
     CorruptState,
     UnsupportedState,
@@ -96,6 +96,7 @@ _SCHEMAS_ADDED: Final = (
     groups.SCHEMA,
     retention.SCHEMA,
     sessions.OWNERS_SCHEMA,
+    session_messages.SCHEMA,
     capture.SCHEMA,
     reports.SCHEMA,
     registrations.SCHEMA,

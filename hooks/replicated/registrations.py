@@ -319,7 +319,7 @@ def register_handler(
         item.name,
         row.version,
         SAME if reason is None else KEPT,
-        reason and for_entry(apply, reason),
+        reason and for_entry(apply.version, reason),
     ]
 
 

@@ -118,7 +118,7 @@ def _apply_verdicts(
         traceparent = traceparents.get(revision)
         apply.meta = meta if traceparent is None else [*expand_meta(meta)[:4], traceparent]
         if verdict == "extend" and leases.is_cancelling(token, revision):
-            refused.append([revision, "cancelled", for_entry(apply, _CANCELLED)])
+            refused.append([revision, "cancelled", for_entry(apply.version, _CANCELLED)])
             continue
         if verdict == "extend":
             lease_ms = row.settings.lease_ms if argument is None else argument
@@ -205,7 +205,11 @@ def _complete_all(
 
 
 def _fenced(apply: Apply, revision: int, token: int) -> list[Any]:
-    return [revision, "fenced", for_entry(apply, f"the lease with token {token} has expired")]
+    return [
+        revision,
+        "fenced",
+        for_entry(apply.version, f"the lease with token {token} has expired"),
+    ]
 
 
 class _Lease:

@@ -34,7 +34,9 @@ TIMEOUT_MS = 20_000
 IN_FLIGHT_MAX = 50
 NARROW = ["keys.write:app/", "topics.publish:orders.>", "groups.use:shop", "jobs.work:mail"]
 CALLERS = ("operator@solo", "token:developer", "token:narrow")
-BOOKKEEPING = ("meta", "sessions", "session_results", "session_owners", "event_batches")
+BOOKKEEPING = (
+    "meta", "sessions", "session_results", "session_messages", "session_owners", "event_batches",
+)  # fmt: skip
 """Tables that change with every entry. Changes to events are detected by the revision."""
 WAITS = {"job.wait": 2, "reply.wait": 1, "hooks.wait": 2, "group.fetch": 4}
 """The position of the wait time in each request's arguments."""

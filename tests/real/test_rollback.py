@@ -28,7 +28,7 @@ NEVER_LEADS = {
     "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
 }
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
-NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove")
+NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
 
 
 async def restart(cluster: RealCluster, label: str, environment: dict[str, str]) -> None:

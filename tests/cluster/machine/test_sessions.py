@@ -326,3 +326,24 @@ def test_session_operations_refuse_garbage(argument: Any) -> None:
     driver = Driver()
     assert code(driver.do("session.expire", argument)) == "malformed"
     assert code(driver.do("session.close", argument)) == "malformed"
+
+
+def test_the_wording_of_rejections_does_not_decide_what_is_trimmed() -> None:
+    """Two releases keep the same results, and each repeats its own message to a retry."""
+    stored = []
+    for message in ("short", "much longer " * 80):
+        connection = state.open_state(state.MEMORY)
+        table = Sessions(connection)
+        table.open(1, 0, None)
+        for seq in range(1, 200):
+            assert table.lookup(1, seq, None) is NEW
+            table.record_result(1, seq, Rejection("conflict", message) if seq % 2 else bytes(9_000))
+            table.flush(seq, 0)
+        assert code(table.lookup(1, 1, None)) == "request_too_old"
+        assert Sessions(connection).lookup(1, 199, None) == ("conflict", message)
+        rows = connection.execute("SELECT * FROM sessions NATURAL JOIN session_results").fetchall()
+        stored.append(rows)
+        assert connection.execute("SELECT count(*) FROM session_messages").get < len(rows)
+        table.close(1)
+        assert connection.execute("SELECT count(*) FROM session_messages").get == 0
+    assert stored[0] == stored[1]
