@@ -19,7 +19,7 @@ FUNCTION_LINES_MAX = 70
 
 # Every module of pubsub, hooks and cluster is pure, except these and those in IO_FOLDERS.
 IO_MODULES = {
-    "hooks": "callables ports registry system_ports",
+    "hooks": "callables connecting ports registry system_ports",
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
@@ -48,7 +48,7 @@ IO_MODULES = {
     "cluster/space": "defrag scans",
     "cluster/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
     "cluster/support": "report",
-    "cluster/tracing": "sdk",
+    "cluster/tracing": "sdk sockets",
     "cluster/transfer": "importer progress",
     "cluster/transfer/etcd": "channel writer",
     "cluster/vetoes": "gate node_rules ordering rule_calls",
@@ -278,20 +278,23 @@ def test_only_one_module_uses_private_names_of_trio() -> None:
 
 
 def test_outgoing_requests_use_one_send_path() -> None:
-    """Outgoing requests pass the address guard of hooks/webhooks/http_client.py. No other file
-    imports an HTTP or mail client, and no other file in hooks/ opens a connection."""
+    """Outgoing requests pass the address guard of hooks/webhooks/http_client.py, and connections
+    are opened by hooks/connecting.py. Trace export adapts its library to the latter."""
     clients = {
         "aiohttp", "ftplib", "http.client", "httpcore", "httpcore2", "httpx", "httpx2", "requests",
         "smtplib", "urllib.request", "urllib3", "xmlrpc.client",
     }  # fmt: skip
-    calls = re.compile(r"\b(getaddrinfo|create_connection|open_(tcp|ssl)\w*|socket\.socket)\(")
+    connects = re.compile(r"\.(create_connection|open_(connection|tcp_stream|ssl\w*)|connect_ex)\(")
+    resolves = re.compile(r"\b(getaddrinfo|socket\.socket)\(")
     sending = [
         _name(path)
         for path in _sources(*PACKAGES)
-        if not clients.isdisjoint(_imports(path))
-        or (_name(path).startswith("hooks/") and calls.search(path.read_text()))
+        if not clients.isdisjoint(name.partition(".util")[0] for name in _imports(path))
+        or connects.search(text := path.read_text())
+        or (_name(path).startswith("hooks/") and resolves.search(text))
     ]
-    assert sending == ["hooks/webhooks/http_client.py"]
+    expected = ["hooks/connecting.py", "hooks/webhooks/http_client.py"]
+    assert sending == ["cluster/tracing/sockets.py", *expected]
 
 
 def test_data_is_never_executed() -> None:

@@ -26,6 +26,7 @@ from cluster.private_files import make_private_directory, open_private, write_pr
 from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
 from cluster.security.identity import Kind
 from cluster.security.tls import client_context
+from hooks.connecting import open_stream
 
 NAMES: Final = ("a", "b", "c")
 FIRST_PORT: Final = 7470
@@ -153,7 +154,7 @@ async def is_ready(address: Address, tls: ssl.SSLContext | None = None) -> bool:
     """Query a node's /readyz once."""
     with trio.move_on_after(1.0):
         try:
-            stream: trio.abc.Stream = await trio.open_tcp_stream(address.host, address.port)
+            stream: trio.abc.Stream = await open_stream(address.host, address.port)
         except OSError:
             return False
         if tls is not None:

@@ -13,6 +13,7 @@ import trio
 import typer
 
 from cluster.config import parse_address
+from hooks.connecting import open_stream
 from hooks.handlers.command import Command, describe_status
 
 Probe = Callable[[], Awaitable[str | None]]
@@ -87,7 +88,7 @@ def _is_http_url(url: str) -> bool:
 
 async def _connect(host: str, port: int) -> str | None:
     try:
-        await trio.aclose_forcefully(await trio.open_tcp_stream(host, port))
+        await trio.aclose_forcefully(await open_stream(host, port))
     except OSError:
         return f"cannot connect to {host}:{port}"
     return None

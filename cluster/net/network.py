@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Protocol
 
 import trio
 
-from cluster.net import connecting, descriptors
+from cluster.net import descriptors
 from cluster.net.byte_session import PeerIdentity, TcpSession, TlsFailure, TlsSession
+from hooks import connecting
 
 if TYPE_CHECKING:
     from cluster.net.listener import TcpListener
@@ -162,7 +163,7 @@ class TcpNetwork:
     ) -> Session:
         """See `Network.connect`; all addresses of `host` are tried, within `connect_s`."""
         with trio.move_on_after(self._connect_s):
-            sock = await connecting.connect(host, port)
+            sock = await connecting.connect(await connecting.resolve(host, port), repeat=True)
             try:
                 return await self._session(sock, tls, False, server_name or host)
             except BaseException:

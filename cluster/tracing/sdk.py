@@ -16,6 +16,7 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 
+from cluster.tracing import sockets
 from cluster.version import VERSION
 
 FLUSH_S_MAX: Final = 1.0
@@ -31,6 +32,8 @@ def install(
     logging.getLogger("opentelemetry").setLevel(logging.CRITICAL + 1)
     transport = protocol.partition("/")[0]
     module = import_module(f"opentelemetry.exporter.otlp.proto.{transport}.trace_exporter")
+    if transport == "http":  # gRPC staggers its attempts itself
+        sockets.install()
     own = {"service.name": "tremula", "service.version": VERSION, **attributes}
     resource = Resource.create(own).merge(OTELResourceDetector().detect())  # the variables win
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
@@ -56,9 +59,11 @@ class _Reporting(SpanExporter):
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         result = SpanExportResult.FAILURE
+        token = sockets.is_exporting.set(True)
         try:
             result = self._exporter.export(spans)
         finally:
+            sockets.is_exporting.reset(token)
             self._on_export(len(spans), result is SpanExportResult.SUCCESS)
         return result
 

@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import math
 import os
+import socket
 import ssl
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 import h11
 import trio
 
+from hooks import connecting
 from hooks.webhooks.address_guard import Network, destination_problem
 from hooks.webhooks.http_connection import ERRORS, Connection
 
@@ -174,35 +176,28 @@ class Sender:
         has_tls, host, port = origin
         tls = self._tls_context() if has_tls else None
         try:
-            found = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
+            found = await connecting.resolve(host, port)
         except OSError as error:
             raise Unresolved(f"{host}: {error.strerror or error}") from None
         except UnicodeError:  # a label is empty or longer than 63 characters
             raise NotSent(f"{host}: not a valid host name") from None
-        families = {address: family for family, *_, address in found}
-        addresses = [str(address[0]) for address in families]
+        addresses = [str(address.sockaddr[0]) for address in found]
         if reason := destination_problem(host, addresses, self._allowed, has_tls=has_tls):
             raise Forbidden(reason)
-        problem = ""
-        for address, family in families.items():
-            try:
-                return Connection(await self._open_socket(family, address), tls, host)
-            except OSError as error:
-                problem = os.strerror(error.errno) if error.errno else str(error)
-        raise NotSent(f"{host}:{port}: {problem}")
+        try:
+            sock = await connecting.connect(found, new_socket=self._new_socket)
+        except OSError as error:  # without the addresses, which a webhook's owner would see
+            problem = os.strerror(error.errno) if error.errno else str(error)
+            raise NotSent(f"{host}:{port}: {problem}") from None
+        return Connection(trio.socket.from_stdlib_socket(sock), tls, host)
 
-    async def _open_socket(self, family: int, address: Any) -> trio.socket.SocketType:
+    async def _new_socket(self, family: int) -> socket.socket:
         # The kernel gives each new file the lowest free number.
-        while (socket := trio.socket.socket(family)).fileno() >= self._descriptors_max:
-            socket.close()
+        while (sock := socket.socket(family)).fileno() >= self._descriptors_max:
+            sock.close()
             self._idle.trim(0)
             await trio.sleep(_DESCRIPTOR_POLL_S)
-        try:
-            await socket.connect(address)
-        except BaseException:
-            socket.close()
-            raise
-        return socket
+        return sock
 
     def _tls_context(self) -> ssl.SSLContext:
         if self._tls is None:  # only once: loading the trust store takes longer than a request

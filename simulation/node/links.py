@@ -19,7 +19,6 @@ import trio
 
 from cluster.net import descriptors
 from cluster.net.byte_session import PeerIdentity
-from cluster.net.connecting import ATTEMPT_EVERY_S
 from cluster.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT_POLLS
 from cluster.net.network import (
     CONNECT_TIMEOUT_S,
@@ -30,6 +29,7 @@ from cluster.net.network import (
 )
 from cluster.security.identity import Kind
 from cluster.security.tls import Subject
+from hooks.connecting import ATTEMPT_EVERY_S
 from simulation.node.determinism import Scheduler
 
 SILENCE_S = 30.0

@@ -18,6 +18,7 @@ from jh2.connection import H2Connection
 from jh2.exceptions import H2Error
 
 from cluster.config import Address
+from hooks.connecting import open_stream
 
 RESPONSE_BYTES_MAX: Final = 1 << 31  # etcd sends no larger message
 WINDOW_BYTES: Final = 4 << 20
@@ -73,7 +74,7 @@ class Channel:
 
     async def _connect(self) -> trio.abc.Stream:
         host, port = self._address
-        self._stream = await trio.open_tcp_stream(host, port)
+        self._stream = await open_stream(host, port)
         if self._tls is not None:
             self._tls.set_alpn_protocols(["h2"])
             self._stream = trio.SSLStream(self._stream, self._tls, server_hostname=host)

@@ -1,10 +1,7 @@
 """Connect to whichever address of a host name responds first (Happy Eyeballs, RFC 8305).
 
-Attempts run concurrently with staggered starts, and then start over. An address that drops packets
-therefore hides no working one. After an outage there is no wait for the kernel either, which
-retransmits a lost SYN only after one, two and four seconds.
-
-The caller applies the overall timeout.
+Every outgoing connection is opened here. Attempts run concurrently with staggered starts, so an
+address that drops packets hides no working one. The caller applies the overall timeout.
 """
 
 from __future__ import annotations
@@ -13,7 +10,8 @@ import errno
 import os
 import socket
 import sys
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain, cycle, zip_longest
 from typing import Any, Final, NamedTuple
 
@@ -21,38 +19,61 @@ import trio
 
 ATTEMPT_EVERY_S: Final = 0.25
 """The connection attempt delay of RFC 8305, section 5."""
+ATTEMPTS_OPEN_MAX: Final = 8
+"""Sockets that one connection may use. A further attempt replaces the oldest."""
 
 
-class _Address(NamedTuple):
+class Address(NamedTuple):
+    """One result of `resolve`."""
+
     family: int
-    kind: int
-    protocol: int
     sockaddr: Any  # (host, port), plus flow info and scope id for IPv6
 
 
-async def connect(host: str, port: int) -> socket.socket:
-    """Return a connected non-blocking socket.
+async def _new_socket(family: int) -> socket.socket:
+    return socket.socket(family)
 
-    Raise OSError once every address has refused. If some do not respond, keep trying until
-    cancelled.
+
+async def open_stream(host: str, port: int) -> trio.SocketStream:
+    """Connect to a host. Raises OSError."""
+    sock = await connect(await resolve(host, port))
+    return trio.SocketStream(trio.socket.from_stdlib_socket(sock))
+
+
+async def connect(
+    addresses: Sequence[Address],
+    *,
+    repeat: bool = False,
+    new_socket: Callable[[int], Awaitable[socket.socket]] = _new_socket,
+) -> socket.socket:
+    """Return a non-blocking socket that is connected to one of exactly these addresses.
+
+    Raise OSError once every attempt has failed. With `repeat`, addresses that do not respond get
+    new attempts until cancelled. After an outage there is then no wait for the kernel, which
+    retransmits a lost SYN only after one, two and four seconds.
     """
-    addresses = await _resolve(host, port)
-    problems: dict[_Address, OSError] = {}
+    problems: dict[Address, OSError] = {}
     connected: list[socket.socket] = []
+    running: deque[trio.CancelScope] = deque()
 
-    async def attempt(address: _Address, failed: trio.Event) -> None:
-        try:
-            sock = await _connect_one(address)
-        except OSError as problem:
-            problems[address] = problem
-            failed.set()
-            return
-        connected.append(sock)
-        nursery.cancel_scope.cancel()
+    async def attempt(address: Address, failed: trio.Event) -> None:
+        if len(running) == ATTEMPTS_OPEN_MAX:
+            running.popleft().cancel()
+        with trio.CancelScope() as scope:
+            running.append(scope)
+            try:
+                connected.append(await _connect_one(await new_socket(address.family), address))
+            except OSError as problem:
+                problems[address] = problem
+                failed.set()
+                if scope in running:
+                    running.remove(scope)
+            else:
+                nursery.cancel_scope.cancel()
 
     try:
         async with trio.open_nursery() as nursery:
-            for address in cycle(addresses):
+            for address in cycle(addresses) if repeat else addresses:
                 if address not in problems:
                     failed = trio.Event()
                     nursery.start_soon(attempt, address, failed)
@@ -69,24 +90,23 @@ async def connect(host: str, port: int) -> socket.socket:
         for extra in connected[1:]:  # several attempts succeeded at once
             extra.close()
         return connected[0]
-    raise _combine_errors([problems[address] for address in addresses])
+    raise _combine_errors([problems[address] for address in addresses if address in problems])
 
 
-async def _resolve(host: str, port: int) -> list[_Address]:
+async def resolve(host: str, port: int) -> list[Address]:
     """Resolve `host` in the system's order, but interleave families, which tend to fail as a
     whole."""
     # For a str, Python loads its IDNA tables, which is 5 % of a short command's run time.
     name = host.encode() if host.isascii() else host
     found = await trio.socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
-    families: dict[int, list[_Address]] = {}
-    for family, kind, protocol, _, sockaddr in found:
-        families.setdefault(family, []).append(_Address(family, kind, protocol, sockaddr))
+    families: dict[int, list[Address]] = {}
+    for family, *_, sockaddr in found:
+        families.setdefault(family, []).append(Address(family, sockaddr))
     interleaved = chain.from_iterable(zip_longest(*families.values()))
     return list(dict.fromkeys(address for address in interleaved if address is not None))
 
 
-async def _connect_one(address: _Address) -> socket.socket:
-    sock = socket.socket(address.family, address.kind, address.protocol)
+async def _connect_one(sock: socket.socket, address: Address) -> socket.socket:
     try:
         sock.setblocking(False)
         code = sock.connect_ex(address.sockaddr)
