@@ -22,6 +22,7 @@ from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.start_position import START_HELP, parse_start
 from cluster.cli.times import parse_time, show_time
+from cluster.webhooks.changes import TABLES
 from hooks.webhooks.stored_settings import content_keys
 from pubsub.encoding import NotText, decode_secret
 
@@ -173,12 +174,19 @@ async def _update(
     settings: Settings = None,
     verify: Verify = None,
 ) -> None:
-    """Change a webhook's settings. `--set KEY=` resets a setting to its default."""
+    """Change the given settings of a webhook. `--set KEY=` resets one to its default.
+
+    `--set headers.NAME=VALUE` changes one header, and `--set headers.NAME=` removes it. After
+    `--set headers=`, only the headers that follow it remain.
+    """
     if events is not None:
         check_pattern(events)
+    changes = _settings(settings, empty_field=None)
+    named = {text.partition("=")[0] for text in settings or ()}
+    whole = [key for key in TABLES if key in named]
     async with cli.client() as client:
         found = await client.webhooks.update(
-            webhook, _settings(settings), url=url, events=events, owner=owner, verify=verify
+            webhook, changes, url=url, events=events, owner=owner, verify=verify, replace=whole
         )
     cli.out.print_result(f"changed: {webhook}", found)
     _print_problem(cli, found)
@@ -368,10 +376,10 @@ def _print_problem(cli: Cli, found: dict[str, Any]) -> None:
         cli.out.note(f"delivery is on hold: {found['problem']}\n{again}", style="yellow")
 
 
-def _settings(given: list[str] | None) -> dict[str, object]:
+def _settings(given: list[str] | None, empty_field: str | None = "") -> dict[str, object]:
     """Parse `--set KEY=VALUE`.
 
-    A value is TOML or a plain string; an empty one means the default.
+    A value is TOML or a plain string; an empty one means the default, or in a table `empty_field`.
     """
     found: dict[str, object] = {}
     for text in given or ():
@@ -383,10 +391,12 @@ def _settings(given: list[str] | None) -> dict[str, object]:
         if key in content_keys() and value:
             read = _read_secret_file(Path(value[1:])) if value.startswith("@") else value
         if inner:
-            table = found.setdefault(key, {})
+            table = found[key] = found.get(key) or {}
             if not isinstance(table, dict):
                 raise typer.BadParameter(f"--set: {key} is given twice")
-            table[inner] = value
+            table[inner] = value or empty_field
+        elif isinstance(found.get(key), dict):
+            raise typer.BadParameter(f"--set: give {key}= before the fields of {key}")
         else:
             found[key] = read
     return found

@@ -9,12 +9,14 @@ docs/guides/webhooks.md describes them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Unpack
 
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from cluster.client.subscription import Start
+from cluster.errors import Malformed
+from cluster.webhooks.changes import TABLES, merge_tables
 
 Details = dict[str, Any]
 Rows = list[Details]
@@ -82,15 +84,28 @@ class Webhooks:
         events: str | None = None,
         owner: str | None = None,
         verify: bool | None = None,
+        replace: Iterable[str] = (),
         **wait: Unpack[TimeoutOptions],
     ) -> Details:
         """Change the given settings. A setting of None is reset to its default.
+
+        In `headers` and `selector`, only the given fields change, and None removes one. To set a
+        whole table, name it in `replace`.
 
         `owner` can be given only to a webhook that has none.
         """
         named = {"url": url, "pattern": events, "owner": owner}
         changes = {**(settings or {}), **{key: text for key, text in named.items() if text}}
-        args = [webhook, changes, {"verify": verify}]
+        options = {"verify": verify}
+        if any(changes.get(key) for key in TABLES):
+            whole = [replace] if isinstance(replace, str) else [*replace]
+            try:
+                args = [webhook, changes, {**options, "replace": whole}]
+                return dict(await self._requesting.request("webhook.update", args, **wait))
+            except Malformed:  # Older nodes refuse the option, and always replace tables.
+                known = await self.info(webhook, **wait)
+                changes = merge_tables(known["definition"], changes, whole)
+        args = [webhook, changes, options]
         return dict(await self._requesting.request("webhook.update", args, **wait))
 
     async def delete(self, webhook: str, **wait: Unpack[TimeoutOptions]) -> None:

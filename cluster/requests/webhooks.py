@@ -58,7 +58,7 @@ def webhook_create(
 def webhook_update(
     webhook: str, definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
 ) -> t.UpdatedWebhook:
-    """Change the given keys of a webhook."""
+    """Change the given keys of a webhook, and only the given fields of `headers` and `selector`."""
 
 
 @Request(

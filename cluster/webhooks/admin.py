@@ -21,6 +21,7 @@ from cluster.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from cluster.node.hooks.requests import require_hook_service
 from cluster.webhooks import owner_settings
 from cluster.webhooks import queries as webhook_queries
+from cluster.webhooks.changes import merge_tables
 from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
 from hooks.configuration.durations import translate, without_unit
@@ -55,7 +56,7 @@ SECRET: Final = "secret_file"  # its key in the contents
 BODY: Final = "body_file"
 PREFIXES: Final = {"v1": signing.SHARED, "v2a": signing.PRIVATE}
 _KEYS_SINCE: Final = {"disable_on_gone": 10, owners.KEY: owners.SINCE}  # entry versions
-_OPTIONS: Final = ("name", "signature", "verify")
+_OPTIONS: Final = ("name", "signature", "verify", "replace")
 _EVENT: Final = ("topic", "key", "payload")  # the fields of a test event
 _RECOVERED_MAX: Final = 200  # dead letters per redrive, which is then never `too_costly`
 _ID_BITS: Final = 60
@@ -93,12 +94,13 @@ async def update(
 ) -> dict[str, Any]:
     """`webhook.update [id, definition, options]` -> the map of `webhook.show`.
 
-    Keys that the definition omits are unchanged, and nil removes a key.
+    Keys and fields of tables that the definition omits are unchanged, and nil removes one.
     """
     known, options = _require_webhook(node, webhook), _check_options(options)
     if "secret" in definition:
         raise Malformed("secret: `webhook.rotate` gives another one, and the old one time")
     given, contents = _split_definition({**definition})
+    given = merge_tables(known.definition, given, options.get("replace", []))
     merged = _merged(known.definition, given)
     verify = options.get("verify")
     is_verified = known.is_verified

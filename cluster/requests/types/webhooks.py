@@ -24,7 +24,7 @@ class WebhookDefinition(TypedDict, total=False):
     token: Annotated[str | None, Doc("A bearer token for the receiver.")]
     basic_auth: Annotated[str | None, Doc("`NAME:PASSWORD` for the receiver.")]
     body: Annotated[str | None, Doc("A JSON template for the request body.")]
-    headers: Headers | None
+    headers: Annotated[dict[str, str | None] | None, Doc("In an update, null removes a header.")]
     form: Literal["standard", "cloudevents", "cloudevents-binary"] | None
     template: Annotated[str | None, Doc("`slack`, `teams` or `pagerduty`.")]
     gateway_url: Annotated[str | None, Doc("Send the event's URL at this gateway, not its data.")]
@@ -67,6 +67,7 @@ class WebhookOptions(TypedDict, total=False):
     name: Annotated[str | None, Doc("`shop` gives `ep_shop` or `ep_OWNER--shop`. Default: random.")]
     signature: Annotated[Literal["v1", "v2a"], Doc("A shared secret (default) or a key pair.")]
     verify: Annotated[bool | None, Doc("Require the receiver to prove that it knows the secret.")]
+    replace: Annotated[list[str], Doc("Tables that an update replaces whole, such as `headers`.")]
 
 
 @closed

@@ -11,6 +11,8 @@ from standardwebhooks import Webhook
 
 from cluster.cli.output import Output
 from cluster.cli.webhooks import COLUMNS, DELIVERY_COLUMNS, _delivery, _row, _settings
+from cluster.client.blocking import open_client
+from cluster.errors import Malformed
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.hooks.receiver import Receiver, responding, running_receiver
 from tests.waiting import until_sync
@@ -146,3 +148,38 @@ def test_a_long_disabled_webhook_reports_its_gap(tmp_path: Path) -> None:
         assert "long-disabled webhooks: ep_shop" in cli("doctor").out
         assert "retention deleted" in cli("webhook", "enable", "ep_shop").err
         assert json.loads(until_sync(lambda: receiver.received)[0].body)["data"] == 2
+
+
+def test_an_update_changes_only_the_named_fields(endpoint: str) -> None:
+    """Header names match in any case, and labels only exactly."""
+
+    def update(*settings: str) -> dict[str, object]:
+        options = [word for each in settings for word in ("--set", each)]
+        ran = run("webhook", "update", "o", *options, "--json", "-e", endpoint)
+        assert ran.code == 0, ran.err
+        return dict(ran.json["definition"])
+
+    url = "http://127.0.0.1:9/"
+    run("webhook", "create", url, "--events", "a.>", "--name", "o", "-e", endpoint)
+    for settings, headers in (
+        (["headers.X-Key=k", "headers.X-B=2"], {"X-Key": "k", "X-B": "2"}),
+        (["headers.X-C=3"], {"X-Key": "k", "X-B": "2", "X-C": "3"}),
+        (["headers.x-b=two", "headers.x-c=", "headers.X-None="], {"X-Key": "k", "x-b": "two"}),
+        (["timeout=3s"], {"X-Key": "k", "x-b": "two"}),
+        (["headers={A='1', B=''}"], {"A": "1", "B": ""}),
+        (["headers=", "headers.C=3"], {"C": "3"}),
+        (["headers={}"], None),
+        (["headers.D=4"], {"D": "4"}),
+        (["headers.D="], None),
+    ):
+        assert update(*settings).get("headers") == headers
+    update("scope=selector", "selector.example.com/zone=a")
+    labels = update("selector.Disk=1", "selector.disk=2")["selector"]
+    assert labels == {"example.com/zone": "a", "Disk": "1", "disk": "2"}
+    with open_client(endpoint) as client:
+        for table, replace in (({"A": 1}, []), ({"A": "1"}, ["header"]), ({"Host": "a"}, [])):
+            with pytest.raises(Malformed):
+                client.webhooks.update("o", {"headers": table}, replace=replace)
+        for name in "AB":  # as the gateway and released clients send it
+            found = client.request("webhook.update", ["o", {"headers": {name: "1"}}, None])
+    assert found["definition"]["headers"] == {"A": "1", "B": "1"}

@@ -1,11 +1,15 @@
 """Tests for stored webhooks in a cluster that still has nodes of an older release."""
 
+from pathlib import Path
+
 import pytest
 
 from cluster.errors import Malformed
 from cluster.webhooks import admin
 from hooks.registry import HookContext, hook
 from simulation.testing import Cluster, SimulatedCluster
+from tests.real.previous_release import previous_release
+from tests.real.processes import RealCluster
 
 WEBHOOK = {"url": "https://shop.invalid/", "pattern": "orders.new"}
 
@@ -32,3 +36,16 @@ def test_a_new_key_needs_all_nodes(
             await client.request("webhook.update", update)
 
     SimulatedCluster(1).run(scenario, hooks=[ignore], nodes=1)
+
+
+@pytest.mark.slow
+async def test_the_client_merges_headers_for_an_older_node(tmp_path: Path) -> None:
+    """That node would replace them."""
+    cluster = RealCluster(tmp_path, "a", environment=previous_release(tmp_path / "release"))
+    async with cluster, cluster.client("a") as client:
+        headers = {"headers": {"A": "1", "B": "2"}}
+        await client.webhooks.create("http://127.0.0.1:9/", "a", headers, name="o")
+        merged = await client.webhooks.update("ep_o", {"headers": {"b": None, "C": "3"}})
+        assert merged["definition"]["headers"] == {"A": "1", "C": "3"}
+        replaced = await client.webhooks.update("ep_o", headers, replace=["headers"])
+        assert replaced["definition"]["headers"] == headers["headers"]
