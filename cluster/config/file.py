@@ -23,7 +23,7 @@ from cluster.config.relations import relation_problems, relation_warnings
 from hooks.configuration.assembly import resolve_handler_paths
 from hooks.configuration.config import HooksConfig, parse_hooks
 from hooks.configuration.durations import without_unit
-from hooks.configuration.tables import Key, TableReader, resolve_paths
+from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.configuration.toml_lines import describe_syntax_error, key_lines, line_of
 from pubsub.encoding import NotText, TooLarge, decode_lines, read_whole
@@ -157,19 +157,29 @@ def _override(
         if not variable.startswith(ENVIRONMENT_PREFIX):
             continue
         path = tuple(part.lower() for part in variable[len(ENVIRONMENT_PREFIX) :].split("__"))
-        if len(path) != 2:
+        *parents, key = path
+        target: Any = table
+        for name in parents:
+            target = target.setdefault(name, {}) if isinstance(target, dict) else None
+        if not parents or not isinstance(target, dict):
             sources.variables[(variable,)] = variable
             yield Problem((variable,), f"expected {ENVIRONMENT_PREFIX}SECTION__KEY")
             continue
-        section, key = path
         sources.variables[path] = variable
-        target = table.setdefault(section, {})
-        if isinstance(target, dict):
-            for name, longer in without_unit(_keys_of_section(section)).items():
-                if key in (name, longer):  # the file may use either spelling
-                    target.pop(name, None)
-                    target.pop(longer, None)
-            target[key] = _value(section, key, environment[variable])
+        _merge(target, {key: _value(path, environment[variable])})
+
+
+def _merge(table: dict[str, Any], changes: Mapping[str, Any]) -> None:
+    """Set some keys of a table and of the tables in it, and keep the others."""
+    for key, value in changes.items():
+        if isinstance(value, dict) and isinstance(table.get(key), dict):
+            _merge(table[key], value)
+            continue
+        for name, longer in without_unit((key, *table)).items():
+            if key in (name, longer):  # the file may use either spelling
+                table.pop(name, None)
+                table.pop(longer, None)
+        table[key] = value
 
 
 def _schemas(table: dict[str, Any], sources: _KeySources) -> Iterator[Problem]:
@@ -191,13 +201,12 @@ def _schemas(table: dict[str, Any], sources: _KeySources) -> Iterator[Problem]:
             yield Problem(("hooks", "veto", number, "schema"), str(wrong))
 
 
-def _keys_of_section(name: str) -> Mapping[str, Key]:
-    return (NODE_SECTIONS[name].parser.keys or {}) if name in NODE_SECTIONS else {}
-
-
-def _value(section: str, name: str, text: str) -> object:
+def _value(path: tuple[str, ...], text: str) -> object:
     """Parse a variable as TOML for integers, booleans and arrays, and literally otherwise."""
-    key = _keys_of_section(section).get(name)
+    section = NODE_SECTIONS.get(path[0])
+    key = section and (section.parser.keys or {}).get(path[1])
+    if key and key.parser.keys:
+        key = key.parser.keys.get(path[-1])
     if key is not None and type(key.default) not in (int, bool, tuple):
         return text
     try:

@@ -23,7 +23,8 @@ A node reads one TOML file. `cluster config check FILE` reports all of its probl
   with `_ms`, that name takes whole milliseconds.
 - **Relative paths** start at the directory of the file that contains them.
 - **Environment variables** override single keys: `TREMULA__RAFT__HEARTBEAT=100ms`. Write strings
-  without quotes, and other values as TOML.
+  without quotes, and other values as TOML. A key of a nested section is
+  `TREMULA__HOOKS__WEBHOOKS__OPEN_NETWORKS`.
 - **`include = "hooks.toml"`**, before all sections, adds the sections of another file.
 - **Ranges** of handler keys are those under the default `[limits.hooks]`.
 """

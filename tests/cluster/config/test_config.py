@@ -249,6 +249,24 @@ def test_environment_overrides_keys(tmp_path: Path) -> None:
     assert not config.hooks.enabled
 
 
+def test_environment_overrides_only_the_named_nested_keys(tmp_path: Path) -> None:
+    """The variable may name the key, or hold a table with it."""
+    text = 'labels = { zone = "a" }\n[hooks.webhooks]\nowner_networks = ["10.0.0.0/8"]\n'
+    config = _load(
+        tmp_path,
+        MINIMAL + text + "[limits.hooks]\neffects_per_event_max = 7\n",
+        TREMULA__NODE__LABELS__RACK="1",
+        TREMULA__HOOKS__WEBHOOKS='{ open_networks = ["127.0.0.0/8"] }',
+        TREMULA__LIMITS__HOOKS__WAIT_MS_MAX="900",
+    )
+    assert config.node.labels == {"zone": "a", "rack": "1"}
+    rules, limits = config.hooks.webhooks, config.limits.hooks
+    assert (rules.open_networks, rules.owner_networks) == (("127.0.0.0/8",), ("10.0.0.0/8",))
+    assert (limits.effects_per_event_max, limits.wait_ms_max) == (7, 900)
+    (problem,) = _problems(tmp_path, MINIMAL, TREMULA__NODE__NAME__X="1")
+    assert problem.startswith("environment variable TREMULA__NODE__NAME__X")
+
+
 def test_environment_problems_name_the_variable(tmp_path: Path) -> None:
     """A wrong override is reported with its variable and not with a line of the file."""
     problems = _problems(
