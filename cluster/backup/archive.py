@@ -10,17 +10,20 @@ Writing and reading take one pass and constant memory, so both work on pipes. Al
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import json
 import os
 import re
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from cluster.private_files import open_private
+from pubsub.encoding import NotText, decode
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -31,9 +34,11 @@ FORMAT: Final = 1
 CHUNK_BYTES: Final = 1 << 20
 MANIFEST_BYTES_MAX: Final = 1 << 16
 PASSPHRASE_BYTES_MAX: Final = 4096
+BOMS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _MAGIC: Final = b"tremula-backup "
 _DIGEST_BYTES: Final = 32
 _SALT_BYTES: Final = 16
+_KEY_CHECK_BYTES: Final = _SALT_BYTES + 56  # the cipher's header commits to its key
 _WINDOW_LOG_MAX: Final = 23  # a frame may make its reader allocate at most 8 MiB
 
 Progress = Callable[[int, int], None]
@@ -132,7 +137,10 @@ def verify(
     progress: Progress = lambda done, total: None,
     write: Callable[[bytes], object] = len,
 ) -> Manifest:
-    """Read a whole backup, and pass its state to `write`. Raises BackupError."""
+    """Read a whole backup, and pass its state to `write`. Raises BackupError.
+
+    `passphrase` is the content of its file, with any byte-order mark and final line break.
+    """
     header, manifest = read_header(stream)
     body = _checked_body(stream, header)
     if manifest.encrypted:
@@ -180,17 +188,43 @@ def manifest_from(values: Any) -> Manifest:
 
 
 def read_passphrase(path: Path) -> bytes:
-    """Read a passphrase file, without its final line break. Raises OSError or ValueError."""
+    """Return the passphrase in a file, for a new backup. Raises OSError or ValueError."""
+    return checked_passphrase(read_passphrase_file(path))
+
+
+def read_passphrase_file(path: Path) -> bytes:
+    """Return the content of a passphrase file, or enough to see that it is too long."""
     with path.open("rb") as file:
-        return checked_passphrase(file.read(PASSPHRASE_BYTES_MAX + 3))
+        return file.read(PASSPHRASE_BYTES_MAX + 3)
 
 
-def checked_passphrase(text: bytes) -> bytes:
-    """Strip the final line break from a passphrase. Raises ValueError for an invalid length."""
-    passphrase = text.removesuffix(b"\n").removesuffix(b"\r")
-    if not 0 < len(passphrase) <= PASSPHRASE_BYTES_MAX:
+def checked_passphrase(content: bytes) -> bytes:
+    """Return the passphrase for a new backup. Raises ValueError for an invalid length."""
+    passphrase = _passphrase_in(content)
+    if not passphrase or len(_without_line_break(content)) > PASSPHRASE_BYTES_MAX:
         raise ValueError(f"a passphrase must have 1 to {PASSPHRASE_BYTES_MAX} bytes")
     return passphrase
+
+
+def _passphrase_in(content: bytes) -> bytes:
+    """Convert text with a byte-order mark to plain UTF-8. Anything else may be a binary key."""
+    if content.startswith(BOMS):
+        with suppress(NotText):
+            content = decode(content).encode()
+    return _without_line_break(content)
+
+
+def _without_line_break(content: bytes) -> bytes:
+    return content.removesuffix(b"\n").removesuffix(b"\r")
+
+
+def _candidates(content: bytes) -> list[bytes]:
+    """Return the passphrases to try. Up to release 0.3, a file's byte-order mark and encoding were
+    part of the passphrase, and an editor may have removed the mark since."""
+    passphrase = _passphrase_in(content)
+    return [
+        *dict.fromkeys((passphrase, _without_line_break(content), codecs.BOM_UTF8 + passphrase))
+    ]
 
 
 def _checked_body(stream: BinaryIO, header: bytes) -> Iterator[bytes]:
@@ -209,20 +243,24 @@ def _decrypted(body: Iterator[bytes], header: bytes, passphrase: bytes | None) -
     from cryptography.cobblestone import Cobblestone256Decryptor  # slow to import
     from cryptography.exceptions import InvalidTag
 
-    if passphrase is None:
-        problem = "is encrypted, and no passphrase was given"
-    else:
+    problem = "is encrypted, and no passphrase was given"
+    if passphrase is not None:
+        problem = "cannot be decrypted: the passphrase is wrong, or the file was tampered with"
         start = b""
-        while len(start) < _SALT_BYTES and (data := next(body, None)) is not None:
+        while len(start) < _KEY_CHECK_BYTES and (data := next(body, None)) is not None:
             start += data
-        decryptor = Cobblestone256Decryptor(_derive_key(passphrase, start[:_SALT_BYTES]), header)
-        try:
-            yield decryptor.update(start[_SALT_BYTES:])
-            yield from map(decryptor.update, body)
-            yield decryptor.finalize()
-            return
-        except InvalidTag:
-            problem = "cannot be decrypted: the passphrase is wrong, or the file was tampered with"
+        for candidate in _candidates(passphrase):
+            decryptor = Cobblestone256Decryptor(_derive_key(candidate, start[:_SALT_BYTES]), header)
+            try:
+                first = decryptor.update(start[_SALT_BYTES:])
+            except InvalidTag:
+                continue
+            with suppress(InvalidTag):
+                yield first
+                yield from map(decryptor.update, body)
+                yield decryptor.finalize()
+                return
+            break
     for _ in body:
         pass  # the checksum tells a damaged file from a wrong passphrase
     raise PassphraseError(problem)

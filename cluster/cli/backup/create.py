@@ -50,7 +50,7 @@ async def create(
     the admin grant. It is encrypted if a passphrase is given. FILE gets mode 0600, and replaces an
     existing file only when it is complete.
     """
-    passphrase = load_passphrase(passphrase_file)
+    passphrase = load_passphrase(passphrase_file, is_new=True)
     name = "standard output" if file == STDIN else str(file)
     with _open_destination(file, name) as (write, commit):
         async with cli.client() as client:

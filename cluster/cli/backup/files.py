@@ -33,15 +33,24 @@ PassphraseFile = Annotated[
 ]
 
 
-def load_passphrase(file: Path | None) -> bytes | None:
-    """Return the passphrase from a file or the environment, or None if there is none."""
-    text = os.environ.get(PASSPHRASE_VARIABLE)
+def load_passphrase(file: Path | None, *, is_new: bool = False) -> bytes | None:
+    """Return the passphrase from a file or the environment, or None if there is none.
+
+    For an existing backup it is unconverted, because `archive.verify` tries several readings.
+    """
+    if file is not None:
+        content = archive.read_passphrase_file(file)
+    elif PASSPHRASE_VARIABLE in os.environ:
+        content = os.fsencode(os.environ[PASSPHRASE_VARIABLE])
+    else:
+        return None
     try:
-        if file is not None:
-            return archive.read_passphrase(file)
-        return None if text is None else archive.checked_passphrase(os.fsencode(text))
+        passphrase = archive.checked_passphrase(content)
     except ValueError as error:
+        if not is_new and content.startswith(archive.BOMS):
+            return content  # release 0.3 accepted a file with nothing but the mark
         raise Failure(f"{file or PASSPHRASE_VARIABLE}: {error}", code=Exit.USAGE) from None
+    return passphrase if is_new else content
 
 
 @contextmanager

@@ -80,6 +80,29 @@ def test_a_bad_passphrase_leaves_no_file(tmp_path: Path, passphrase: bytes | Non
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_byte_order_mark_is_no_part_of_a_passphrase(
+    encoding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Release 0.3 used the file's bytes, and its backups still open with that file."""
+    monkeypatch.setattr(
+        archive, "_derive_key", lambda *parts: hashlib.sha256(b"".join(parts)).digest()
+    )
+    content, plain = "\ufeffsécret\r\n".encode(encoding), "sécret".encode()
+    assert archive.checked_passphrase(content) == plain
+    released = content.removesuffix(b"\n").removesuffix(b"\r")
+    for used, given in ((plain, content), (released, content), (b"\xef\xbb\xbf" + plain, plain)):
+        assert archive.verify(io.BytesIO(packed(SMALL, used)), given).encrypted
+    with pytest.raises(ValueError, match="1 to 4096 bytes"):
+        archive.checked_passphrase("\ufeff\r\n".encode(encoding))
+
+
+@pytest.mark.parametrize("key", [b"a\0b\0", b"\xff\xfe\0\xd8\1", b" two words "])
+def test_other_passphrases_are_used_as_they_are(key: bytes) -> None:
+    """A file may hold random bytes."""
+    assert archive.checked_passphrase(key + b"\r\n") == key
+
+
 def test_encryption_authenticates_the_manifest() -> None:
     """A new checksum does not hide a changed manifest."""
     forged = packed(SMALL, b"secret").replace(b'"revision": 7', b'"revision": 8')
