@@ -22,7 +22,12 @@ ETCD: Final = "etcd"
 EXAMPLES_MAX: Final = 5  # keys that a warning names
 _SHOWN_CHARS_MAX: Final = 80
 _UNSET: Final = (None, 0, "0")  # the HTTP API of etcd writes numbers as strings
-_MARKERS: Final = {"flags": CONSUL, "header": ETCD, "kvs": ETCD, "entries": None}
+SAMPLE_CHARS_MAX: Final = 8 << 20  # of an array whose records may be Consul's or ours
+_MARKERS: Final = {
+    **dict.fromkeys(("flags", "namespace", "partition"), CONSUL),
+    **dict.fromkeys(("header", "kvs"), ETCD),
+    "entries": None,
+}
 _FIELDS: Final = {
     CONSUL: {"key", "value", "flags", "namespace", "partition"},
     ETCD: {"key", "value", "lease", "create_revision", "mod_revision", "version"},
@@ -40,7 +45,7 @@ _WARNINGS: Final = {
 def detect(chunks: Iterator[str]) -> tuple[str | None, Iterator[str]]:
     """Return CONSUL, ETCD or None, and an iterator of all the text.
 
-    It looks in the first object for a field that our own records must not have.
+    Raises BadRecord if the text is as likely to be Consul's export as our own records.
     """
     seen: list[str] = []
     error: BadRecord | None = None
@@ -48,23 +53,64 @@ def detect(chunks: Iterator[str]) -> tuple[str | None, Iterator[str]]:
     def sample() -> Iterator[str]:
         nonlocal error
         try:
-            for chunk in chunks:
+            size = 0
+            while size < SAMPLE_CHARS_MAX and (chunk := next(chunks, None)) is not None:
                 seen.append(chunk)
+                size += len(chunk)
                 yield chunk
         except BadRecord as undecodable:
             error = undecodable
 
-    text, found = TextCursor(sample()), None
-    with suppress(BadRecord):  # the parser of the other formats reports it
-        text.consume("[")
-        for name in text.members():
-            if name in _MARKERS:
-                found = _MARKERS[name]
-                break
-            text.value()
+    found = _source(TextCursor(sample()))
     if error is not None:
         raise error
     return found, chain(seen, chunks)
+
+
+def _source(text: TextCursor) -> str | None:
+    """Look for a field that our own records must not have: in the first object, and in an array
+    for as long as the values could be base64."""
+    encoded_line = None
+    with suppress(BadRecord):  # the parser of the other formats reports it
+        is_array = text.consume("[")
+        for _ in text.items("]") if is_array else (None,):
+            fields: dict[str, Any] = {}
+            for name in text.members():
+                if name in _MARKERS:
+                    return _MARKERS[name]
+                fields[name] = text.value().value
+            value = fields.get("value")
+            if value is not None and _decoded(value) is None:
+                return None
+            if "mod_revision" in fields and _looks_encoded(fields.get("key")):
+                return ETCD  # only its `kvs`
+            if not is_array or not fields.keys() <= _FIELDS[CONSUL]:
+                return None
+            if encoded_line is None and _looks_encoded(value):
+                encoded_line = text.line
+    if encoded_line is not None:
+        raise BadRecord(
+            encoded_line,
+            "has a value that looks like base64; pass --format consul to decode the values, or "
+            "--format ndjson to store them as they are",
+        )
+    return None
+
+
+def _decoded(text: object) -> bytes | None:
+    try:
+        return base64.b64decode(text, validate=True)  # type: ignore[arg-type]  # or TypeError
+    except (TypeError, ValueError):
+        return None
+
+
+def _looks_encoded(text: Any) -> bool:
+    """Tell base64 from words such as "true", which also decode, but neither to text nor with
+    padding."""
+    if not (data := _decoded(text)):
+        return False
+    words = "".join(data.decode(errors="surrogateescape").split())
+    return text.endswith("=") or words.isprintable()
 
 
 class ExportReader:
@@ -171,12 +217,15 @@ def _consul_keys(text: TextCursor) -> Iterator[Document]:
 
 
 def _etcd_keys(text: TextCursor) -> Iterator[Document]:
-    """Yield the elements of `kvs`, from one or more responses."""
+    """Yield the elements of `kvs`, from one or more responses or as `jq` has extracted them."""
     while text.peek():
+        if text.consume("["):
+            yield from (text.value() for _ in text.items("]"))
+            continue
         others: dict[str, Any] = {}
-        has_keys = False
+        line, has_keys = text.line, False
         for name in text.members():
-            if name not in ("header", "kvs", "more", "count"):
+            if name not in ("header", "kvs", "more", "count", *_FIELDS[ETCD]):
                 raise BadRecord(text.line, f'the output of `etcdctl get` has no field "{name}"')
             if name == "kvs" and text.consume("["):
                 for _ in text.items("]"):
@@ -184,6 +233,8 @@ def _etcd_keys(text: TextCursor) -> Iterator[Document]:
                     yield text.value()
             else:
                 others[name] = text.value().value
+        if others.keys() & _FIELDS[ETCD]:
+            yield Document(line, "", others)
         if others.get("kvs") is not None:
             raise BadRecord(text.line, '"kvs" must be an array')
         if others.get("more") or (others.get("count") not in _UNSET and not has_keys):
@@ -193,10 +244,9 @@ def _etcd_keys(text: TextCursor) -> Iterator[Document]:
 
 
 def _decode_base64(line: int, what: str, text: object) -> bytes:
-    try:
-        return base64.b64decode(text, validate=True)  # type: ignore[arg-type]  # or TypeError
-    except (TypeError, ValueError):
-        raise BadRecord(line, f"{what} is not base64") from None
+    if (data := _decoded(text)) is None:
+        raise BadRecord(line, f"{what} is not base64")
+    return data
 
 
 def quoted(key: bytes) -> str:

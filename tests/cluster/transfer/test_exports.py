@@ -146,7 +146,11 @@ def test_a_bad_export_is_reported_with_a_reason(text: str, reason: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        '[{"key": "a", "value": "eA=="}]',
+        '{"key": "a", "value": "eA=="}',
+        '[{"key": "a", "value": "eA=="}, {"key": "b", "value": "plain text"}]',
+        '[{"key": "a", "value": "eA==", "ttl": "1h"}]',
+        '[{"key": "a", "value": "true"}, {"key": "b", "value": "8080"}, {"key": "c", "value": ""}]',
+        '{"key": "user", "value": "eA==", "mod_revision": 2}',
         '{"key": "flags", "value": {"header": 1, "kvs": [], "flags": 0}}\n',
         '{"entries": [], "header": 1}',
         "key,flags\na,1\n",
@@ -159,6 +163,22 @@ def test_other_files_are_left_alone(text: str) -> None:
     """In particular, a value that only looks like base64 is not decoded."""
     source, chunks = detect(iter(text))
     assert (source, "".join(chunks)) == (None, text)
+
+
+@pytest.mark.parametrize("value", ["eA==", "YWJj", "/wA="])
+def test_consul_records_without_flags_need_a_format(value: str) -> None:
+    """They could also be our own, unless a later one has flags."""
+    records: list[object] = [{"key": "app/", "value": None}, {"key": "app/a", "value": value}]
+    with pytest.raises(BadRecord, match=r"--format consul .* --format ndjson"):
+        detect(iter([json.dumps(records)]))
+    records.append({"key": "app/b", "value": "", "flags": 1})
+    assert _read(json.dumps(records))[0]["app/a"] == base64.b64decode(value)
+
+
+def test_the_keys_of_etcd_are_recognized_without_their_response() -> None:
+    """This is what `jq .kvs` and `jq .kvs[]` print."""
+    keys = json.loads(ETCD)["kvs"]
+    assert _read(json.dumps(keys))[0] == _read("\n".join(map(json.dumps, keys)))[0] == ETCD_KEYS
 
 
 def test_detection_reads_only_the_first_object() -> None:
