@@ -97,7 +97,7 @@ def delete(key: str, *, expected_revision: int | None = None) -> Effect:
 
 def publish(
     topic: str,
-    payload: bytes | str,
+    payload: object,
     *,
     key: str | None = None,
     content_type: str | None = None,
@@ -107,6 +107,8 @@ def publish(
     schema_version: str | None = None,
 ) -> Effect:
     """Publish to a user topic. Events with the same key stay in order.
+
+    A payload of bytes is stored unchanged, a string as UTF-8, and any other as JSON.
 
     Effects are applied exactly once, so `message_id` is only needed if other publishers send the
     same message.
@@ -118,7 +120,7 @@ def publish(
 
 def publish_later(
     topic: str,
-    payload: bytes | str,
+    payload: object,
     *,
     delay: str | None = None,
     delay_ms: int | None = None,
@@ -161,7 +163,7 @@ def submit(
 
 def emit(
     topic: str,
-    payload: bytes | str,
+    payload: object,
     *,
     reply_within: str | None = None,
     reply_within_ms: int | None = None,
@@ -180,7 +182,7 @@ def emit(
 
 def respond(
     request: int | Event,
-    payload: bytes | str,
+    payload: object,
     *,
     content_type: str | None = None,
     headers: dict[str, str] | None = None,
@@ -190,8 +192,8 @@ def respond(
     A second or late reply is ignored.
     """
     request_id = getattr(request, "revision", request)
-    rest = None if content_type is None else _text("content_type", content_type), _headers(headers)
-    return Effect("respond", (_number("request", request_id, 0), _value(payload), *rest))
+    content = *_content(payload, content_type), _headers(headers)
+    return Effect("respond", (_number("request", request_id, 0), *content))
 
 
 def get(key: str) -> Effect:
@@ -280,10 +282,21 @@ def _event(
     return (
         _text("topic", topic),
         None if key is None else _text("key", key),
-        _value(payload),
-        None if content_type is None else _text("content_type", content_type),
+        *_content(payload, content_type),
         _headers(headers),
     )
+
+
+def _content(payload: object, content_type: object) -> tuple[bytes, str | None]:
+    """Encode the payload of an event or reply, and return it with its content type."""
+    media_type = None if content_type is None else _text("content_type", content_type)
+    if isinstance(payload, bytes):
+        return payload, media_type
+    if isinstance(payload, str):
+        return payload.encode(), media_type
+    from hooks.jobs.options import encode_payload
+
+    return encode_payload(payload, media_type)
 
 
 def _headers(headers: dict[str, str] | None) -> dict[str, str] | None:

@@ -20,7 +20,7 @@ class Publishing(Requesting):
     async def publish(
         self,
         topic: str,
-        payload: bytes | str,
+        payload: object,
         *,
         key: str | None = None,
         content_type: str | None = None,
@@ -34,6 +34,8 @@ class Publishing(Requesting):
         **wait: Unpack[TimeoutOptions],
     ) -> int:
         """Publish an event and return its revision.
+
+        A payload of bytes is stored unchanged, a string as UTF-8, and any other as JSON.
 
         If the topic had the same `message_id` within two minutes, no event is added, and the first
         revision is returned. With `expected_last_revision`, the request is rejected if the topic
@@ -81,7 +83,7 @@ class Publishing(Requesting):
     async def publish_later(
         self,
         topic: str,
-        payload: bytes | str,
+        payload: object,
         *,
         delay: str | None = None,
         delay_ms: int | None = None,

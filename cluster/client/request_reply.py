@@ -51,7 +51,7 @@ class RequestReply(Requesting):
     async def emit(
         self,
         topic: str,
-        payload: bytes | str,
+        payload: object,
         *,
         reply_within: str | None = None,
         reply_within_ms: int | None = None,
@@ -95,7 +95,7 @@ class RequestReply(Requesting):
         return Reply(identity, *found)
 
     async def emit_and_wait(
-        self, topic: str, payload: bytes | str, **how: Unpack[RequestOptions]
+        self, topic: str, payload: object, **how: Unpack[RequestOptions]
     ) -> Reply | None:
         """Publish a request, and wait `timeout` from its commit for the first reply.
 
@@ -116,7 +116,7 @@ class RequestReply(Requesting):
     async def respond(
         self,
         request: int | Event,
-        payload: bytes | str,
+        payload: object,
         *,
         content_type: str | None = None,
         headers: dict[str, str] | None = None,

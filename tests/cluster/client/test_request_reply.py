@@ -7,6 +7,7 @@ import trio
 
 from cluster.client import open_client
 from cluster.client.client import Client
+from cluster.client.effects import publish
 from cluster.client.results import Reply
 from cluster.errors import Malformed, Rejected, Timeout
 from tests.cluster.client_cluster import QUICK, Cluster, client_of, cluster_of
@@ -130,3 +131,26 @@ async def test_an_invalid_reply_timeout_is_rejected() -> None:
             with pytest.raises(Malformed, match="timeout: a reply takes"):
                 await client.emit_and_wait("t", b"", timeout_ms=wrong)
         assert waiting(cluster) == 0
+
+
+async def test_other_payloads_than_bytes_and_text_are_json() -> None:
+    """Events, requests and replies encode them as jobs do."""
+    value, encoded = {"é": [1, None]}, ('{"é":[1,null]}'.encode(), "application/json")
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        first = await client.publish("t", value)
+        await client.publish_batch([publish("t", value)])
+        await client.txn([], [publish("t", value)])
+        request = await client.emit("t", value)
+        await client.publish("t", "text")
+        await client.publish("t", [1], content_type="application/x+json")
+        expected = [*[encoded] * 4, (b"text", None), (b"[1]", "application/x+json")]
+        async with client.subscribe("t", start=first) as events:
+            found = [await anext(events) for _ in expected]
+        assert [(event.payload, event.content_type) for event in found] == expected
+        await client.respond(request, value)
+        reply = await client.reply(request)
+        assert reply is not None
+        assert (reply.payload, reply.content_type) == encoded
+        for wrong in ({1, 2}, float("nan"), {"a": b""}):
+            with pytest.raises(Malformed):
+                await client.publish_later("t", wrong, delay="1h")
