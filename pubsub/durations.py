@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Literal
 
 from pubsub.limits import INTEGER_MAX
 
@@ -44,7 +44,7 @@ def parse_seconds(value: str | float) -> float:
     return seconds
 
 
-def in_ms(name: str, duration: str | None, milliseconds: int | None) -> int | None:
+def in_ms(name: str, duration: str | Literal[0] | None, milliseconds: int | None) -> int | None:
     """Return the milliseconds of an argument given as a duration or as its numeric `_ms` form.
 
     Raises ValueError if both are given or the duration is invalid.
@@ -53,6 +53,8 @@ def in_ms(name: str, duration: str | None, milliseconds: int | None) -> int | No
         return milliseconds
     if milliseconds is not None:
         raise ValueError(f"pass either {name} or {name}_ms, not both")
+    if duration in (0, "0") and duration is not False:  # zero needs no unit
+        return 0
     if not isinstance(duration, str):
         raise ValueError(
             f"{name}: expected {EXPECTED_DURATION}, got {duration!r}; {name}_ms takes a number"

@@ -34,7 +34,7 @@ def count_of(number: int, noun: str) -> str:
 
 def duration_option(*names: str, help: str, **more: Any) -> Any:
     """Declare an option that parses a duration such as `10m` to milliseconds."""
-    return typer.Option(*names, parser=parse_duration, metavar="DURATION", help=help, **more)
+    return typer.Option(*names, parser=_duration, metavar="DURATION", help=help, **more)
 
 
 def durations_option(*names: str, help: str) -> Any:
@@ -91,8 +91,12 @@ def with_durations(settings: Mapping[str, object]) -> dict[str, object]:
     return shown
 
 
+def _duration(text: str) -> int:
+    return 0 if text == "0" else parse_duration(text)
+
+
 def _durations(text: str) -> list[int]:
-    return [parse_duration(part.strip()) for part in text.split(",")]
+    return [_duration(part.strip()) for part in text.split(",")]
 
 
 def _in_ms(numbers: str) -> str:

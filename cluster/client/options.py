@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from cluster.errors import Malformed
 from pubsub.durations import in_ms
 
 
@@ -71,7 +72,9 @@ class ClientOptions:
             raise TypeError("token: expected a string or a function; pass a path as token_file")
         if self.token is not None and self.token_file is not None:
             raise ValueError("pass either token or token_file, not both")
-        assert min(self.attempt_timeout_ms, self.timeout_ms) > 0
+        if self.timeout_ms <= 0:
+            raise Malformed("timeout: a client's requests need at least 1 ms")
+        assert self.attempt_timeout_ms > 0
         assert 0 < self.mutations_in_flight_max <= 256, "half the retry window"
         assert self.mutations_in_flight_max <= self.requests_in_flight_max
         assert self.large_bytes_in_flight_max > 0

@@ -48,6 +48,7 @@ class TimeoutOptions(TypedDict, total=False):
 
 WAIT_MS: Final = 10_000
 WAIT_ROUND_MS: Final = 2_000  # per request, which bounds the delay that a dead node causes
+FIRST_POLL_MS_MIN: Final = 1_000  # time to connect and for one round trip
 
 
 def with_veto_override(reason: str, name: str, args: Sequence[Any]) -> tuple[str, list[Any]]:
@@ -104,21 +105,24 @@ async def wait_for(
 ) -> Any:
     """Repeat a long-polling request until `is_finished` accepts the response. Raises Timeout.
 
-    The poll duration is appended as the last argument of each request.
+    The poll duration is appended as the last argument of each request. However short the timeout,
+    it finds a result that already exists.
     """
-    timeout_ms = in_ms("timeout", wait.get("timeout"), wait.get("timeout_ms")) or WAIT_MS
+    given = in_ms("timeout", wait.get("timeout"), wait.get("timeout_ms"))
+    left_ms = timeout_ms = WAIT_MS if given is None else max(int(given), 0)
     deadline = trio.current_time() + timeout_ms / 1000
+    request_ms = max(left_ms, FIRST_POLL_MS_MIN) if left_ms else None
     while True:
-        left_ms = int((deadline - trio.current_time()) * 1000)
-        if left_ms <= 0:
-            raise Timeout(timeout_ms)
-        poll_args = [*args, min(left_ms, WAIT_ROUND_MS)]
+        poll_args = [*args, min(left_ms, WAIT_ROUND_MS) or 1]  # 0 would mean the default
         try:
-            response = await requesting.request(name, poll_args, timeout_ms=left_ms)
+            response = await requesting.request(name, poll_args, timeout_ms=request_ms)
         except Timeout:
             raise Timeout(timeout_ms) from None  # report the whole wait, not its last request
         if is_finished(response):
             return response
+        request_ms = left_ms = int((deadline - trio.current_time()) * 1000)
+        if left_ms <= 0:
+            raise Timeout(timeout_ms)
 
 
 async def join_pages(

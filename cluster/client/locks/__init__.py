@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from types import TracebackType
-from typing import Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast
+from typing import Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, cast
 
 import trio
 
@@ -30,7 +30,7 @@ class LockOptions(TypedDict, total=False):
 
     ttl: str | None  # how long a holder that has crashed keeps the lock; default "15s"
     ttl_ms: int | None
-    timeout: str | None  # how long to wait for it; by default forever, and with 0 not at all
+    timeout: str | Literal[0] | None  # how long to wait; by default forever, and with 0 not at all
     timeout_ms: int | None
 
 
