@@ -12,7 +12,7 @@ import typer
 
 from cluster.access.group_permissions import need_for_name
 from cluster.cli.events import cluster_id_of, event_line
-from cluster.cli.files import open_output, value_bytes
+from cluster.cli.files import OutputFile, open_output, value_bytes
 from cluster.cli.jobs import print_attempts
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
@@ -169,7 +169,9 @@ async def _edit(
     ] = None,
     header: Annotated[
         list[str] | None,
-        typer.Option("--header", help="Replace the headers, as NAME=VALUE. Repeatable."),
+        typer.Option(
+            "--header", help="Set one header as NAME=VALUE, or remove it with NAME=. Repeatable."
+        ),
     ] = None,
 ) -> None:
     """Change the payload that a redrive delivers. The event in the log is not changed."""
@@ -184,7 +186,9 @@ async def _edit(
         group = await _resolve_group(client, group)
         letter, event = await _get_dead_letter(client, group, revision)
         _, old_type, old_headers = _user_data(group, letter, event)
-        arguments = [group, revision, data, content_type or old_type, headers or old_headers]
+        kept = {name: text for name, text in (old_headers or {}).items() if name not in headers}
+        merged = kept | {name: text for name, text in headers.items() if text}
+        arguments = [group, revision, data, content_type or old_type, merged or None]
         await client.request("dlq.edit", arguments)
     cli.out.print_result(
         f"edited: `cluster dlq redrive {group} {revision}` delivers it again",
@@ -258,10 +262,7 @@ async def _purge(
 async def _export(
     cli: Cli,
     group: GroupArgument,
-    file: Annotated[
-        Path | None,
-        typer.Option("--file", help="Write to this new file instead of standard output."),
-    ] = None,
+    file: OutputFile = None,
 ) -> None:
     """Export dead letters and their events as NDJSON."""
     number = 0

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar
 import typer
 
 from cluster.cli.events import cluster_id_of, event_line, show_event
-from cluster.cli.files import open_output, progress_bar
+from cluster.cli.files import OutputFile, open_output, progress_bar
 from cluster.cli.importing import IMPORT_TIMEOUT_S, Encoding, Import, ImportContext, Restart
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Failure
@@ -257,10 +257,7 @@ def _time(option: str, text: str | None) -> int | None:
 
 async def _export(
     cli: Cli,
-    file: Annotated[
-        Path | None,
-        typer.Option("--file", help="Write to this new file instead of standard output."),
-    ] = None,
+    file: OutputFile = None,
     pattern: PatternOption = None,
     key: KeyOption = None,
     from_revision: FromOption = None,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from io import UnsupportedOperation
 from pathlib import Path
-from typing import IO, BinaryIO, Final
+from typing import IO, Annotated, BinaryIO, Final
 
 import typer
 
@@ -24,6 +24,22 @@ STDIN: Final = Path("-")
 PROGRESS_LINE_EVERY_S: Final = 5.0
 
 Advance = Callable[[int, int], None]  # takes the position and the record count
+
+
+def output_path(text: str) -> Path:
+    """Parse the name of a file to write. `Path` alone would turn `new/` into the file `new`."""
+    if os.path.basename(text) in ("", ".", ".."):
+        example = os.path.join(text, "NAME")
+        raise ValueError(f"{text!r} names a directory; expected a file, such as {example}")
+    return Path(text)
+
+
+OutputFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--file", parser=output_path, help="Write to this new file instead of standard output."
+    ),
+]
 
 
 def standard_input() -> BinaryIO:

@@ -61,7 +61,10 @@ async def _set(
         ),
     ] = False,
 ) -> None:
-    """Set the retention rule for a pattern. Events that a protected group has not read are kept."""
+    """Create or replace the retention rule for a pattern, with all of its limits.
+
+    Events that a protected group has not read are kept.
+    """
     checked = check_pattern(pattern)
     bounds = [max_age, max_events, max_bytes]
     if for_ever == any(bound is not None for bound in bounds):
@@ -69,7 +72,10 @@ async def _set(
             "specify --max-age, --max-events or --max-bytes, or else --forever"
         )
     async with cli.client() as client:
+        before = await client.request("retention.list")
         is_new = await client.request("retention.set", [pattern, *bounds])
+        if not for_ever:
+            _warn_of_removed_limits(cli, before, pattern, bounds)
         await warn_if_unmatched(cli.out, client, checked)
     cli.out.print_result(
         f"{'set' if is_new else 'changed'}: {pattern}", {"pattern": pattern, "new": is_new}
@@ -97,9 +103,22 @@ async def _cap(
     if off == (max_events is not None or max_bytes is not None):
         raise typer.BadParameter("specify --max-events or --max-bytes, or else --off")
     async with cli.client() as client:
+        before = await client.request("retention.list")
         await client.request("retention.cap", [max_events, max_bytes])
+    if not off:
+        _warn_of_removed_limits(cli, before, None, [None, max_events, max_bytes])
     sentence = "the whole log has no cap" if off else "the whole log is capped"
     cli.out.print_result(sentence, {"max_events": max_events, "max_bytes": max_bytes})
+
+
+def _warn_of_removed_limits(
+    cli: Cli, before: list[dict[str, Any]], pattern: str | None, bounds: list[int | None]
+) -> None:
+    for rule in (each for each in before if (each["pattern"] or None) == pattern):
+        for name, old, new in zip(("age", "events", "bytes"), _row(rule)[1:], bounds, strict=False):
+            if old is not None and new is None:
+                advice = "to keep it, repeat the command with all limits"
+                cli.out.note(f"warning: removed --max-{name} {old}; {advice}", style="yellow")
 
 
 def _row(rule: dict[str, Any]) -> list[object]:

@@ -15,6 +15,7 @@ import trio
 import typer
 
 from cluster.cli.doctor import check_handlers, check_installation
+from cluster.cli.files import output_path
 from cluster.cli.members import PROBE_TIMEOUT_S
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.quantities import count_of
@@ -52,7 +53,9 @@ async def _support_bundle(
     cli: Cli,
     file: Annotated[
         Path | None,
-        typer.Argument(help="The new archive. Default: tremula-support-TIME.tar.gz."),
+        typer.Argument(
+            parser=output_path, help="The new archive. Default: tremula-support-TIME.tar.gz."
+        ),
     ] = None,
     config: Annotated[
         Path | None,

@@ -13,7 +13,7 @@ import trio
 import typer
 
 from cluster.cli.bulk import write_all
-from cluster.cli.files import open_output
+from cluster.cli.files import OutputFile, open_output
 from cluster.cli.importing import Encoding, Import, ImportContext, Restart, spooled
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import count_of
@@ -189,10 +189,7 @@ def _print_totals(cli: Cli, result: Imported, export: ExportReader) -> None:
 async def _export(
     cli: Cli,
     prefix: Annotated[str, typer.Argument(help="Key prefix. Default: all keys.")] = "",
-    file: Annotated[
-        Path | None,
-        typer.Option("--file", help="Write to this new file instead of standard output."),
-    ] = None,
+    file: OutputFile = None,
 ) -> None:
     """Export keys as NDJSON for `kv import`.
 

@@ -20,7 +20,7 @@ from cluster.cli.backup.files import (
     describe,
     load_passphrase,
 )
-from cluster.cli.files import STDIN, show_progress
+from cluster.cli.files import STDIN, output_path, show_progress
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.client.backups import download_backup
@@ -34,7 +34,10 @@ Destination = tuple[Callable[[bytes], object], Callable[[], None]]  # write, and
 async def create(
     cli: Cli,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="Where to write it, or - for standard output.")
+        Path,
+        typer.Argument(
+            metavar="FILE", parser=output_path, help="Where to write it, or - for standard output."
+        ),
     ],
     passphrase_file: PassphraseFile = None,
     is_local: Annotated[

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import STDIN, open_output, read_file
+from cluster.cli.files import STDIN, open_output, output_path, read_file
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import OBSERVE, has_grant
@@ -71,7 +71,11 @@ async def import_crontab(
     file: Annotated[Path, typer.Argument(help="The crontab file, or - to read standard input.")],
     handlers: Annotated[
         Path | None,
-        typer.Option("--handlers", help="Write handlers that run the commands to this new file."),
+        typer.Option(
+            "--handlers",
+            parser=output_path,
+            help="Write handlers that run the commands to this new file.",
+        ),
     ] = None,
     zone: Annotated[
         str | None,

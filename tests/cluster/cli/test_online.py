@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.client.blocking import open_client
+from cluster.errors import LockTimeout, Timeout
 from tests.cluster.cli_node import CommandResult, run, running_node
 
 
@@ -341,3 +342,43 @@ def test_deleting_a_prefix_needs_confirmation(endpoint: str) -> None:
 def test_transferring_to_the_leader_does_nothing(endpoint: str) -> None:
     """The output reports that."""
     assert _run_at(endpoint, "leader", "transfer", "solo").out == "solo is already the leader\n"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "backup create", "kv export --file", "event export --file", "dlq export g --file",
+        "support-bundle", "schedule import - --handlers",
+    ],
+)  # fmt: skip
+def test_a_directory_is_not_taken_for_an_output_file(
+    endpoint: str, tmp_path: Path, command: str
+) -> None:
+    """A trailing slash is not dropped."""
+    ran = _run_at(endpoint, *command.split(), f"{tmp_path}/new/")
+    assert (ran.code, "names a directory" in ran.err, [*tmp_path.iterdir()]) == (2, True, [])
+
+
+def test_a_timeout_of_zero_does_not_wait(endpoint: str) -> None:
+    """It takes what is free and returns what is finished."""
+    with open_client(endpoint) as client:
+        for lock in (
+            client.lock("zero", timeout=0),
+            client.lock("half", timeout="0.5ms"),
+            client.semaphore("zeros", 1, timeout="0"),
+            client.election("zero-leader").campaign(timeout=0),
+        ):
+            with lock, pytest.raises(LockTimeout):
+                lock.acquire()
+        with client.lock("zero"):
+            held = run("lock", "zero", "--timeout", "0", "--json", "-e", endpoint)
+            assert json.loads(held.err)["code"] == "lock_timeout"
+        request = client.emit("zero.asked", b"")
+        with pytest.raises(Timeout) as raised:
+            client.reply(request, timeout_ms=0)
+        assert raised.value.timeout_ms == 0
+        client.respond(request, b"yes")
+        for timeout_ms in (0, 1):
+            reply = client.reply(request, keep=True, timeout_ms=timeout_ms)
+            assert reply is not None
+            assert reply.payload == b"yes"

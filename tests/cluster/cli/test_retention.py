@@ -1,6 +1,7 @@
 """Retention rules, dead letters and replays from the command line, against a real node."""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -73,6 +74,8 @@ def test_a_rule_is_set_applied_and_deleted(endpoint: str) -> None:
     ).out
     assert [json.loads(line)["data"] for line in remaining.splitlines()] == [3, 4]
 
+    replaced = _run_at(endpoint, "retention", "set", "kept.*", "--max-events", "3")
+    assert re.findall(r"removed (.*);", replaced.err) == ["--max-age 7d"]
     assert _run_at(endpoint, "retention", "set", "kept.*", "--forever").out == "changed: kept.*\n"
     assert _run_at(endpoint, "retention", "delete", "kept.*").code == 0
     gone = _run_at(endpoint, "retention", "delete", "kept.*", "--json")
@@ -83,6 +86,8 @@ def test_the_cap_is_set_and_removed(endpoint: str) -> None:
     """It is listed last."""
     assert _run_at(endpoint, "retention", "cap", "--max-bytes", "10GiB").code == 0
     assert "(whole log)\t-\t-\t10GiB" in _run_at(endpoint, "retention", "list").out
+    replaced = _run_at(endpoint, "retention", "cap", "--max-events", "1000000")
+    assert "removed --max-bytes 10GiB" in replaced.err
     assert _run_at(endpoint, "retention", "cap", "--off").out == "the whole log has no cap\n"
     assert _run_at(endpoint, "retention", "list", "--json").json == {"rules": []}
 
@@ -142,6 +147,10 @@ def test_a_dead_letter_is_shown_edited_and_redriven(endpoint: str, tmp_path: Pat
     (tmp_path / "payload").write_bytes(b"\xff\x00")
     from_file = (str(third), "--file", str(tmp_path / "payload"), "--header", "by=me")
     assert _run_at(endpoint, *edit, *from_file).code == 0
+    for header in ("why=typo", "team=a", "why="):
+        assert _run_at(endpoint, *edit, str(third), "3", "--header", header).code == 0
+    shown = _run_at(endpoint, "dlq", "show", "repair", str(third), "--json").json
+    assert json.loads(shown["event"]["headers"]) == {"by": "me", "team": "a"}
     assert _run_at(endpoint, *edit, str(second), '{"a": 2}').code == 0
     edited = _run_at(endpoint, "dlq", "show", "repair", str(second), "--json").json
     assert (edited["edited"], edited["event"]["data"]) == (True, {"a": 2})
