@@ -127,7 +127,8 @@ const commandOptions = (changes) =>
     if (CREDENTIALS.includes(key) && text) return ["--set", `${key}=@FILE`];
     if (key !== "headers" || !text) return ["--set", `${key}=${text}`];
     const lines = text.split("\n").filter((line) => line.trim());
-    return lines.flatMap((line) => ["--set", `headers.${line.replace(/\s*:\s*/, "=")}`]);
+    const fields = lines.map((line) => `headers.${line.replace(/\s*:\s*/, "=")}`);
+    return ["headers=", ...fields].flatMap((setting) => ["--set", setting]);
   });
 
 const secretResult = ({ webhook, secret, public_key: publicKey, problem, warning }) => ({
@@ -195,6 +196,7 @@ export function edit(webhook, onChange) {
       if (!values.url.trim() || !values.pattern.trim())
         throw new Error("Enter a URL and the events.");
       const body = { definition: definitionOf(changes) };
+      if (body.definition.headers) body.options = { replace: ["headers"] };
       const { problem, warning } = await request("PUT", urlOf(webhook), { body });
       onChange();
       const title = `${name} is saved.`;
