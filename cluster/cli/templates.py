@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from cluster.cli.files import read_file
+from cluster.cli.files import output_path, read_file
 from cluster.cli.outcome import Exit, Failure, failure_of, report
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import duration_option
@@ -82,7 +82,7 @@ async def _render(
 async def _watch(
     cli: Cli,
     template: Annotated[Path, typer.Argument(help="A Jinja2 template.")],
-    destination: Annotated[Path, typer.Argument(help="The file to write.")],
+    destination: Annotated[Path, typer.Argument(parser=output_path, help="The file to write.")],
     check: Annotated[
         str | None,
         typer.Option(
