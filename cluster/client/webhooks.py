@@ -16,7 +16,6 @@ from typing import Any, Unpack
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from cluster.client.subscription import Start
 from cluster.errors import Malformed
-from cluster.webhooks.changes import TABLES, merge_tables
 
 Details = dict[str, Any]
 Rows = list[Details]
@@ -94,6 +93,8 @@ class Webhooks:
 
         `owner` can be given only to a webhook that has none.
         """
+        from cluster.webhooks.changes import TABLES, merge_tables  # short commands do not need it
+
         named = {"url": url, "pattern": events, "owner": owner}
         changes = {**(settings or {}), **{key: text for key, text in named.items() if text}}
         options = {"verify": verify}
