@@ -110,7 +110,11 @@ def doctor_scan() -> t.ScanResult:
     since=10,
 )  # fmt: skip
 def cluster_initialize(
-    admins: list[str], certificate_role: str, max_age_ms: Count, max_bytes: Count
+    admins: list[str],
+    certificate_role: str,
+    max_age_ms: Count,
+    max_bytes: Count,
+    token_hash: str | None = None,
 ) -> bool:
     """Adopt the `[initial]` section of a configuration file if the cluster is new."""
 
