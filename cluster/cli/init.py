@@ -12,6 +12,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
 from cluster.config.address import check_host
 from cluster.deployment import files
+from cluster.deployment.initial_settings import TOKEN_NAME
 from cluster.deployment.layout import ADMIN, CA, NodeAddress, is_one_machine, parse_nodes
 
 _NODES = "NAME=HOST[:PORT],..."
@@ -44,6 +45,14 @@ def _init(
             " of a load balancer. Repeatable."
         ),
     ] = None,
+    gateway: Annotated[
+        bool,
+        typer.Option(
+            "--gateway",
+            help="Also serve the HTTP API and the dashboard on each node, with TLS on PORT + 3, and"
+            " write a first admin token. Added nodes have a gateway if an existing one does.",
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Write the configuration, certificates and systemd unit of each node, and an admin credential.
@@ -63,7 +72,8 @@ def _init(
             message = f"{directory} has no nodes: name the directory of `cluster init --nodes`"
             raise Failure(message, code=Exit.USAGE)
         try:
-            new = parse_nodes(nodes or add or (), existing)
+            has_gateway = gateway or any(node.has_gateway for node in existing)
+            new = parse_nodes(nodes or add or (), existing, has_gateway=has_gateway)
             for each in host or ():
                 check_host(each.removeprefix("*."))
         except ValueError as error:
@@ -84,23 +94,27 @@ def _init(
                 raise
             raise Failure(f"cannot write to {directory}: {error.strerror}") from None
         steps = "\n".join(_next_steps(directory, new, existing))
-        out.show(_describe(directory, new), lambda: out.line(steps))
+        out.show(_describe(directory, new, has_token=gateway and not add), lambda: out.line(steps))
         if nodes and len(new) < 3:
             out.note("With fewer than three nodes, losing one stops the cluster.", style="yellow")
 
     run_command(out, run)
 
 
-def _describe(directory: Path, nodes: Sequence[NodeAddress]) -> dict[str, object]:
+def _describe(
+    directory: Path, nodes: Sequence[NodeAddress], *, has_token: bool
+) -> dict[str, object]:
     return {
         "ca": str(directory / CA),
         "admin_env": str(directory / ADMIN / files.ENVIRONMENT),
+        "token_file": str(directory / ADMIN / files.TOKEN) if has_token else None,
         "nodes": [
             {
                 "name": node.name,
                 "config": str(directory / node.name / files.CONFIGURATION),
                 "client": str(node.client),
                 "peer": str(node.peer),
+                "gateway": node.gateway_url,
             }
             for node in nodes
         ],
@@ -138,3 +152,13 @@ def _next_steps(
     else:
         yield "     cluster doctor"
         yield "     cluster backup create first.backup"
+        if url := nodes[0].gateway_url:
+            yield from _gateway_steps(directory / ADMIN, url)
+
+
+def _gateway_steps(admin: Path, url: str) -> Iterator[str]:
+    ca, token = (quote(str(admin / name)) for name in ("ca.crt", files.TOKEN))
+    yield f"3. Use the HTTP API of any node with the token {TOKEN_NAME}, which lasts 90 days:"
+    yield f'     curl --cacert {ca} -H "Authorization: Bearer $(cat {token})" \\'
+    yield f"         {quote(f'{url}/api/v1/whoami')}"
+    yield f"   For the dashboard, trust {ca} in your browser, and open {url}/ui/"

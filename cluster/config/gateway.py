@@ -29,7 +29,10 @@ class GatewaySection:
 
     listen: Address = setting(address, LISTEN, "The address to listen on.")
     hosts: tuple[str, ...] = setting(
-        array(any_string), (), "Other host names of the gateway. IP addresses need not be listed."
+        array(any_string),
+        (),
+        "Other host names of the gateway, such as `db.example.com` or `*.example.com`. IP addresses"
+        " need not be listed.",
     )
     cors_origins: tuple[str, ...] = setting(
         array(any_string), (), 'Origins that may use the API, such as `"https://app.example.com"`.'
@@ -73,7 +76,8 @@ class Settings(GatewaySection):
         because DNS rebinding needs a name."""
         if name in LOOPBACK or name == self.listen.host.lower():
             return True
-        if name in (host.lower() for host in self.hosts):
+        spellings = name, f"*.{name.partition('.')[2]}"  # one label, as in a certificate
+        if any(host.lower() in spellings for host in self.hosts):
             return True
         return not self.listen.is_loopback and ip_address(name) is not None
 

@@ -72,7 +72,7 @@ def relation_warnings(sections: Mapping[str, Any]) -> Iterator[Problem]:
     """Yield settings that are valid but almost certainly a mistake."""
     gateway: GatewaySection | None = sections.get("gateway")
     for host in gateway.hosts if gateway else ():
-        if not host or (set(host) & set("/:*? ") and ip_address(host) is None):
+        if not host or (set(host.removeprefix("*.")) & set("/:*? ") and ip_address(host) is None):
             yield Problem(
                 ("gateway", "hosts"),
                 f"{host!r} is not a host name such as tremula.example.com, so it never matches",

@@ -5,17 +5,21 @@ Nothing that exists is overwritten, and a failed run removes what it has created
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from importlib.resources import files
 from pathlib import Path
 from typing import Final
 
+from cluster.access.secrets import generate_token, parse_token
+from cluster.access.state import NO_ROLE
 from cluster.client import environment
-from cluster.config import load
+from cluster.config import ConfigError, load
+from cluster.deployment.initial_settings import format_token_hash
 from cluster.deployment.layout import ADMIN, CA, NodeAddress, render_configuration
 from cluster.members.peering import own_address
 from cluster.private_files import make_private_directory, write_private
@@ -25,6 +29,8 @@ from cluster.security.identity import Kind
 CONFIGURATION: Final = "node.toml"
 UNIT: Final = "tremula.service"
 ENVIRONMENT: Final = "env"
+TOKEN: Final = "token"
+TOKEN_HASH: Final = "token-hash"
 
 
 def create_cluster(directory: Path, nodes: Sequence[NodeAddress], hosts: Sequence[str]) -> None:
@@ -33,8 +39,10 @@ def create_cluster(directory: Path, nodes: Sequence[NodeAddress], hosts: Sequenc
         create_ca(directory / CA, "tremula", datetime.now(UTC))
         _issue(directory, ADMIN, Kind.CLIENT, ())
         write_private(directory / ADMIN / ENVIRONMENT, _admin_environment(directory, nodes))
+        token_hash = _write_token(directory / ADMIN) if nodes[0].has_gateway else None
         for node in nodes:
-            _write_node(directory, node, render_configuration(node, nodes, joins=False), hosts)
+            text = render_configuration(node, nodes, hosts, joins=False, token_hash=token_hash)
+            _write_node(directory, node, text, hosts)
 
 
 def add_nodes(
@@ -46,7 +54,7 @@ def add_nodes(
     """Write the files of nodes that join the cluster of `existing`."""
     with _new_directories(directory, [node.name for node in nodes]):
         for node in nodes:
-            text = render_configuration(node, [*existing, node], joins=True)
+            text = render_configuration(node, [*existing, node], hosts, joins=True)
             _write_node(directory, node, text, hosts)
 
 
@@ -58,8 +66,18 @@ def read_nodes(directory: Path) -> list[NodeAddress]:
         peer = own_address(config)
         # A directory with another name was moved aside.
         if path.parent.name == config.node.name and not peer.is_unspecified:
-            nodes.append(NodeAddress(config.node.name, peer._replace(port=peer.port - 1)))
+            client = peer._replace(port=peer.port - 1)
+            nodes.append(NodeAddress(config.node.name, client, config.gateway is not None))
     return nodes
+
+
+def read_certificate_role(directory: Path) -> str | None:
+    """Return the initial role of certificates, if `directory` has the files of a cluster."""
+    for path in sorted(directory.glob(f"*/{CONFIGURATION}")):
+        with suppress(ConfigError):  # it was edited, or belongs to the user of a container
+            if (initial := load(path, {}).initial) is not None:
+                return initial.certificate_role
+    return NO_ROLE if (directory / ADMIN / ENVIRONMENT).exists() else None
 
 
 @contextmanager
@@ -83,6 +101,17 @@ def _write_node(directory: Path, node: NodeAddress, text: str, hosts: Sequence[s
     write_private(directory / node.name / CONFIGURATION, text)
     write_private(directory / node.name / UNIT, files(__package__).joinpath(UNIT).read_text())
     (directory / node.name / UNIT).chmod(0o644)  # systemd warns about a private unit
+
+
+def _write_token(folder: Path) -> str:
+    """Write a new token, and its hash for configurations that are written by hand. Return that."""
+    token = generate_token(os.urandom)
+    credentials = parse_token(token)
+    assert credentials is not None, "it was just generated"
+    token_hash = format_token_hash(credentials)
+    write_private(folder / TOKEN, f"{token}\n")
+    write_private(folder / TOKEN_HASH, token_hash)  # a newline would reach an environment variable
+    return token_hash
 
 
 def _issue(directory: Path, name: str, kind: Kind, hosts: tuple[str, ...]) -> None:

@@ -8,6 +8,7 @@ Pure code, no I/O.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -15,7 +16,8 @@ import apsw
 
 from cluster.access import state as access
 from cluster.access.grants import ADMIN
-from hooks.configuration.parsers import array, choice, integer, resource_name
+from cluster.access.secrets import TokenCredentials
+from hooks.configuration.parsers import array, choice, integer, resource_name, string
 from hooks.configuration.tables import setting
 from pubsub import log, retention
 from pubsub.apply import Apply
@@ -26,10 +28,26 @@ from pubsub.rejection import Rejection
 from pubsub.topics import validate_name
 
 OPERATION: Final = "cluster.initialize"
+TOKEN_SINCE: Final = 11  # entry version
+TOKEN_NAME: Final = "admin-token"  # tokens and certificates share their names
+TOKEN_LIFETIME_MS: Final = 90 * 86_400_000
 ADMINS_MAX: Final = 64
 NEW_EVENTS_MAX: Final = 1000  # a new cluster has only a few elections in its log
 _ROLES: Final = (access.NO_ROLE, *access.BUILT_IN_ROLES)
 _SIGNS_OF_USE: Final = (SYSTEM_TOPICS[SYSTEM_NODE_STARTED], SYSTEM_TOPICS[AUDIT_CHANGED])
+_TOKEN_HASH: Final = re.compile(r"([0-9A-Za-z]{11}):sha256:([0-9a-f]{64})")
+
+
+def format_token_hash(token: TokenCredentials) -> str:
+    """Return the value of `admin_token_hash` for a token."""
+    return f"{token.id}:sha256:{token.hash.hex()}"
+
+
+def _token_hash_problem(text: str) -> str | None:
+    """The message does not quote the value, which may be the token itself."""
+    if _TOKEN_HASH.fullmatch(text):
+        return None
+    return "expected ID:sha256:HASH, as `cluster init --gateway` writes it, and not a token"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +79,12 @@ class InitialSection:
         "Cap the size of the event log by removing the oldest events, even unread ones. 0 sets no"
         " cap. Later, use `cluster retention cap`.",
     )
+    admin_token_hash: str | None = setting(
+        string.checked(_token_hash_problem),
+        None,
+        f"The hash of a first token, from `cluster init --gateway`. It is named `{TOKEN_NAME}`, has"
+        " the role `admin`, and expires after 90 days. Later, use `cluster token`.",
+    )
 
 
 def is_new(connection: apsw.Connection) -> bool:
@@ -73,7 +97,12 @@ def is_new(connection: apsw.Connection) -> bool:
 
 
 def initialize(
-    apply: Apply, admins: Any, certificate_role: Any, max_age_ms: Any, max_bytes: Any
+    apply: Apply,
+    admins: Any,
+    certificate_role: Any,
+    max_age_ms: Any,
+    max_bytes: Any,
+    token_hash: Any = None,
 ) -> bool | Rejection:
     """Apply `cluster.initialize`, and return whether the settings were adopted."""
     if (
@@ -84,11 +113,21 @@ def initialize(
         or not (is_count(max_age_ms) and is_count(max_bytes))
     ):
         return malformed(f"{OPERATION}: expected names, a built-in role, an age and a size")
+    token = None
+    if token_hash is not None:
+        if apply.version < TOKEN_SINCE:
+            return malformed("admin_token_hash: all initial members must run release 0.4 or newer")
+        token = _TOKEN_HASH.fullmatch(token_hash) if isinstance(token_hash, str) else None
+        if token is None or TOKEN_NAME in admins:
+            return malformed(f"{OPERATION}: expected a token's hash, and no admin {TOKEN_NAME}")
     # The log does not have the events of the current entry yet. If there are any, the node retries.
     if apply.revision != log.last_revision(apply.connection) or not is_new(apply.connection):
         return False
     for name in admins:
         access.create(apply, name, None, None, (), (ADMIN,), 0)
+    if token is not None:
+        secret_hash = bytes.fromhex(token[2])
+        access.create(apply, TOKEN_NAME, token[1], secret_hash, (), (ADMIN,), TOKEN_LIFETIME_MS)
     access.set_certificate_role(apply, certificate_role)
     if max_age_ms:
         retention.set_rule(apply, ">", max_age_ms)

@@ -15,14 +15,14 @@ from cluster.config.address import PORT_MAX, Address, checked_address, ip_addres
 CA: Final = "ca"
 ADMIN: Final = "admin"
 CLIENT_PORT: Final = 7470
-PORTS: Final = 3  # client, peer and HTTP, in this order
+PORTS: Final = 3  # client, peer and HTTP, in this order; the gateway has the next one
 PORT_STEP: Final = 10  # between nodes that share a host
 NODES_MAX: Final = 9
 DATA_DIR: Final = "/var/lib/tremula"
 
 _CONFIGURATION: Final = """\
 # Node {name}. Relative paths start at the directory of this file.
-# All keys: docs/reference/configuration.md. Check changes with `cluster config check --files FILE`.
+# `cluster docs configuration` lists all keys. Check changes: `cluster config check --files FILE`.
 
 [node]
 name = "{name}"
@@ -41,6 +41,14 @@ ca = "ca.crt"
 certificate = "{name}.crt"
 key = "{name}.key"
 """
+_GATEWAY: Final = """
+# The HTTP API and the dashboard.
+[gateway]
+listen = {listen}
+hosts = {hosts}  # the names that clients may use, besides IP addresses
+certificate = "{name}.crt"
+key = "{name}.key"
+"""
 _INITIAL: Final = f"""
 # Applied once, when the cluster forms. Later, use `cluster token` and `cluster retention`.
 [initial]
@@ -56,14 +64,24 @@ class NodeAddress(NamedTuple):
 
     name: str
     client: Address
+    has_gateway: bool = False
 
     @property
     def peer(self) -> Address:
         return self.client._replace(port=self.client.port + 1)
 
-    def overlaps(self, other: Address) -> bool:
-        """Return whether a node with this client address would need one of this node's ports."""
-        return is_same_host(self.client, other) and abs(self.client.port - other.port) < PORTS
+    @property
+    def gateway_url(self) -> str | None:
+        address = self.client._replace(port=self.client.port + PORTS)
+        return f"https://{address}" if self.has_gateway else None
+
+    @property
+    def ports(self) -> range:
+        return range(self.client.port, self.client.port + PORTS + self.has_gateway)
+
+    def overlaps(self, other: NodeAddress) -> bool:
+        """Return whether the other node needs one of this node's ports."""
+        return is_same_host(self.client, other.client) and bool({*self.ports} & {*other.ports})
 
 
 def is_same_host(one: Address, other: Address) -> bool:
@@ -73,7 +91,9 @@ def is_same_host(one: Address, other: Address) -> bool:
     return str(canonical(one.host)) == str(canonical(other.host))
 
 
-def parse_nodes(texts: Iterable[str], existing: Sequence[NodeAddress] = ()) -> list[NodeAddress]:
+def parse_nodes(
+    texts: Iterable[str], existing: Sequence[NodeAddress], *, has_gateway: bool
+) -> list[NodeAddress]:
     """Parse lists of `NAME=HOST[:PORT]`, or raise ValueError."""
     nodes = [*existing]
     for item in (item for text in texts for item in text.split(",")):
@@ -88,7 +108,7 @@ def parse_nodes(texts: Iterable[str], existing: Sequence[NodeAddress] = ()) -> l
             raise ValueError(f"there is already a node {name}")
         if len(nodes) - len(existing) == NODES_MAX:
             raise ValueError(f"expected at most {NODES_MAX} nodes; most clusters have 3 or 5")
-        nodes.append(NodeAddress(name, _client_address(host, nodes)))
+        nodes.append(_assign_ports(name, host, nodes, has_gateway=has_gateway))
     for node in nodes:
         if node.client.is_loopback != nodes[0].client.is_loopback:
             raise ValueError(
@@ -98,23 +118,26 @@ def parse_nodes(texts: Iterable[str], existing: Sequence[NodeAddress] = ()) -> l
     return nodes[len(existing) :]
 
 
-def _client_address(text: str, others: Sequence[NodeAddress]) -> Address:
+def _assign_ports(
+    name: str, text: str, others: Sequence[NodeAddress], *, has_gateway: bool
+) -> NodeAddress:
     if ":" in text and not text.endswith("]") and ip_address(text) is None:
-        address = parse_address(text)
+        node = NodeAddress(name, parse_address(text), has_gateway)
     else:
-        address = checked_address(text, CLIENT_PORT)
-        while any(node.overlaps(address) for node in others):
-            address = address._replace(port=address.port + PORT_STEP)
+        node = NodeAddress(name, checked_address(text, CLIENT_PORT), has_gateway)
+        while any(map(node.overlaps, others)):
+            node = node._replace(client=node.client._replace(port=node.client.port + PORT_STEP))
+    address, count = node.client, len(node.ports)
     if address.is_unspecified:
         raise ValueError(f"others cannot connect to {address.host}: use the node's own address")
-    if address.port + PORTS - 1 > PORT_MAX:
-        raise ValueError(f"{address}: a node uses {PORTS} consecutive ports, up to {PORT_MAX}")
-    if clash := next((node for node in others if node.overlaps(address)), None):
+    if node.ports[-1] > PORT_MAX:
+        raise ValueError(f"{address}: a node uses {count} consecutive ports, up to {PORT_MAX}")
+    if clash := next(filter(node.overlaps, others), None):
         raise ValueError(
-            f"{address} is too close to {clash.client} of node {clash.name}: a node uses {PORTS}"
+            f"{address} is too close to {clash.client} of node {clash.name}: a node uses {count}"
             " consecutive ports"
         )
-    return address
+    return node
 
 
 def is_one_machine(nodes: Sequence[NodeAddress]) -> bool:
@@ -125,8 +148,18 @@ def is_one_machine(nodes: Sequence[NodeAddress]) -> bool:
     )
 
 
-def render_configuration(node: NodeAddress, nodes: Sequence[NodeAddress], *, joins: bool) -> str:
-    """Return the `node.toml` of `node`, which forms a cluster with the other nodes or joins it."""
+def render_configuration(
+    node: NodeAddress,
+    nodes: Sequence[NodeAddress],
+    hosts: Sequence[str],
+    *,
+    joins: bool,
+    token_hash: str | None = None,
+) -> str:
+    """Return the `node.toml` of `node`, which forms a cluster with the other nodes or joins it.
+
+    `hosts` are the further names in its certificate.
+    """
     others = [each for each in nodes if each != node]
     if joins:
         cluster = f"join = [{', '.join(_quoted(each.peer) for each in others)}]"
@@ -145,7 +178,20 @@ def render_configuration(node: NodeAddress, nodes: Sequence[NodeAddress], *, joi
     text = _CONFIGURATION.format(
         name=node.name, data_dir=data_dir, cluster=cluster, client=client, peer=peer, http=http
     )
-    return text if joins else text + _INITIAL
+    if node.has_gateway:
+        names = _gateway_hosts([node.client.host, *hosts])
+        listen = _quoted(Address(host, port + PORTS))
+        text += _GATEWAY.format(name=node.name, listen=listen, hosts=json.dumps(names))
+    if not joins:
+        text += _INITIAL
+    if token_hash is not None:
+        text += f'admin_token_hash = "{token_hash}"\n'
+    return text
+
+
+def _gateway_hosts(hosts: Iterable[str]) -> list[str]:
+    """Return the names as clients send them in the `Host` header."""
+    return [*dict.fromkeys(host.encode("idna").decode().lower() for host in hosts)]
 
 
 def _quoted(address: Address) -> str:

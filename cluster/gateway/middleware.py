@@ -123,7 +123,7 @@ class Middleware:
         host = (header(request, b"host") or "").rpartition(":")
         name = (host[0] if host[1] and host[2].isdigit() else "".join(host)).strip("[]").lower()
         if not self._settings.is_host(name):
-            detail = f'this API is not served under the name "{name}"'
+            detail = f'this API is not served under the name "{name}"; see hosts'
             return problems.problem(HTTPStatus.MISDIRECTED_REQUEST, detail)
         if request.scope.get("method") in SAFE_METHODS:
             return None

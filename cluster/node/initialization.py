@@ -30,7 +30,8 @@ async def initialize_cluster(
         if replica.core is not None and replica.core.leader is not None:
             limits = config.initial.retention_max_age_ms, config.initial.retention_max_bytes
             access = config.initial.admins, config.initial.certificate_role
-            result = await client.propose(OPERATION, (*access, *limits))
+            token = filter(None, [config.initial.admin_token_hash])  # older nodes take no nil
+            result = await client.propose(OPERATION, (*access, *limits, *token))
         if result is True:
             log.info("applied the [initial] settings")
         elif trio.current_time() >= warn_at:

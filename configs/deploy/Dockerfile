@@ -12,7 +12,10 @@ RUN apt-get update \
 FROM python AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
 COPY . /src
-RUN python3 -m venv /opt/tremula && /opt/tremula/bin/pip install --no-cache-dir '/src[etcd]'
+# What your hooks import, such as "httpx==0.28.1 psycopg[binary]==3.2.9".
+ARG HOOK_PACKAGES=""
+RUN set -f && python3 -m venv /opt/tremula \
+    && /opt/tremula/bin/pip install --no-cache-dir '/src[etcd]' $HOOK_PACKAGES
 
 FROM python
 RUN groupadd --gid 10001 tremula \
@@ -24,8 +27,8 @@ ENV PATH=/opt/tremula/bin:$PATH
 USER 10001:10001
 WORKDIR /var/lib/tremula
 VOLUME /var/lib/tremula
-# Clients, peers, and the probes and metrics.
-EXPOSE 7470 7471 7472
+# Clients, peers, the probes and metrics, and the HTTP API.
+EXPOSE 7470 7471 7472 7473
 HEALTHCHECK --interval=15s --timeout=15s --start-period=60s \
     CMD ["cluster", "node", "health", "--config", "/etc/tremula/node.toml"]
 ENTRYPOINT ["cluster"]

@@ -28,7 +28,12 @@ def test_set_up(site: Site) -> None:
     assert "has no rights of its own" in site.run(as_app, exit_code=1)
 
     site.run("cluster retention delete '>'")
+    site.run("cluster token revoke admin-token")
     site.stop("a")
     site.start("a")
     site.wait_until_ready("a")
     assert "30d" not in site.run("cluster retention list --endpoints 10.0.0.1:7470")
+    curl = "curl -s --cacert prod/admin/ca.crt --retry 60 --retry-delay 1 --retry-connrefused"
+    curl += " https://10.0.0.1:7473/api/v1/whoami"
+    assert "a token is required; send Authorization" in site.run(curl)
+    assert "revoked" in site.run(f'{curl} -H "Authorization: Bearer $(cat prod/admin/token)"')

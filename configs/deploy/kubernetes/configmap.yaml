@@ -1,5 +1,5 @@
-# One configuration for all pods. The StatefulSet sets node.name, tls.certificate and tls.key
-# through environment variables.
+# One configuration for all pods. The StatefulSet sets node.name, tls.certificate, tls.key and
+# initial.admin_token_hash through environment variables.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -24,6 +24,14 @@ data:
 
     [tls]
     ca = "/etc/tremula-tls/ca.crt"
+
+    # It uses the pod's certificate. List each further --host of `cluster init` here.
+    [gateway]
+    listen = "0.0.0.0:7473"
+    hosts = ["tremula-client", "*.tremula"]
+
+    [hooks]
+    directory = "/etc/tremula-hooks"
 
     [initial]
     admins = ["admin"]

@@ -13,6 +13,7 @@ spec:
     - { name: client, port: 7470 }
     - { name: peer, port: 7471 }
     - { name: http, port: 7472 }
+    - { name: gateway, port: 7473 }
 ---
 # Sends clients to ready pods.
 apiVersion: v1
@@ -24,3 +25,4 @@ spec:
     app.kubernetes.io/name: tremula
   ports:
     - { name: client, port: 7470 }
+    - { name: gateway, port: 7473 }

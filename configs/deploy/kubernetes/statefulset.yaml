@@ -1,4 +1,4 @@
-# It needs the Secret tremula-tls; docs/guides/deployment.md shows how to create it.
+# It needs the Secret tremula-tls; `cluster docs deployment` shows how to create it.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -48,10 +48,14 @@ spec:
               value: /etc/tremula-tls/$(TREMULA__NODE__NAME).crt
             - name: TREMULA__TLS__KEY
               value: /etc/tremula-tls/$(TREMULA__NODE__NAME).key
+            - name: TREMULA__INITIAL__ADMIN_TOKEN_HASH
+              valueFrom:
+                secretKeyRef: { name: tremula-tls, key: token-hash, optional: true }
           ports:
             - { name: client, containerPort: 7470 }
             - { name: peer, containerPort: 7471 }
             - { name: http, containerPort: 7472 }
+            - { name: gateway, containerPort: 7473 }
           # Only readiness depends on other pods, so a lost quorum causes no restarts.
           startupProbe:
             httpGet: { path: /livez, port: http, scheme: HTTPS }
@@ -78,6 +82,7 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/tremula, readOnly: true }
             - { name: tls, mountPath: /etc/tremula-tls, readOnly: true }
+            - { name: hooks, mountPath: /etc/tremula-hooks, readOnly: true }
             - { name: data, mountPath: /var/lib/tremula }
             - { name: tmp, mountPath: /tmp }
       volumes:
@@ -85,6 +90,8 @@ spec:
           configMap: { name: tremula }
         - name: tls
           secret: { secretName: tremula-tls, defaultMode: 0440 }
+        - name: hooks
+          configMap: { name: tremula-hooks, optional: true, defaultMode: 0555 }
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

@@ -20,6 +20,7 @@ import yaml
 from cluster.cli.configuration import missing_files
 from cluster.config import load
 from cluster.config.bounds import NodeLimits
+from cluster.config.gateway import settings_of
 from cluster.node.shutdown import seconds_max
 from tests.cluster.cli_node import run
 from tests.real.ports import free_port_numbers
@@ -92,13 +93,24 @@ def test_one_configuration_serves_all_pods(tmp_path: Path) -> None:
             .replace("/etc/tremula-tls", str(tmp_path / name))
             for each in CONTAINER["env"]
         }
+        variables["TREMULA__INITIAL__ADMIN_TOKEN_HASH"] = (
+            tmp_path / "admin/token-hash"
+        ).read_text()
+        variables["TREMULA__HOOKS__DIRECTORY"] = str(tmp_path / "admin")  # an empty ConfigMap
         config = load(file, {**variables, "TREMULA__TLS__CA": str(tmp_path / "ca/ca.crt")})
         written = load(tmp_path / name / "node.toml", {})
         for section in ("cluster", "listen", "initial"):
             assert getattr(config, section) == getattr(written, section)
-        assert [*missing_files(config)] == []
+        assert [*missing_files(config), *config.warnings] == []
+        gateway = settings_of(config.gateway, config.tls, config.limits.gateway)
+        assert (gateway.listen, gateway.certificate) == (
+            written.gateway.listen,
+            written.tls.certificate,
+        )
+        assert all(map(gateway.is_host, written.gateway.hosts))
         for port in CONTAINER["ports"]:
-            assert getattr(config.listen, port["name"]).port == port["containerPort"]
+            listen = getattr(config.listen, port["name"], gateway.listen)
+            assert listen.port == port["containerPort"]
 
 
 @pytest.mark.full
@@ -116,7 +128,7 @@ def test_compose_accepts_the_file() -> None:
     parsed = output_of("docker-compose", "-f", DEPLOY / "compose.yaml", "config")
     for service in yaml.safe_load(parsed)["services"].values():
         targets = [volume["target"] for volume in service["volumes"]]
-        assert targets == ["/etc/tremula", "/var/lib/tremula"]
+        assert targets == ["/etc/tremula", "/etc/tremula-hooks", "/var/lib/tremula"]
 
 
 @pytest.mark.full

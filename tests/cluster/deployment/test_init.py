@@ -10,6 +10,7 @@ import pytest
 
 from cluster.cli.configuration import missing_files
 from cluster.config import NodeConfig, load
+from cluster.config.gateway import settings_of
 from cluster.security.certs import read_info
 from tests.cluster.cli_node import run
 from tests.test_layers import ROOT
@@ -71,6 +72,7 @@ def test_hosts(tmp_path: Path, nodes: str, listen: str, peer: str, data_dir: str
         "--nodes ca=h", "--nodes Admin=h", "--nodes a=h,A=g", "--nodes a=0.0.0.0",
         "--nodes a=h:65534", "--nodes a=h:0", "--nodes a=h:7000,b=h:7002", "--nodes a=http://h",
         '--nodes a=h"', "--nodes a=10.0.0.256", "--nodes a=127.0.0.1,b=10.0.0.2",
+        "--nodes a=h:7000,b=h:7003 --gateway", "--nodes a=h:65533 --gateway",
         "--nodes a=h --host x/y", "--nodes a=h --add d=g", "--add d=g",
         "--nodes " + ",".join(f"n{number}=h" for number in range(10)),
     ],
@@ -121,3 +123,56 @@ def test_a_name_can_be_reused_once_its_directory_is_moved(tmp_path: Path) -> Non
     (tmp_path / "c").rename(tmp_path / "c.old")
     (node,) = run("init", "--add", "c=10.0.0.3", "--json", str(tmp_path)).json["nodes"]
     assert node["peer"] == "10.0.0.3:7471"
+
+
+@pytest.mark.parametrize(
+    ("nodes", "listen", "host"),
+    [
+        ("a=127.0.0.1,b=localhost", "localhost:7483", "localhost"),
+        ("a=fd00::1,b=fd00::2", "[fd00::2]:7473", "fd00::2"),
+        ("a=h:7000,b=H:7004", "0.0.0.0:7007", "h"),
+        ("a=a.example,b=bü.example", "0.0.0.0:7473", "xn--b-eha.example"),
+    ],
+)
+def test_the_gateway_has_tls_and_the_names_of_its_certificate(
+    tmp_path: Path, nodes: str, listen: str, host: str
+) -> None:
+    """This holds on loopback too."""
+    run("init", "--nodes", nodes, "--gateway", "--host", "*.lb.example", str(tmp_path))
+    config = config_of(tmp_path, "b")
+    assert config.gateway is not None
+    settings = settings_of(config.gateway, config.tls, config.limits.gateway)
+    assert (str(settings.listen), settings.certificate) == (listen, tmp_path / "b/b.crt")
+    names = host, "api.lb.example", "lb.example", "a.api.lb.example", "other.example"
+    assert [*filter(settings.is_host, names)] == [host, "api.lb.example"]
+
+
+def test_only_one_private_file_has_the_token(tmp_path: Path) -> None:
+    """It is not printed, not even if it is mistaken for the hash. Added nodes get a gateway."""
+    result = run("init", "--nodes", NODES, "--gateway", "--json", str(tmp_path))
+    file = Path(result.json["token_file"])
+    token = file.read_text().strip()
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert [path for path, data in contents(tmp_path).items() if token in str(data)] == [file]
+    added = run("init", "--add", "d=10.0.0.4", "--json", str(tmp_path)).json
+    assert (added["token_file"], added["nodes"][0]["gateway"]) == (None, "https://10.0.0.4:7473")
+    config = tmp_path / "a/node.toml"
+    config.write_text(config.read_text().replace(file.with_name("token-hash").read_text(), token))
+    refused = run("config", "check", str(config))
+    assert "admin_token_hash" in refused.out + refused.err
+    assert token not in result.out + result.err + refused.out + refused.err
+
+
+@pytest.mark.parametrize(
+    ("role", "note"),
+    [("none", "has no rights"), ("reader", "has the role reader"), ("admin", "holder an admin")],
+)
+@pytest.mark.parametrize("folder", [".", "ca"])
+def test_certs_issue_names_the_initial_role(
+    tmp_path: Path, role: str, note: str, folder: str
+) -> None:
+    """It reads the role from the configuration beside the CA."""
+    run("init", "--nodes", "a=h", str(tmp_path))
+    config = tmp_path / "a/node.toml"
+    config.write_text(config.read_text().replace('"none"', f'"{role}"'))
+    assert note in run("certs", "issue", "app", "--client", "--dir", str(tmp_path / folder)).err

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cluster.access import state as access
-from cluster.deployment.initial_settings import OPERATION
+from cluster.deployment.initial_settings import OPERATION, TOKEN_NAME
 from cluster.machine import operations
 from pubsub import retention
 from pubsub.events import SYSTEM_NODE_STARTED
@@ -15,6 +15,7 @@ from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 
 SETTINGS = (["admin"], "none", 1000, 4096)
+TOKEN_HASH = f"{'i' * 11}:sha256:{'ab' * 32}"
 
 
 def test_settings_apply_once_and_invalidate_earlier_rights() -> None:
@@ -43,6 +44,26 @@ def test_a_late_proposal_does_not_undo_the_operators_changes() -> None:
     assert driver.rows() == before
 
 
+def test_the_first_token_is_created_only_once() -> None:
+    """A revoked token stays revoked."""
+    driver = Driver()
+    assert driver.do(OPERATION, *SETTINGS, TOKEN_HASH) is True
+    row = access.find(driver.connection, TOKEN_NAME)
+    assert row is not None
+    assert (row.identity, row.secret_hash, row.roles) == ("i" * 11, b"\xab" * 32, ("admin",))
+    driver.do("token.revoke", TOKEN_NAME)
+    before = driver.rows()
+    assert driver.do(OPERATION, *SETTINGS, TOKEN_HASH) is False
+    assert driver.rows() == before
+
+
+def test_an_older_entry_version_refuses_the_token() -> None:
+    """Release 0.3 would not apply such an operation either."""
+    driver = Driver(version=10)
+    result = driver.do(OPERATION, *SETTINGS, TOKEN_HASH)
+    assert (result.code, access.rows(driver.connection)) == ("malformed", [])
+
+
 @pytest.mark.parametrize("is_trimmed", [False, True])
 def test_a_cluster_that_has_served_is_not_changed(is_trimmed: bool) -> None:
     """This holds even after retention has removed the events that show it."""
@@ -59,11 +80,14 @@ def test_a_cluster_that_has_served_is_not_changed(is_trimmed: bool) -> None:
 
 @pytest.mark.parametrize(
     ("position", "value"),
-    [(0, "admin"), (0, [1]), (0, ["a"] * 65), (1, "x"), (1, []), (2, -1), (3, None)],
-)
+    [
+        (0, "admin"), (0, [1]), (0, ["a"] * 65), (0, [TOKEN_NAME]), (1, "x"), (1, []), (2, -1),
+        (3, None), (4, 1), (4, TOKEN_HASH[1:]),
+    ],
+)  # fmt: skip
 def test_invalid_settings_have_no_effect(position: int, value: Any) -> None:
     """They do not prevent valid settings afterwards either."""
     driver = Driver()
-    arguments = [value if n == position else each for n, each in enumerate(SETTINGS)]
+    arguments = [value if n == position else each for n, each in enumerate((*SETTINGS, TOKEN_HASH))]
     assert isinstance(driver.do(OPERATION, *arguments), Rejection)
     assert driver.do(OPERATION, *SETTINGS) is True

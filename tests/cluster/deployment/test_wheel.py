@@ -54,20 +54,28 @@ def unprivileged(python: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_six_commands(folder: Path) -> None:
-    """The commands run as an unprivileged user, without waiting for each other."""
+    """The commands run as an unprivileged user, without waiting for each other. The HTTP API and
+    the manual then work too."""
     programs = install_wheel(folder)
     empty = folder / "empty"
     empty.mkdir()
     empty.chmod(0o777)
     network = f"127.{random.randrange(2, 255)}.{random.randrange(256)}"
     commands = [
-        f"cluster init --nodes a={network}.1,b={network}.2,c={network}.3 prod",
+        f"cluster init --nodes a={network}.1,b={network}.2,c={network}.3 --gateway prod",
         *(f"cluster node start --config prod/{name}/node.toml &" for name in "abc"),
         ". prod/admin/env && cluster backup create first.backup",
         "cluster backup verify first.backup",
     ]
     assert len(commands) == 6
-    script = "\n".join(("trap 'kill $(jobs -p); wait' EXIT", *commands))
+    curl = f"curl -sS --fail --cacert prod/admin/ca.crt --retry {TIMEOUT_S:.0f} --retry-delay 1"
+    curl += f" --retry-connrefused https://{network}.2:7473"
+    checks = [
+        f'{curl}/api/v1/whoami -H "Authorization: Bearer $(cat prod/admin/token)" > whoami',
+        f"{curl}/ui/docs/runbooks/node-down.md > runbook.html",
+        "cluster docs runbooks/node-down > runbook.md",
+    ]
+    script = "\n".join(("trap 'kill $(jobs -p); wait' EXIT", *commands, *checks))
     subprocess.run(
         ["bash", "-exc", script],
         cwd=empty,
@@ -76,3 +84,6 @@ def test_six_commands(folder: Path) -> None:
         **unprivileged(programs / "python"),
     )
     assert len([*empty.glob("prod/*/data/state.db")]) == 3
+    assert "token:admin-token" in (empty / "whoami").read_text()
+    assert ">A node is down</h1>" in (empty / "runbook.html").read_text()
+    assert (empty / "runbook.md").read_text() == (ROOT / "docs/runbooks/node-down.md").read_text()
