@@ -35,7 +35,7 @@ IO_MODULES = {
     "cluster/config": "validate",
     "cluster/erasure": "purge",
     "cluster/etcd": "declaration",
-    "cluster/deployment": "systemd",
+    "cluster/deployment": "files systemd",
     "cluster/forwarding": "handler",
     "cluster/jobs": "findings node_worker waiting",
     "cluster/locks": "waiting",
