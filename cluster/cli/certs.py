@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from pathlib import Path
+from shlex import quote
 from typing import Annotated, Any
 
 import typer
@@ -15,6 +16,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, client_command, run_command
 from cluster.cli.times import show_time
 from cluster.config import parse_address
+from cluster.deployment.files import read_certificate_role
 from cluster.errors import TremulaError, UnknownRequest
 from cluster.security import rotation
 from cluster.security.ca_directory import CaDirectory, CertificateFile, find_ca
@@ -105,14 +107,24 @@ def _issue(
         hosts = tuple(_hosts(host or ()))
         _show(out, issue(find_ca(directory), name, kind=kind, hosts=hosts, days=days, now=now))
         if client:
-            out.note(
-                "This certificate alone makes its holder an admin, unless the cluster has another"
-                " default role.\n`cluster certs default-role` shows that role, and `cluster certs"
-                " default-role none` turns it off.",
-                style="yellow",
-            )
+            _note_rights(out, name, read_certificate_role(find_ca(directory).resolve().parent))
 
     run_command(out, run)
+
+
+def _note_rights(out: Output, name: str, initial_role: str | None) -> None:
+    """Say what a new client certificate may do. Only the running cluster knows for certain."""
+    if initial_role in (None, "admin"):
+        out.note(
+            "This certificate alone makes its holder an admin, unless the cluster has another"
+            " default role.\n`cluster certs default-role` shows that role, and `cluster certs"
+            " default-role none` turns it off.",
+            style="yellow",
+        )
+    else:
+        rights = "no rights" if initial_role == "none" else f"the role {initial_role}"
+        out.note(f"This certificate has {rights}, unless `cluster certs default-role` was changed.")
+    out.note(f"next: cluster token create {quote(name)} --for-certificate --role ROLE")
 
 
 def _renew(

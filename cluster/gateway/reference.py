@@ -80,7 +80,9 @@ def page() -> bytes:
 <p>To run the examples, set the address in your shell. Replace words in capitals, such as REVISION,
 with values from earlier responses.</p>
 <pre>api=http://127.0.0.1:7473{PREFIX}</pre>
-<p>Once the cluster has tokens, each request needs one:</p>
+<p>Each request needs a token, unless the gateway is reachable only from its own machine and
+<a href="{at}docs/guides/access.md">access control</a> is off. With HTTPS and the cluster's own CA,
+also pass <code>--cacert ca.crt</code>.</p>
 <pre>curl -H "Authorization: Bearer $TREMULA_TOKEN" $api/whoami</pre>
 <p>The same reference is available as <a href="openapi.json">openapi.json</a>.</p>
 </section>

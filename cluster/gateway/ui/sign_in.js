@@ -71,7 +71,11 @@ export function showSignIn(container, reason, onSignedIn) {
             "The token is kept until you close this tab.",
           ),
         ),
-        h("p", { class: "quiet" }, "An administrator can create one:"),
+        h(
+          "p",
+          { class: "quiet" },
+          "cluster init --gateway writes the first one to admin/token. An administrator can create another:",
+        ),
         commandLine(command("token", "create", "me", "--role", "reader")),
       ),
     );
