@@ -224,6 +224,8 @@ class Admission:
             return Unauthorized(
                 f'the certificate "{credentials.certificate}" has no rights of its own: add a token'
             )
+        if credentials.has_proxy_certificate:  # its caller cannot present a certificate
+            return Unauthorized("a token is required; send Authorization: Bearer TOKEN")
         if self._certificate_required:
             return Unauthorized("a client certificate or a token is required")
         return Unauthorized("a token is required")
