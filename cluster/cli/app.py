@@ -60,6 +60,7 @@ class _Commands(LazyGroup):
         "role": ("tokens", "Manage roles, which are named sets of grants."),
         "certs": ("certs", "Create, renew and revoke TLS certificates."),
         "doctor": ("doctor", "Diagnose problems with the installation and the cluster."),
+        "docs": ("docs", "Print a runbook or another page of the manual."),
         "support-bundle": ("support_bundle", "Collect diagnostics of all nodes, without secrets."),
         "bench": ("bench", "Measure throughput and latency."),
     }

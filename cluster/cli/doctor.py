@@ -24,6 +24,7 @@ from cluster.diagnosis import (
 )
 from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
+from cluster.manual import command_for
 from cluster.node.installation import conflicts
 from cluster.private_files import permission_findings
 from cluster.runbooks import describe_finding, find_runbook
@@ -105,7 +106,7 @@ def _scan(endpoint: str, response: Any) -> Finding:
 def _show(out: Output, findings: list[Finding]) -> None:
     styles = {"ok": "green", "warning": "yellow", "problem": "red"}
     for finding in findings:
-        runbook = "" if finding.level == "ok" else f"Runbook: {find_runbook(finding)}"
+        runbook = "" if finding.level == "ok" else f"Runbook: {command_for(find_runbook(finding))}"
         lines = filter(None, (f"{finding.check}: {finding.detail}", finding.remedy, runbook))
         text = f"\n{'':10}".join(lines)
         out.coloured(f"{finding.level:<8}  ", styles[finding.level], text)

@@ -6,6 +6,7 @@ strings as HTML, so user data stays text even if a screen has a bug.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from functools import cache
 from importlib.resources import files
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from cluster import manual
 from cluster.gateway.preconditions import conditional
 
 DASHBOARD_PATH: Final = "/ui/"
@@ -47,7 +49,11 @@ class Page(NamedTuple):
 
 async def serve(request: Request) -> Response:
     """`GET /ui/...`."""
-    page = pages().get(request.path_params["name"] or "index.html")
+    path = request.path_params["name"] or "index.html"
+    page = pages().get(path)
+    name = path.removeprefix("docs/").removesuffix(".md")
+    if path == f"docs/{name}.md" and name in manual.pages():
+        page = await asyncio.to_thread(_manual_page, name)
     if page is None:
         return Response("There is no such page.", 404, HEADERS, "text/plain")
     headers = {**HEADERS, "ETag": page.etag}
@@ -70,7 +76,16 @@ def pages() -> dict[str, Page]:
             if each.is_dir():
                 folders.append((f"{head}{each.name}/", each))
             elif kind := TYPES.get(each.name[each.name.rfind(".") :]):
-                content = each.read_bytes()
-                etag = f'"{hashlib.sha256(content).hexdigest()[:24]}"'
-                found[head + each.name] = Page(content, kind, etag)
+                found[head + each.name] = _page(each.read_bytes(), kind)
     return found
+
+
+@cache
+def _manual_page(name: str) -> Page:
+    from cluster.gateway.manual import render  # slow to import
+
+    return _page(render(name), TYPES[".html"])
+
+
+def _page(content: bytes, kind: str) -> Page:
+    return Page(content, kind, f'"{hashlib.sha256(content).hexdigest()[:24]}"')

@@ -18,7 +18,7 @@ def test_distribution_has_its_name_packages_and_two_commands() -> None:
     """The distribution includes all packages, and both commands have the same entry point."""
     assert PROJECT["project"]["name"] == DISTRIBUTION
     wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
-    assert tuple(wheel["packages"]) == PACKAGES
+    assert wheel["only-include"] == [*PACKAGES, "docs"]
     scripts = PROJECT["project"]["scripts"]
     assert set(scripts) == {"cluster", "tremula"}
     assert len(set(scripts.values())) == 1

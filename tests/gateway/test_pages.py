@@ -11,6 +11,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 
+from cluster import manual
 from cluster.gateway import openapi, pages, reference
 from cluster.gateway.routes import ROUTES
 
@@ -71,4 +72,4 @@ def test_the_reference_has_every_route() -> None:
     for link in re.findall(r'href="#([^"]+)"', text):
         assert f'id="{link}"' in text
     for file in re.findall(r'(?:href|src)="\.\./\.\./ui/([^"]+)"', text):
-        assert file in pages.pages()
+        assert file in pages.pages() or manual.find_page(file)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import ast
 import re
 from pathlib import Path
+from urllib.parse import urldefrag, urljoin
 
 import pytest
 
-from cluster import runbooks
+from cluster import manual, runbooks
 from cluster.findings import Finding
+from cluster.gateway.manual import render
+from tests.cluster.cli_node import run
 from tests.runbooks.runbook import RUNBOOKS, matches, read_steps
 
 ROOT = Path(__file__).parents[2]
@@ -24,6 +27,28 @@ def test_every_check_has_a_runbook() -> None:
     assert checks - runbooks.RUNBOOKS.keys() == set()
     paths = {*runbooks.RUNBOOKS.values(), runbooks.INDEX}
     assert [path for path in paths if not (ROOT / path).is_file()] == []
+
+
+def test_advice_names_pages_that_the_command_prints() -> None:
+    """No message sends the user to a file of the repository."""
+    files = [*(ROOT / "cluster").rglob("*.py"), *(ROOT / "configs").rglob("*.y*ml")]
+    source = "".join(path.read_text() for path in files)
+    assert not re.findall(r'"[^"\n]*(?:[Ss]ee|Runbook:) docs/\S+\.md\.?"\n', source)
+    names = set(re.findall(r"cluster docs ([a-z][\w/-]+)", source))
+    assert len(names) > 10
+    for name in (*names, runbooks.INDEX):
+        assert run("docs", name).out.startswith("# "), name
+    assert [run("docs", name).code for name in ("../pyproject.toml", "runbooks", "")] == [2, 2, 2]
+
+
+@pytest.mark.slow
+def test_links_of_the_served_manual_resolve() -> None:
+    """Each leads to a page and to one of its headings."""
+    served = {f"/{name}.md": render(name).decode() for name in manual.pages()}
+    for path, html in served.items():
+        for link in re.findall(r'<a href="([^":]+)"', html.partition("<main")[2]):
+            target, anchor = urldefrag(urljoin(path, link))
+            assert f' id="{anchor or "content"}"' in served[target], (path, link)
 
 
 def test_a_check_of_a_newer_node_refers_to_the_index() -> None:

@@ -15,6 +15,7 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
+from cluster import manual
 from cluster.node.metrics.registry import SAMPLED
 from tests.cluster.cli_node import running_node
 
@@ -111,7 +112,8 @@ def test_an_alert_says_what_to_do() -> None:
     for rule in RULES:
         assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}, rule["alert"]
         assert rule["labels"]["severity"] in ("page", "ticket")
-        assert set(rule["annotations"]) == {"summary", "description"}
+        assert set(rule["annotations"]) == {"summary", "description", "runbook"}
+        assert rule["annotations"]["runbook"].removeprefix("cluster docs ") in manual.pages()
         assert re.fullmatch(r"\d+[smh]", rule.get("for", "1m")), rule["alert"]
         kept = re.findall(r"by \(([^)]*)\)", rule["expr"])
         annotated = set(re.findall(r"\$labels\.(\w+)", json.dumps(rule["annotations"])))
