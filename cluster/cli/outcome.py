@@ -129,29 +129,30 @@ def _hint(error: TremulaError) -> str:
     if isinstance(error, Unreachable):
         return (
             "Is a node running there? `cluster dev` starts a cluster on this machine. "
-            "If the node uses TLS, pass --ca (TREMULA_CA); see docs/guides/tls.md."
+            "If the node uses TLS, pass --ca (TREMULA_CA), --certificate and --key-file, even with"
+            " a token; see `cluster docs tls`."
         )
     if isinstance(error, (NoLeader, NoMajority)):
         return "A majority of the voters must be running. `cluster doctor` says what to do."
     if isinstance(error, Unauthorized):
         return (
-            "Authenticate with --token-file (or TREMULA_TOKEN), or with --ca, --certificate and "
-            "--key-file. On a node's machine, use DATA_DIR/operator-token."
+            "Authenticate with --token-file (or TREMULA_TOKEN), or with a --certificate that has "
+            "rights. On a node's machine, use DATA_DIR/operator-token."
         )
     if isinstance(error, Forbidden):
         return (
             "An administrator can grant it. `cluster token change NAME --grant ...` replaces all "
             "of a token's grants, so repeat those in `cluster token show NAME`. "
-            "See docs/guides/access.md."
+            "See `cluster docs access`."
         )
     if isinstance(error, QuotaExceeded):
-        return "An administrator can raise it. See docs/runbooks/quota-exceeded.md."
+        return "An administrator can raise it. See `cluster docs quota-exceeded`."
     if isinstance(error, DiskFull):
-        return "`cluster usage` shows what takes the space. See docs/runbooks/disk-full.md."
+        return "`cluster usage` shows what takes the space. See `cluster docs disk-full`."
     if isinstance(error, OutcomeUnknown):
         return "The request may have been applied. Check before you retry it."
     if isinstance(error, LimitExceeded):
-        return "docs/reference/limits.md says which limits can be raised."
+        return "`cluster docs limits` says which limits can be raised."
     if isinstance(error, UnknownRequest):
         return "The node may be older than this command: `cluster status` shows versions."
     if isinstance(error, Rejected):
