@@ -241,7 +241,10 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
         text = f"further webhooks with dead letters: {more}"
         yield Finding("handlers", "warning", text, "cluster webhook list")
     count = sum(not row.get("on_demand") for row in rows) + settings.get("webhooks_on_demand", 0)
-    if count and not settings["load_problems"] and not any(row["problem"] for row in rows):
+    if failing := settings.get("webhooks_failing"):
+        text = f"the deliveries of {count_of(failing, 'webhook')} keep failing"
+        yield Finding("handlers", "warning", text, "cluster webhook list")
+    elif count and not settings["load_problems"] and not any(row["problem"] for row in rows):
         yield Finding("handlers", "ok", f"{count_of(count, 'handler')}, none with a problem")
 
 

@@ -79,7 +79,9 @@ class Consumer:
         if prefetch is not None and not (isinstance(prefetch, int) and prefetch >= 1):
             raise Malformed(f"prefetch: expected a positive integer, got {prefetch!r}")
         self.group = group
-        self.member = member or f"client-{requesting.random.getrandbits(48):012x}"
+        self.member = member or (
+            f"client-{requesting.random.getrandbits(48):012x}{requesting.dispatcher.member_suffix}"
+        )
         self.lost = 0  # how often the session was lost
         # the error that ended the program's block, if known
         self.ended_by: BaseException | None = None

@@ -74,6 +74,7 @@ class Dispatcher:
         self.options = options
         self.link: Link | None = None
         self.problem = ""  # the error that closed the client
+        self.member_suffix = ""  # of generated member names
         self._connector = connector
         self._closed = False
         self._depth = forks.depth()

@@ -4,7 +4,7 @@ schedules, rules and tokens."""
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, Final
 
 import apsw
 
@@ -12,6 +12,7 @@ from cluster.access import quota_table, token_listing
 from cluster.access import state as access_state
 from cluster.errors import Rejected
 from cluster.server.context import ReadContext
+from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import capture
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
@@ -19,10 +20,13 @@ from pubsub import groups, retention
 from pubsub.consumer_groups import dead_letters, replays
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
+from pubsub.jobs import tables as job_tables
 from pubsub.limits import GROUPS_MAX, READ_ROWS_MAX
 from pubsub.publishing import delayed
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean
+
+PREVIEW_CHARACTERS_MAX: Final = 200
 
 
 def topics(context: ReadContext, after: str | None, limit: int | None) -> object:
@@ -110,7 +114,20 @@ def jobs(
     found = listing.listing(connection, queue, filters or {}, after or 0, page_size(limit))
     if isinstance(found, Rejection):
         raise Rejected.of(found)
-    return found
+    return [{**job, "payload_preview": _payload_preview(connection, job)} for job in found]
+
+
+def _payload_preview(connection: apsw.Connection, job: dict[str, Any]) -> str | None:
+    """Return the start of a payload, unless it is large, binary, or an event with other grants."""
+    if job["size_bytes"] >= job_tables.SUMMARIZED_FROM_BYTES:
+        return None
+    content = job_tables.content_of(connection, job["id"])
+    if content.content_type == EVENT_TYPE:
+        return None
+    try:
+        return content.payload.decode()[:PREVIEW_CHARACTERS_MAX]
+    except UnicodeDecodeError:
+        return None
 
 
 def job_ids(

@@ -94,6 +94,7 @@ def webhook_details(
         "disabled_reason": None if registration is None else registration.disabled_reason,
         **abandoned.describe(connection, webhook.id),
         "dead_letters": 0 if group is None else group.dead_held,
+        "failures": attempt_log.count_failures(connection, webhook.id),
         "last": last[0] if last else None,
         "created_ms": webhook.created_ms,
         "actor": webhook.actor,

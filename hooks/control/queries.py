@@ -21,6 +21,7 @@ from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from hooks.webhooks import state as webhook_state
+from hooks.webhooks.failure_state import count_failing
 from pubsub import groups, history
 from pubsub.consumer_groups import sleeping
 from pubsub.rejection import Rejection
@@ -140,6 +141,7 @@ def cluster_settings(service: HookService) -> dict[str, Any]:
         "load_problems": [item._asdict() for item in registrations.load_problems(connection)],
         "webhooks_on_demand": sleeping.count(connection),
         "webhooks_with_dead_letters": len(sleeping.with_dead_letters(connection)),
+        "webhooks_failing": count_failing(connection),
     }
 
 

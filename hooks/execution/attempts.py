@@ -20,7 +20,7 @@ from hooks.execution.attempt import (
     keep_tail,
 )
 from hooks.execution.history import History
-from hooks.execution.partition import Item
+from hooks.execution.partition import Item, State
 from hooks.execution.runner import Runner, Tasks
 from hooks.execution.slots import Slots
 from hooks.execution.start_queue import Blocked
@@ -29,6 +29,7 @@ from hooks.jobs.submission import submission
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
 from hooks.tracing import Span
+from hooks.webhooks.attempt_log import NEXT_RETRY
 from hooks.webhooks.failure_reports import FailureReporter
 from hooks.webhooks.stored_settings import StoredWebhookSettings
 from pubsub.consumer_groups.failures import Failure, with_failure
@@ -163,9 +164,11 @@ class Attempts:
                 self.failure_reporter.record(attempt.handler, outcome)
             if isinstance(outcome, Failed) and port.has_jobs:
                 self._record_failure(items, attempt, outcome, started_ms, now_ms)
-            if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
-                _record_delivery(items[-1], attempt, outcome, wall_ms, took_ms)
             work.end(items, outcome, now_ms, port.random(), took_ms)
+            if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
+                is_retried = items[0].state is State.WAITING
+                retry_ms = wall_ms + items[0].due_ms - started_ms if is_retried else None
+                _record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
         if isinstance(outcome, Failed):
             port.log.warning(
                 "attempt failed",
@@ -234,15 +237,18 @@ def _outside_pattern(attempt: Attempt) -> Failed | None:
 
 
 def _record_delivery(
-    item: Item, attempt: Attempt, outcome: Outcome, wall_ms: int, took_ms: int
+    item: Item, attempt: Attempt, outcome: Outcome, wall_ms: int, took_ms: int, retry_ms: int | None
 ) -> None:
     """Queue a record of a webhook request, for a checkpoint to store in the cluster."""
     record = item.partition.attempt_records
     if isinstance(outcome, Postponed) or len(record) >= DELIVERIES_KEPT_MAX:
         return
     details, response_body = outcome.exchange or ({}, None)
+    details = {**details, "topic": attempt.delivery.topic}
     if isinstance(outcome, Failed):
-        details = {**details, "error": keep_tail(outcome.error, _ERROR_BYTES)}
+        details["error"] = keep_tail(outcome.error, _ERROR_BYTES)
+    if retry_ms is not None:
+        details[NEXT_RETRY] = retry_ms
     revision = attempt.delivery.event.revision
     size = _RECORD_OVERHEAD_BYTES + len(repr(details)) + len(response_body or b"")
     record.append((size, [revision, attempt.number, wall_ms, took_ms, details, response_body]))

@@ -16,6 +16,7 @@ from hooks.limits import HookLimits
 from pubsub.events import ERASED_TEXT
 
 IDLE_HANDLERS_MAX: Final = 200
+RECENT_S: Final = 60
 DONE: Final = "done"
 CANCELLED: Final = "cancelled"  # stopped because its partition or the session was lost
 POSTPONED: Final = "not_yet"  # the job was postponed
@@ -55,6 +56,7 @@ class History:
         self._metrics: dict[str, HandlerMetrics] = {}
         self._idle: dict[str, None] = {}  # handlers without a lane, the most recent last
         self.failed_attempts = 0  # of all handlers together, without jobs
+        self._failures: deque[list[int]] = deque(maxlen=RECENT_S + 1)  # [second, count] of those
         self.erased_to = 0  # events up to this revision may have been erased since they were read
 
     def metrics_of(self, handler: str) -> HandlerMetrics:
@@ -79,7 +81,7 @@ class History:
         if isinstance(outcome, Postponed):
             kind = POSTPONED
         if failed is not None and attempt.handler.queue is None:
-            self.failed_attempts += 1
+            self._count_failure(started_ms + duration_ms)
         past = self._past.get(attempt.handler.name)
         if past is None:
             past = self._past[attempt.handler.name] = deque(maxlen=limits.history_attempts_max)
@@ -95,6 +97,18 @@ class History:
             )
         )
 
+    def recent_failures(self, wall_ms: int) -> int:
+        """Return how many of `failed_attempts` ended in the last RECENT_S seconds."""
+        now_s = wall_ms // 1000
+        return sum(count for second, count in self._failures if abs(now_s - second) <= RECENT_S)
+
+    def _count_failure(self, wall_ms: int) -> None:
+        self.failed_attempts += 1
+        # Attempts end in order, but their times are rounded separately.
+        if not self._failures or wall_ms // 1000 - self._failures[-1][0] not in (0, -1):
+            self._failures.append([wall_ms // 1000, 0])
+        self._failures[-1][1] += 1
+
     def record_refused(self, handler: str, revision: int, reason: str) -> None:
         """Record that the cluster rejected the effects of the latest attempt for an event."""
         past = self._past.get(handler, deque())
@@ -103,6 +117,7 @@ class History:
                 if past[index].outcome == DONE:
                     error = keep_tail(reason, self._limits.error_bytes_max)
                     past[index] = replace(past[index], outcome=EFFECTS_REFUSED, error=error)
+                    self._count_failure(past[index].started_ms + past[index].duration_ms)
                 return
 
     def record_coalesced(self, handler: str, revision: int, newer: int) -> None:

@@ -10,6 +10,7 @@ Pure code that never raises for bad input.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -28,6 +29,8 @@ from pubsub.limits import INTEGER_MAX
 SINCE: Final = 9
 """The first entry version in which checkpoints carry attempts."""
 ROW_ITEMS: Final = 9  # the length of a partition's checkpoint row without attempts
+NEXT_RETRY: Final = "next_retry_ms"  # in the details of an attempt
+FAILURES_COUNTED_MAX: Final = 100  # each costs a row, for every webhook of a list
 _DETAILS_DEPTH: Final = 2  # a map, and the headers in it
 
 SCHEMA: Final = """
@@ -115,7 +118,18 @@ def page(
         (handler, before or (1 << 62), now_ms - DELIVERIES_AGE_MS_MAX, limit),
     )
     names = ("number", "revision", "attempt", "started_ms", "duration_ms")
-    return [{**dict(zip(names, row, strict=False)), **msgpack.unpackb(row[5])} for row in rows]
+    found = [{**dict(zip(names, row, strict=False)), **msgpack.unpackb(row[5])} for row in rows]
+    for each in found:
+        if NEXT_RETRY in each and _was_retried(connection, handler, each):
+            del each[NEXT_RETRY]
+    return found
+
+
+def count_failures(connection: apsw.Connection, handler: str) -> int:
+    """Return how many attempts have failed since the last that succeeded."""
+    query = "SELECT facts FROM deliveries WHERE handler = ? ORDER BY number DESC LIMIT ?"
+    rows: Iterable[Any] = connection.execute(query, (handler, FAILURES_COUNTED_MAX))
+    return len([*takewhile(lambda row: "error" in msgpack.unpackb(row[0]), rows)])
 
 
 def find(connection: apsw.Connection, handler: str, number: int) -> dict[str, Any] | None:
@@ -131,6 +145,14 @@ def answer(connection: apsw.Connection, handler: str, number: int) -> bytes | No
         (handler, number),
     ).fetchone()
     return None if row is None else bytes(row[0])
+
+
+def _was_retried(connection: apsw.Connection, handler: str, attempt: dict[str, Any]) -> bool:
+    query = (
+        "SELECT max(number) FROM deliveries INDEXED BY deliveries_once"
+        " WHERE handler = ? AND revision = ?"
+    )
+    return bool(connection.execute(query, (handler, attempt["revision"])).get > attempt["number"])
 
 
 def _is_list(value: Any) -> bool:

@@ -95,3 +95,11 @@ def is_failing(connection: apsw.Connection, handler: str) -> bool:
     """Return whether the handler has a reported failure since its last success."""
     found = connection.execute("SELECT 1 FROM failing_handlers WHERE name = ?", (handler,))
     return found.fetchone() is not None
+
+
+def count_failing(connection: apsw.Connection) -> int:
+    """Return how many enabled webhooks have a reported failure since their last success."""
+    query = (
+        "SELECT count(*) FROM failing_handlers JOIN hooks USING(name) WHERE enabled AND NOT removed"
+    )
+    return int(connection.execute(query).get)

@@ -12,6 +12,7 @@ from trio.to_thread import run_sync as in_thread
 from tests.gateway.browser import Page
 from tests.gateway.dashboard import Dashboard
 from tests.gateway.gateways import gateway_process, running_gateway
+from tests.hooks.receiver import responding, running_receiver
 from tests.real.ports import free_port_numbers
 from tests.real.processes import RealCluster
 
@@ -98,6 +99,9 @@ def jobs(dashboard: Dashboard) -> None:
     dashboard.open_screen(f"jobs?queue=mail&job={job}", "Attempt 1 failed")
     assert page.text().count(MARKUP) == 2
     dashboard.open_screen("jobs?queue=mail&state=dead", "cluster job list mail --state dead")
+    page.wait_for(MARKUP)  # the start of the payload
+    api("POST", "/queues/mail/fetch", {"member": "w2@web-7", "wait": 0})
+    page.wait_for("w2\tweb-7")
     page.click("Retry 1 dead job …")
     page.click("Start now")
     page.wait_for("1 job may start now")
@@ -252,3 +256,42 @@ def test_a_lease_is_found_from_its_key_and_revoked(dashboard: Dashboard) -> None
     page.click("Revoke")
     page.wait_for("This lease has expired or was revoked.")
     page.wait_for("No leases.")
+
+
+@pytest.mark.slow
+def test_failures_from_before_the_page_opened_are_shown(dashboard: Dashboard) -> None:
+    """A webhook with attempts left has no dead letters, but is not shown as free of failures."""
+    page, api = dashboard.page, dashboard.api
+    with running_receiver(responding(500)) as receiver:
+        definition = {"url": receiver.url, "pattern": "shop.>", "retry_pauses": ["1100ms", "1h"]}
+        api("POST", "/webhooks", {"definition": definition, "options": {"name": "shop"}})
+        api("POST", "/topics/shop.paid", b"{}")
+        page.wait_until(lambda: api("GET", "/webhooks/ep_shop").json["failures"] == 2)
+    dashboard.open_screen("overview", "2 in 1 min")
+    page.wait_for("the deliveries of 1 webhook keep failing")
+    second, first = api("GET", "/webhooks/ep_shop/deliveries").json
+    assert 3_600_000 <= second["next_retry_ms"] - second["started_ms"] < 2 * 3_600_000
+    assert "next_retry_ms" not in first
+    dashboard.open_screen("webhooks?webhook=ep_shop", "failed in a row\n2\nnext retry\nin 1 h")
+    assert page.text().count("shop.paid") == 2
+    dashboard.open_screen("overview", "Open the runbook")
+    page.click("Open the runbook")
+    page.wait_for("Next step")
+
+
+@pytest.mark.slow
+def test_an_edit_changes_only_the_headers_that_were_edited(dashboard: Dashboard) -> None:
+    """Changes that others make while the dialog is open are kept."""
+    page, api = dashboard.page, dashboard.api
+    headers = {"X-Kept": "1", "X-Mine": "1", "X-Theirs": "1"}
+    definition = {"url": "http://127.0.0.1:1/", "pattern": "shop.>", "headers": headers}
+    api("POST", "/webhooks", {"definition": definition, "options": {"name": "shop"}})
+    dashboard.open_screen("webhooks?webhook=ep_shop", "Deliveries")
+    page.click("Edit …")
+    page.fill("Headers", "X-Kept: 1\nX-Theirs: 1\nX-New: 2")
+    for theirs in (None, {"X-Kept": "1", "X-Mine": "1", "X-Added": "3"}):
+        api("PUT", "/webhooks/ep_shop", {"definition": {"headers": theirs}})
+    page.click("Save")
+    page.wait_for("ep_shop is saved.")
+    saved = api("GET", "/webhooks/ep_shop").json["definition"]["headers"]
+    assert saved == {"X-Kept": "1", "X-Added": "3", "X-New": "2"}

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from hooks.jobs.submission import EVENT_TYPE
 from tests.gateway.live import live_gateway
 from tests.gateway.test_api import Api
 from tests.hooks.receiver import responding, running_receiver
@@ -67,4 +68,24 @@ def test_totals_add_up_groups_and_queues(api: Api) -> None:
     ]
     api("POST", "/queues/mail/settle", {"member": "w", "answers": answers})
     added = {name: value - before[name] for name, value in api("GET", "/totals").json.items()}
-    assert added == {"lag": 5, "jobs_waiting": 2, "dead_letters": 1, "failures": 1}
+    assert added == {
+        "lag": 5,
+        "jobs_waiting": 2,
+        "dead_letters": 1,
+        "failures": 1,
+        "recent_failures": 1,
+    }
+
+
+def test_listed_jobs_have_the_start_of_a_textual_payload(api: Api) -> None:
+    """The event in a handler's job needs other grants, so it is left out."""
+    jobs = [
+        {"payload": "é" * 300},
+        {"payload": "x" * 20_000},
+        {"payload": "/w==", "payload_encoding": "base64"},
+        {"payload": "secret", "content_type": EVENT_TYPE},
+    ]
+    for job in jobs:
+        assert api("POST", "/queues/previews/jobs", {"name": "n", **job}).status == 201
+    listed = api("GET", "/queues/previews/jobs").json
+    assert [job["payload_preview"] for job in listed] == ["é" * 200, None, None, None]

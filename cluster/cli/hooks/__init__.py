@@ -39,6 +39,7 @@ RARE_COLUMNS = (
     "skipped", "filtered", "filter_failures", "coalesced", "throttled", "rate_limited",
     "held_by_after", "breaker_opened", "crashes", "effects_refused", "compacted",
 )  # fmt: skip
+OTHER_FAILURES = ("timeouts", "crashes", "effects_refused")
 METRICS_COLUMNS = (
     "handler", "completed", "dead_letters_held", "lag", "attempts", "succeeded", "failures",
     "timeouts", "retries", "in_flight", "average_ms",
@@ -154,12 +155,22 @@ async def _metrics(
     handlers = sum_metrics(reached)
     rare = [name for name in RARE_COLUMNS if any(handler[name] for handler in handlers)]
     columns = (*METRICS_COLUMNS, *rare)
+    # These are not part of `failures`, which must not be the only one that fits on a terminal.
+    failed = [name for name in OTHER_FAILURES if any(handler[name] for handler in handlers)]
     cli.out.show(
         {"handlers": handlers, "nodes_asked": len(responses), "nodes_answered": len(reached)},
         lambda: cli.out.table(
             columns,
             _rows(handlers, columns),
-            first=("handler", "completed", "lag", "dead_letters_held", "failures", "average_ms"),
+            first=(
+                "handler",
+                "completed",
+                "lag",
+                "failures",
+                *failed,
+                "dead_letters_held",
+                "average_ms",
+            ),
             wide=wide,
         ),
     )

@@ -4,7 +4,9 @@ import { Problem, get, path } from "./api.js";
 import { badge, definitionList, errorAlert, errorText, table } from "./components.js";
 import { h } from "./dom.js";
 import { firstMissing, principal } from "./identity.js";
-import { count, duration, formatTime, number, prettyJson, size } from "./text.js";
+import { ago, count, duration, formatTime, number, prettyJson, size } from "./text.js";
+
+const FAILURES_COUNTED_MAX = 100; // as in hooks/webhooks/attempt_log.py
 
 export const hasSucceeded = ({ status, error }) => !error && status >= 200 && status < 300;
 
@@ -27,15 +29,35 @@ export const healthBadge = (webhook) => badge(...healthOf(webhook));
 export const statusBadge = (delivery) =>
   badge(delivery.status ?? "no response", hasSucceeded(delivery) ? "good" : "bad");
 
-/** Render attempts, newest first. `link(delivery)` is the URL of one. */
-export const deliveryTable = (rows, link) =>
+/** Return when a delivery's event is sent again, or null if it is not, or has been. */
+export function nextRetry(delivery, { enabled }) {
+  if (!delivery?.next_retry_ms) return null;
+  if (!enabled) return "once enabled";
+  return delivery.next_retry_ms > Date.now() ? ago(delivery.next_retry_ms) : "due";
+}
+
+/** The failed attempts since the last success. Older nodes report only the last attempt. */
+export function failureCount({ failures, last }) {
+  if (failures === undefined) return !last || hasSucceeded(last) ? "0" : `${last.attempt}+`;
+  return `${failures}${failures < FAILURES_COUNTED_MAX ? "" : "+"}`;
+}
+
+/** Render the attempts of a webhook, newest first. `link(delivery)` is the URL of one. */
+export const deliveryTable = (rows, webhook, link) =>
   table(
     [
-      ["time", (item) => formatTime(item.started_ms), "breaks"],
+      ["time", (item) => formatTime(item.started_ms), "tight"],
+      [
+        "event",
+        ({ topic, revision, attempt }) => [
+          h("span", { class: "mono", title: topic }, topic ?? ""),
+          h("span", { class: "subtitle" }, `${number(revision)}, attempt ${attempt}`),
+        ],
+        "line",
+      ],
       ["status", statusBadge, "tight"],
-      ["latency", (item) => duration(item.duration_ms), "number tight"],
-      ["event", (item) => number(item.revision), "number"],
-      ["attempt", (item) => number(item.attempt), "number wide"],
+      ["latency", (item) => duration(item.duration_ms), "number tight wide"],
+      ["next retry", (item) => nextRetry(item, webhook) ?? "–", "tight"],
     ],
     rows,
     { key: (item) => item.number, href: link, label: "Deliveries, newest first" },
@@ -73,7 +95,7 @@ const rebuiltNote = (request, sentBytes) => [
 ];
 
 /** Render the outcome, request and response of a delivery or of a test. */
-export function exchange(delivery) {
+export function exchange(delivery, webhook) {
   const { request, answer, status } = delivery;
   return [
     definitionList([
@@ -81,7 +103,9 @@ export function exchange(delivery) {
       ["latency", duration(delivery.duration_ms)],
       ["started", delivery.started_ms && formatTime(delivery.started_ms)],
       ["event", delivery.revision && number(delivery.revision)],
+      ["topic", delivery.topic && h("code", {}, delivery.topic)],
       ["attempt", delivery.attempt],
+      ["next retry", nextRetry(delivery, webhook)],
       ["batch", delivery.events && `${count(delivery.events, "event")}; the newest is shown`],
       ["size", delivery.bytes && size(delivery.bytes)],
     ]),

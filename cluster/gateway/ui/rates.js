@@ -26,10 +26,3 @@ export const rates = (samples) =>
     const [since, before] = recent ?? samples[index];
     return [time, (Math.max(0, value - before) * 1_000) / Math.max(1, time - since)];
   });
-
-/** Convert the samples of a counter to its increase in the `windowMs` before each. */
-export const increases = (samples, windowMs) =>
-  samples.map(([time, value]) => [
-    time,
-    value - samples.find(([earlier]) => earlier >= time - windowMs)[1],
-  ]);

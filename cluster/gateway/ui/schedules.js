@@ -27,7 +27,11 @@ const EFFECT_ACTIONS = {
 export function scheduleTable(schedules, selected, link) {
   return table(
     [
-      ["schedule", (item) => item.name, "breaks"],
+      [
+        "schedule",
+        (item) => [item.name, item.failures > 0 && [" ", badge("failing", "bad")]],
+        "breaks",
+      ],
       ["when", (item) => describeTiming(item.definition.timing), "tight mono"],
       [
         "does",
@@ -65,6 +69,7 @@ export function scheduleDetail(view, { schedule, next, problem }, onChange) {
       ["zone", schedule.definition.timing.zone ?? "UTC"],
       ["does", schedule.definition.effects.map(describeEffect).join(", ")],
       ["fired", number(schedule.fired)],
+      ["failed in a row", schedule.failures || null],
       ["skipped", schedule.skipped || null],
       ["last", formatTime(schedule.last_ms)],
       ["defined in", schedule.files?.join(", ")],

@@ -1,11 +1,12 @@
 // The dialogs that create, change, test and repair a webhook.
 
 import { openActionDialog } from "./actions.js";
-import { getAll, path, request } from "./api.js";
+import { get, getAll, path, request } from "./api.js";
 import { exchange, hasSucceeded } from "./deliveries.js";
 import { isGranted, readNeeds, scopes } from "./identity.js";
 import { command, count, localDateTime, parseDuration } from "./text.js";
 
+const BAD_REQUEST = 400;
 const DAY_MS = 86_400_000;
 const CREDENTIALS = ["token", "basic_auth"];
 
@@ -119,6 +120,25 @@ function parseHeaders(text) {
   return Object.fromEntries(lines.map((line) => line.split(/:(.*)/, 2).map((part) => part.trim())));
 }
 
+/** Save changed settings. Headers that the form has not changed keep their current values. */
+async function save(webhook, definition) {
+  const put = (body) => request("PUT", urlOf(webhook), { body });
+  if (!("headers" in definition)) return put({ definition });
+  const [shown, entered] = [webhook.definition.headers ?? {}, definition.headers ?? {}];
+  const current = (await get(urlOf(webhook))).definition.headers ?? {};
+  const isChanged = ([name]) => shown[name] !== entered[name];
+  const headers = Object.fromEntries([
+    ...Object.entries(current).filter((header) => !isChanged(header)),
+    ...Object.entries(entered).filter(isChanged),
+  ]);
+  const body = { definition: { ...definition, headers } };
+  if (Object.keys(current).every((name) => Object.hasOwn(headers, name))) return put(body);
+  return put({ ...body, options: { replace: ["headers"] } }).catch((problem) => {
+    if (problem.status !== BAD_REQUEST) throw problem;
+    return put(body); // release 0.3 refuses the option, and always replaces them
+  });
+}
+
 /** Convert changed texts to command options, without the credentials themselves. */
 const commandOptions = (changes) =>
   changes.flatMap(([key, text]) => {
@@ -128,7 +148,7 @@ const commandOptions = (changes) =>
     if (key !== "headers" || !text) return ["--set", `${key}=${text}`];
     const lines = text.split("\n").filter((line) => line.trim());
     const fields = lines.map((line) => `headers.${line.replace(/\s*:\s*/, "=")}`);
-    return ["headers=", ...fields].flatMap((setting) => ["--set", setting]);
+    return ["headers=", ...fields].flatMap((field) => ["--set", field]);
   });
 
 const secretResult = ({ webhook, secret, public_key: publicKey, problem, warning }) => ({
@@ -195,9 +215,7 @@ export function edit(webhook, onChange) {
       if (!changes.length) return "Nothing has changed.";
       if (!values.url.trim() || !values.pattern.trim())
         throw new Error("Enter a URL and the events.");
-      const body = { definition: definitionOf(changes) };
-      if (body.definition.headers) body.options = { replace: ["headers"] };
-      const { problem, warning } = await request("PUT", urlOf(webhook), { body });
+      const { problem, warning } = await save(webhook, definitionOf(changes));
       onChange();
       const title = `${name} is saved.`;
       return (problem ?? warning) ? { title, warning: problem ?? warning } : title;
@@ -221,7 +239,7 @@ export function test(webhook) {
       const event = { topic: topic || null, payload };
       const result = await request("POST", `${urlOf(webhook)}/test`, { body: { event } });
       const title = hasSucceeded(result) ? "The test succeeded" : "The test failed";
-      return { title, content: exchange(result) };
+      return { title, content: exchange(result, webhook) };
     },
   });
 }
@@ -290,7 +308,7 @@ export function recover(webhook, onChange) {
       const sinceMs = parseTime(since);
       const all = await (letters ??= getAll(lettersUrl, (last) => ({ after: last.revision })));
       const chosen = all.filter((letter) => letter.wall_ms >= sinceMs).length;
-      return `${chosen} of ${count(all.length, "failed event")} would be sent again.`;
+      return `${chosen} of ${count(all.length, "dead letter")} would be sent again.`;
     },
     command: ({ since }) =>
       command("webhook", "recover", webhook.webhook, "--since", new Date(since).toJSON() ?? "TIME"),

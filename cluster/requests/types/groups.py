@@ -1,6 +1,6 @@
 """Types of the requests for consumer groups, dead letters and replays."""
 
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -114,6 +114,9 @@ class Totals(TypedDict):
             "Job attempts that ended without completing the job, plus dead letters of groups other"
             " than handlers and queues, since each group was created."
         ),
+    ]
+    recent_failures: NotRequired[
+        Annotated[int, Doc("The failed job attempts and such dead letters of the last minute.")]
     ]
 
 

@@ -134,6 +134,7 @@ class ActiveSettings(HookSettings):
     load_problems: list[LoadProblem]
     webhooks_on_demand: int
     webhooks_with_dead_letters: Annotated[int, Doc("Counts only on-demand webhooks.")]
+    webhooks_failing: NotRequired[Annotated[int, Doc("Those whose deliveries keep failing.")]]
 
 
 class EventType(TypedDict):

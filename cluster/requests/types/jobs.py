@@ -1,6 +1,6 @@
 """Types of the requests for jobs and queues."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -94,6 +94,12 @@ class Job(TypedDict):
     ended_ms: Time | None
     due_ms: Time | None
     forgotten_ms: Annotated[int | None, Doc("When the finished job will be deleted.")]
+    payload_preview: NotRequired[
+        Annotated[
+            str | None,
+            Doc("In a list: the first 200 characters. Null if binary, an event, or from 16 KiB."),
+        ]
+    ]
 
 
 class JobDetails(Job):

@@ -99,6 +99,7 @@ class Status(TypedDict):
     failed_attempts: NotRequired[
         Annotated[int, Doc("Failed attempts of its event handlers and webhooks so far.")]
     ]
+    recent_failures: NotRequired[Annotated[int, Doc("Those of the last minute.")]]
 
 
 class Finding(TypedDict):

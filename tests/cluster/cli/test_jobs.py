@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pty
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -154,6 +155,10 @@ def test_a_worker_runs_a_command_for_each_job(endpoint: str) -> None:
             endpoint, "job", "submit", "work", "send", "hello", "--wait", "--timeout", "30s"
         )
         assert done.out == "send hello\n"
+        assert (
+            f"@{socket.gethostname()}"
+            in _run_at(endpoint, "group", "describe", "job.work", "--json").out
+        )
         # A background process keeps the pipes open, but the command has ended.
         done = _run_at(endpoint, "job", "submit", "work", "send", "background", "--wait")
         assert done.out == "send background\n"

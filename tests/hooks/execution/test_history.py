@@ -45,6 +45,8 @@ async def test_an_attempt_with_refused_effects_is_not_recorded_as_done(
         await fleet.until_done("h")
         reason = 'revision_mismatch: key "b" has another revision'
         assert attempts_of(node) == [([1], "effects_refused", reason), ([2], "done", None)]
+        count, now_ms = node.service.history.recent_failures, node.port.wall_ms()
+        assert (count(now_ms), count(now_ms + 62_000)) == (1, 0)
 
 
 async def test_a_refusal_is_recorded_even_if_the_response_is_lost(clock: MockClock) -> None:

@@ -2,6 +2,7 @@
 
 import { openActionDialog } from "../actions.js";
 import { getAll, getIfExists, request, get, path } from "../api.js";
+import { detectFormat, formatValue } from "../bytes.js";
 import { h } from "../dom.js";
 import {
   actionButton,
@@ -233,7 +234,8 @@ function workerList({ members, competing }) {
     h("summary", {}, `${count(members.length, "worker")} connected`),
     table(
       [
-        ["worker", ({ member }) => member, "breaks"],
+        ["worker", ({ member }) => member.replace(/@[^@]+$/, ""), "breaks"],
+        ["host", ({ member }) => hostOf(member), "breaks"],
         ["running jobs", ({ member }) => number(running.get(member) ?? 0), "number"],
       ],
       members,
@@ -242,14 +244,36 @@ function workerList({ members, competing }) {
   );
 }
 
+/** Workers are named NAME@HOST by default, and those of a node NODE/BOOT_ID. */
+function hostOf(member) {
+  const node = /^([^/]+)\/[0-9a-f]{12}(\.\d+)?$/.exec(member)?.[1];
+  return node ? `node ${node}` : (/@([^@]+)$/.exec(member)?.[1] ?? "–");
+}
+
 function jobTable(view, queue, rows) {
   const time = (job) =>
     job.state === "scheduled" ? job.due_ms : (job.ended_ms ?? job.started_ms ?? job.submitted_ms);
   return table(
     [
       ["job", (job) => job.id, "tight"],
-      ["name", (job) => job.name, "line"],
-      ["state", (job) => badge(job.state), "tight"],
+      [
+        "name and payload",
+        ({ name, payload_preview: preview }) => [
+          name,
+          h("span", { class: "subtitle mono", title: preview }, preview ?? "(not shown)"),
+        ],
+        "line",
+      ],
+      [
+        "state",
+        ({ state, attempt }) => [
+          badge(state),
+          WAITING_STATES.includes(state) &&
+            attempt > 0 &&
+            h("span", { class: "subtitle" }, `after ${count(attempt, "attempt")}`),
+        ],
+        "tight",
+      ],
       ["run time", (job) => duration(runTime(job)), "number tight"],
       ["when", (job) => ago(time(job)), "tight quiet wide"],
     ],
@@ -267,6 +291,7 @@ function runTime({ state, started_ms: started, ended_ms: ended }) {
 function jobDetail(view, job, onChange) {
   const { queue, id } = job;
   const needs = [`jobs.manage:${queue}`];
+  const payload = { value: job.payload, value_encoding: job.payload_encoding };
   const isFinished = ["completed", "cancelled", "dead"].includes(job.state);
   return h(
     "section",
@@ -305,10 +330,7 @@ function jobDetail(view, job, onChange) {
         ),
       !isFinished && actionButton("Cancel job …", needs, () => cancel(job, onChange), "danger"),
     ),
-    textSection(
-      "Payload",
-      job.payload_encoding === "utf-8" ? prettyJson(job.payload) : job.payload,
-    ),
+    textSection("Payload", formatValue(payload, detectFormat(payload))),
     job.result !== null && textSection("Result", prettyJson(job.result)),
     job.log && textSection(isFinished ? "Log of the last attempt" : "Log", job.log, "columns"),
     failedAttempts(job.failures),

@@ -4,17 +4,15 @@ import { get } from "../api.js";
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
 import { commandLine, badge, table } from "../components.js";
-import { SPAN_MS, fetchPastRevisions, increases, rates } from "../rates.js";
+import { SPAN_MS, fetchPastRevisions, rates } from "../rates.js";
 import { command, count, duration, number } from "../text.js";
 import { canReadLog } from "../identity.js";
 
 const POLL_MS = 3_000;
 const SHOWN_MAX = 3; // findings shown before the list is expanded
 const SPAN_MS_MIN = 30_000; // of a chart that has few samples
-const MINUTE_MS = 60_000;
 // These are kept while another screen is open.
 const samples = { revisions: [], lag: [], jobs: [], failures: [], nodes: new Map() };
-const failureCounters = new Map(); // the last value of each node's counter, and of the cluster's
 
 export function overview(view) {
   let health = null;
@@ -35,7 +33,7 @@ export function overview(view) {
       addSample(samples.lag, now, totals.lag);
       addSample(samples.jobs, now, totals.jobs_waiting);
     }
-    sampleFailures(health.nodes, totals, now);
+    addSample(samples.failures, now, countFailures(health.nodes, totals).value);
     sampleNodes(health.nodes, now);
     draw(now);
   };
@@ -51,7 +49,7 @@ export function overview(view) {
   const draw = (now) => {
     view.show(
       healthSummary(health),
-      tiles(totals, now),
+      tiles(health, totals, now),
       nodeTable(health, now),
       passedChecks(health),
     );
@@ -107,12 +105,11 @@ function finding({ check, level, detail, remedy, runbook }) {
       (remedy.startsWith("cluster ")
         ? commandLine(remedy)
         : h("span", { class: "quiet breaks" }, remedy)),
-    level !== "ok" && h("span", { class: "runbook quiet breaks" }, `Runbook: ${runbook}`),
+    level !== "ok" && h("a", { class: "runbook", href: runbook }, "Open the runbook"),
   );
 }
 
-function tiles(totals, now) {
-  const failures = increases(samples.failures, MINUTE_MS);
+function tiles({ nodes }, totals, now) {
   const letters = totals?.dead_letters > 0 && count(totals.dead_letters, "dead letter");
   return h(
     "div",
@@ -123,8 +120,8 @@ function tiles(totals, now) {
       { title: "Queue depth", unit: "jobs", points: samples.jobs, url: "#/jobs" },
       {
         title: "Failures",
-        unit: "in 1 min",
-        points: failures,
+        unit: countFailures(nodes, totals).unit,
+        points: samples.failures,
         url: "#/groups",
         isBad: true,
         note: letters,
@@ -159,16 +156,14 @@ function tile({ title, unit, points, url, isBad, note }, now) {
   );
 }
 
-/** Add up the increases of all failure counters. A node's counter resets when it restarts. */
-function sampleFailures(nodes, totals, now) {
-  let total = samples.failures.at(-1)?.[1] ?? 0;
-  const counters = nodes.map((node) => [node.endpoint, node.failed_attempts]);
-  for (const [source, value] of [...counters, ["cluster", totals?.failures]]) {
-    if (value === undefined) continue;
-    total += Math.max(0, value - (failureCounters.get(source) ?? value));
-    failureCounters.set(source, value);
-  }
-  addSample(samples.failures, now, total);
+/** Add up the failures of the nodes and the cluster. Release 0.3 reports only running totals. */
+function countFailures(nodes, totals) {
+  const sources = [...nodes.filter((node) => !node.unreachable), ...(totals ? [totals] : [])];
+  const isRecent = sources.every((item) => "recent_failures" in item);
+  const counts = sources.map((item) =>
+    isRecent ? item.recent_failures : (item.failed_attempts ?? item.failures ?? 0),
+  );
+  return { value: counts.reduce((a, b) => a + b, 0), unit: isRecent ? "in 1 min" : "so far" };
 }
 
 /** The number of entries that a reachable node has not applied yet. */

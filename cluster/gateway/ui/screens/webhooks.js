@@ -17,10 +17,12 @@ import {
 import {
   deliveryTable,
   exchange,
+  failureCount,
   fetchDelivery,
   hasSucceeded,
   healthBadge,
   healthOf,
+  nextRetry,
 } from "../deliveries.js";
 import { h } from "../dom.js";
 import { isPortal } from "../identity.js";
@@ -81,7 +83,7 @@ export function webhooks(view) {
           webhook &&
           (delivery
             ? deliveryDetail(view, webhook, delivery)
-            : detail(view, webhook, deliveryList(view, history, state.deliveries), refresh)),
+            : detail(view, webhook, deliveryList(view, history, state), refresh)),
       }),
     );
   };
@@ -105,9 +107,11 @@ function fetchHistory(history, name, parameters, options) {
     query: { search: undefined, limit: DELIVERIES_PER_REQUEST },
     keep: (item) =>
       (!show || hasSucceeded(item) === (show === "succeeded")) &&
-      history.matches(item.revision, item.status ?? "no response", item.error),
+      history.matches(item.revision, item.topic, item.status ?? "no response", item.error),
   });
 }
+
+const badCount = (text) => (text === "0" ? text : badge(text, "bad"));
 
 function webhookTable(rows, selected, link) {
   const hasOwners = !isPortal() && rows.some((item) => item.owner);
@@ -123,11 +127,8 @@ function webhookTable(rows, selected, link) {
       ["health", healthBadge, "tight"],
       ["last delivery", (item) => ago(item.last?.started_ms), "tight wide secondary"],
       ["latency", (item) => duration(item.last?.duration_ms), "number tight wide secondary"],
-      [
-        "failed",
-        (item) => (item.dead_letters ? badge(number(item.dead_letters), "bad") : "0"),
-        "number",
-      ],
+      ["failed in a row", (item) => badCount(failureCount(item)), "number"],
+      ["dead letters", (item) => badCount(number(item.dead_letters)), "number wide secondary"],
     ].filter(Boolean),
     rows,
     { key: (item) => item.webhook, selected, label: "Webhooks", href: link },
@@ -149,8 +150,10 @@ function detail(view, webhook, deliveries, onChange) {
       ["events", h("code", {}, webhook.events)],
       ["condition", webhook.definition.filter && h("code", {}, webhook.definition.filter)],
       ["owner", webhook.owner],
+      ["failed in a row", failureCount(webhook) !== "0" && failureCount(webhook)],
+      ["next retry", nextRetry(last, webhook)],
       [
-        "failed",
+        "dead letters",
         webhook.dead_letters > 0 && `${count(webhook.dead_letters, "event")} ran out of attempts`,
       ],
       ["old secret until", oldSecretUntil && formatTime(oldSecretUntil)],
@@ -188,14 +191,14 @@ function detail(view, webhook, deliveries, onChange) {
   );
 }
 
-function deliveryList(view, history, page) {
+function deliveryList(view, history, { webhook, deliveries: page }) {
   if (!page) return h("p", { class: "quiet" }, "Loading …");
   const show = view.parameters.get("show");
   return [
     tabs(view, "show", ["failed", "succeeded"], { deliveries_after: null }),
     history.render(page, {
-      hint: "Event, status or error",
-      table: (rows) => deliveryTable(rows, (item) => view.link({ delivery: item.number })),
+      hint: "Event, topic, status or error",
+      table: (rows) => deliveryTable(rows, webhook, (item) => view.link({ delivery: item.number })),
       empty: emptyState(show ? `No delivery has ${show}.` : "No deliveries yet."),
     }),
     !page.hasMore &&
@@ -218,6 +221,6 @@ function deliveryDetail(view, webhook, delivery) {
         actions.resend(webhook, delivery.revision, back),
       ),
     ),
-    exchange(delivery),
+    exchange(delivery, webhook),
   );
 }
