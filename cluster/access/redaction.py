@@ -306,7 +306,7 @@ def _delivery(delivery: Row, request: _Request, webhook: str | None = None) -> R
     needs: Needs = ALL_DATA
     if handler is not None and delivery["revision"] > handler.revision:  # under this pattern
         needs = needs_for_pattern(msgpack.unpackb(handler.policy)["pattern"])
-    return delivery if request.allows(needs) else _without(delivery, "error", "headers")
+    return delivery if request.allows(needs) else _without(delivery, "topic", "error", "headers")
 
 
 def _webhook(webhook: Row, request: _Request) -> Row:

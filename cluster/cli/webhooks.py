@@ -26,7 +26,17 @@ from cluster.webhooks.changes import TABLES
 from hooks.webhooks.stored_settings import content_keys
 from pubsub.encoding import NotText, decode_secret
 
-COLUMNS: Final = ("webhook", "events", "state", "last", "dead_letters", "url", "note", "owner")
+COLUMNS: Final = (
+    "webhook",
+    "events",
+    "state",
+    "last",
+    "dead_letters",
+    "url",
+    "note",
+    "owner",
+    "failures",
+)
 DELIVERY_COLUMNS: Final = (
     "event",
     "attempt",
@@ -37,6 +47,8 @@ DELIVERY_COLUMNS: Final = (
     "number",
     "url",
     "head",
+    "topic",
+    "next_retry",
 )
 _SHOWN_APART: Final = ("url", "pattern", "owner")
 Webhook = Annotated[
@@ -146,6 +158,7 @@ async def _show(cli: Cli, webhook: Webhook) -> None:
         ("settings", [f"{key}={_format_value(value)}" for key, value in settings.items()]),
         ("secrets", _secrets(found["secrets"])),
         ("last", None if last is None else f"{_status(last)} at {show_time(last['started_ms'])}"),
+        ("failures in a row", found.get("failures")),
         ("dead letters", found["dead_letters"]),
         ("created", show_time(found["created_ms"])),
         ("by", found["actor"]),
@@ -435,6 +448,7 @@ def _row(found: dict[str, Any], wide: bool) -> list[object]:
         _text(found["url"], wide),
         _text(found["disabled_reason"], wide),
         found.get("owner"),
+        found.get("failures"),
     ]
 
 
@@ -450,6 +464,8 @@ def _delivery(found: dict[str, Any], wide: bool) -> list[object]:
         found["number"],
         _text(found.get("url"), wide),
         _text(head or None, wide),
+        found.get("topic"),
+        show_time(found["next_retry_ms"]) if "next_retry_ms" in found else None,
     ]
 
 

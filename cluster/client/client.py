@@ -14,6 +14,8 @@ Tasks may share a client, and with it one connection and one session.
 from __future__ import annotations
 
 import json
+import re
+import socket
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -438,7 +440,7 @@ def make_client(
 ) -> Client:
     """Create a client that lives as long as `nursery`. Its session is left to expire."""
     options = options or ClientOptions()
-    random = random or Random()
+    is_seeded, random = random is not None, random or Random()
     info: dict[str, object] = {
         "client": f"tremula-python/{VERSION}",
         "splits_outcomes": True,
@@ -449,6 +451,8 @@ def make_client(
         if options.caller_certificate:
             info["caller_certificate"] = options.caller_certificate
     dispatcher = Dispatcher(Connector(network, endpoints, tls, options, random, info), options)
+    if not is_seeded:  # a simulation must not depend on its machine
+        dispatcher.member_suffix = "@" + re.sub(r"[^\w.-]", "_", socket.gethostname())[:128]
     nursery.start_soon(dispatcher.run)
     return Client(dispatcher, nursery, random)
 

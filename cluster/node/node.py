@@ -528,6 +528,7 @@ class Node:
             "paused": history.is_paused(machine.connection),
             "backup": self.backups.status(),
             "failed_attempts": 0 if service is None else service.history.failed_attempts,
+            "recent_failures": service.history.recent_failures(self.wall_ms()) if service else 0,
         }
 
     def report_change(

@@ -99,6 +99,10 @@ class Delivery(_Exchange):
     node: NotRequired[str]
     outcome: NotRequired[str]
     error: NotRequired[str | None]
+    topic: NotRequired[Annotated[str, Doc("Of the event, or of the newest event of a batch.")]]
+    next_retry_ms: NotRequired[
+        Annotated[int, Doc("The earliest time of the event's next attempt, until that is made.")]
+    ]
 
 
 class SentRequest(TypedDict):
@@ -149,6 +153,7 @@ class Webhook(TypedDict):
     abandoned: Annotated[bool, Doc("Disabled for so long that retention does not wait for it.")]
     gap: Gap | None
     dead_letters: int
+    failures: NotRequired[Annotated[int, Doc("Failed attempts since the last success, up to 100.")]]
     last: Delivery | None
     created_ms: Time
     actor: str | None
