@@ -10,6 +10,7 @@ import re
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Any, Final
@@ -23,6 +24,7 @@ from pubsub.encoding import NotText, TooLarge, decode_lines, read_whole
 
 _KEY_BYTES_MAX: Final = 1_024
 _SOCKET_ADDRESS: Final = re.compile(r"(?:([0-9.]+)|\[([0-9A-Fa-f:.]+)\]):([1-9][0-9]{0,4})")
+_FROM_URL_SAFE: Final = str.maketrans("-_", "+/")
 _NO_DEFAULT: Final = object()
 
 Read = Callable[[Query], Rows]
@@ -32,6 +34,12 @@ class _Undefined(jinja2.StrictUndefined):
     """An undefined value that is also an error inside a list or a dict that is printed."""
 
     __repr__ = jinja2.StrictUndefined._fail_with_undefined_error
+
+
+class _Binary(_Undefined):
+    """A value that is not UTF-8. It is undefined, except for the filters that take bytes."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, order=True)
@@ -61,7 +69,7 @@ def render(path: str, source: bytes | None, read: Read, bytes_max: int) -> bytes
         environment.globals.update(_functions(read))
         content = bytearray()
         for text in environment.get_template(path).generate():
-            content += text.encode()
+            content += text.encode(errors="surrogateescape")  # see `_b64decode`
             if len(content) > bytes_max:
                 raise RenderError(f"{path}: the output is larger than {bytes_max} bytes")
         return bytes(content)
@@ -150,6 +158,8 @@ def _environment(loader: _Loader) -> jinja2.Environment:
     # Random output would cause a reload at every render.
     del environment.filters["random"], environment.globals["lipsum"]
     environment.filters.update(from_json=_from_json, b64decode=_b64decode, b64encode=_b64encode)
+    for name in ("int", "float", "trim"):
+        environment.filters[name] = partial(_without_bom, environment.filters[name])
     environment.tests.update(socket_address=_is_socket_address, matching=_is_matching)
     environment.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": _to_json_object}
     return environment
@@ -189,7 +199,7 @@ def _text(key: str, value: bytes) -> str | _Undefined:
     try:
         return value.decode()
     except UnicodeDecodeError:
-        return _Undefined(f'the value of "{key}" is not UTF-8 text')
+        return _Binary(f'the value of "{key}" is not UTF-8 text', value)
 
 
 def _check_printable(value: object) -> object:
@@ -209,9 +219,21 @@ def _to_json_object(value: object) -> dict[str, object]:
     raise ValueError(f"cannot convert {_check_printable(value)} to JSON")
 
 
+def _bytes(value: object) -> bytes:
+    if isinstance(value, _Binary):
+        return bytes(value._undefined_obj)
+    return str(value).encode(errors="surrogateescape")
+
+
+def _without_bom(
+    function: Callable[..., object], /, value: object, *rest: Any, **named: Any
+) -> Any:
+    return function(value.lstrip("\ufeff") if isinstance(value, str) else value, *rest, **named)
+
+
 def _from_json(text: Any, default: object = _NO_DEFAULT) -> object:
     try:
-        return json.loads(str(text))
+        return json.loads(_bytes(text))  # This detects a byte-order mark, and UTF-16.
     except (ValueError, RecursionError, jinja2.UndefinedError) as error:
         if default is _NO_DEFAULT:
             raise ValueError(f"from_json: {error}") from None
@@ -219,11 +241,19 @@ def _from_json(text: Any, default: object = _NO_DEFAULT) -> object:
 
 
 def _b64decode(text: object) -> str:
-    return base64.b64decode(str(text).strip(), validate=True).decode()
+    """Decode either alphabet, with any line breaks and padding. Binary data is printed as it is."""
+    try:
+        encoded = _bytes(text)
+        digits = "".join(encoded.decode(json.detect_encoding(encoded)).split())
+        digits = digits.rstrip("=").translate(_FROM_URL_SAFE)
+        data = base64.b64decode(digits + "=" * (-len(digits) % 4), validate=True)
+    except ValueError as error:
+        raise ValueError(f"b64decode: {error}") from None
+    return data.decode(errors="surrogateescape")
 
 
 def _b64encode(text: object) -> str:
-    return base64.b64encode(str(text).encode()).decode()
+    return base64.b64encode(_bytes(text)).decode()
 
 
 def _is_matching(value: object, pattern: str) -> bool:

@@ -1,5 +1,6 @@
 """The template language: its functions, its errors, and what it may not do."""
 
+import base64
 import codecs
 import os
 import shutil
@@ -51,6 +52,34 @@ def test_output(tmp_path: Path, source: str | bytes, expected: str) -> None:
     assert render(tmp_path / "t", source) == expected
 
 
+LONG = "???>>>" * 20 + "é"
+
+
+@pytest.mark.parametrize(
+    ("value", "filters", "expected"),
+    [
+        (base64.encodebytes(LONG.encode()), "b64decode", LONG),
+        (base64.encodebytes(LONG.encode()).replace(b"\n", b"\r\n"), "b64decode", LONG),
+        (base64.urlsafe_b64encode(LONG.encode()).rstrip(b"="), "b64decode", LONG),
+        ("YQ==\r\n".encode("utf-8-sig"), "b64decode", "a"),
+        ("YQ==\r\n".encode("utf-16"), "b64decode", "a"),
+        (b"/wA=", "b64decode | b64encode", "/wA="),
+        (b"\xff\x00", "b64encode", "/wA="),
+        ("[1]\r\n".encode("utf-8-sig"), "from_json", "[1]"),
+        ("[1]\r\n".encode("utf-16"), "from_json", "[1]"),
+        (b"\xff", "from_json(0)", "0"),
+        ("80\r\n".encode("utf-8-sig"), "int", "80"),
+        ("0.5\n".encode("utf-8-sig"), "float", "0.5"),
+        ("10.0.0.1:80\r\n".encode("utf-8-sig"), "trim is socket_address", "True"),
+    ],
+)
+def test_filters_accept_what_tools_produce(
+    tmp_path: Path, value: bytes, filters: str, expected: str
+) -> None:
+    """Line breaks, missing padding, byte-order marks and binary data are no errors."""
+    assert render(tmp_path / "t", f'{{{{ key("v") | {filters} }}}}', {"v": value}) == expected
+
+
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
@@ -62,6 +91,7 @@ def test_output(tmp_path: Path, source: str | bytes, expected: str) -> None:
         ('{{ keys("bin") | tojson }}', "is not UTF-8"),
         ("{{ key(1) }}", "takes a string"),
         ('{{ key("s/2") | from_json }}', "from_json: "),
+        ('{{ "a*b=" | b64decode }}', "b64decode: "),
         ("\n\n{% if %}", "t:3: "),
         (b"a\nb\xe9\n", "t:2: is not UTF-8"),
         ("", "t is empty"),
