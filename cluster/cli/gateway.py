@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import threading
 from collections.abc import Sequence
 from dataclasses import fields
 from functools import partial
@@ -92,6 +91,7 @@ async def _gateway(
     from cluster.config.gateway import Settings, origin_warnings, problems
     from cluster.gateway import server as gateway_server
     from cluster.gateway.nodes import Nodes
+    from cluster.node.standard_input import stop_at_eof
 
     try:
         for host in hosts or ():
@@ -115,9 +115,9 @@ async def _gateway(
     logging.basicConfig(level=logging.INFO if verbose else logging.WARNING)
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_stop_on_signal, stop)
+        await nursery.start(_stop_on_signal, stop)
         if until_eof:
-            threading.Thread(target=_stop_at_eof, daemon=True).start()
+            nursery.start_soon(stop_at_eof, stop)
         nodes = Nodes(dict.fromkeys(cli.endpoints), cli.tls)
         try:
             with exporting(os.environ, {"tremula.process": "gateway"}, cli.out.note):
@@ -153,17 +153,11 @@ def _limits(given: Sequence[str]) -> GatewayLimits:
         raise ValueError(f"--limit: must hold: {violated_assertion(error)}") from None
 
 
-async def _stop_on_signal(stop: trio.Event) -> None:
+async def _stop_on_signal(stop: trio.Event, task_status: trio.TaskStatus[None]) -> None:
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        task_status.started()
         async for _ in signals:
             stop.set()
-
-
-def _stop_at_eof() -> None:
-    """Stop the gateway when the parent process closes standard input."""
-    while os.read(0, 4096):
-        pass
-    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _print_started(cli: Cli, settings: Settings) -> None:

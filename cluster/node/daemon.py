@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import trio
 
@@ -25,13 +24,12 @@ from cluster.node.children import ProcessSpawner
 from cluster.node.copied_directory import open_directory
 from cluster.node.node import Node
 from cluster.node.nonblocking_output import NonBlockingStreams
+from cluster.node.standard_input import stop_at_eof
 from cluster.storage.disk_space import Disk
 from cluster.tracing.export import exporting
 from hooks.handlers.orphans import StrayReaper
 from hooks.ports import Spawn
 from hooks.registry import Registry
-
-_INPUT: Final = 0
 
 
 class RealPorts:
@@ -90,7 +88,7 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
         on_hangup: list[Callable[[], None]] = []
         await nursery.start(_handle_signals, stop, on_hangup)
         if until_eof:
-            nursery.start_soon(_stop_at_eof, stop)
+            nursery.start_soon(stop_at_eof, stop)
         strays = StrayReaper(log)
         if strays.become_subreaper():
             ports.spawn = strays.spawn
@@ -117,17 +115,6 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
 
 def _log_lost_lines(log: NodeLog, lines: int, problem: str) -> None:
     log.warning("lines of this log were lost", lines=lines, problem=problem)
-
-
-async def _stop_at_eof(stop: trio.Event) -> None:
-    """Stop when standard input ends, which means that the parent process has exited."""
-    await trio.to_thread.run_sync(_read_to_end, abandon_on_cancel=True)
-    stop.set()
-
-
-def _read_to_end() -> None:
-    while os.read(_INPUT, 4096):
-        pass
 
 
 async def _handle_signals(
