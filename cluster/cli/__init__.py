@@ -9,6 +9,9 @@ import sys
 def main() -> None:
     """Run the command line. This is the entry point of both scripts."""
     handle_sigterm_as_init()
+    for name in ("stdout", "stderr"):
+        if getattr(sys, name) is None:  # It is closed, and stays so for a command that we run.
+            setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115 - until the exit
     if not sys.stdout.isatty():  # files and pipes get UTF-8 in any locale
         sys.stdout.reconfigure(encoding="utf-8")  # type: ignore[union-attr]
     if sys.argv[1:] == ["--version"]:  # importing the rest takes ten times as long

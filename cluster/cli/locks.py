@@ -2,22 +2,27 @@
 
 import os
 import socket
+from collections.abc import Callable
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Final, NoReturn
 
 import trio
 import typer
 
-from cluster.cli.foreground import require_program, run_in_foreground
+from cluster.cli.foreground import ForegroundCommand, Signalled, dying_from_signals
+from cluster.cli.kept_command import find_program
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, cell, value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, client_command
 from cluster.cli.stop_signals import until_signal
+from cluster.client import Client
 from cluster.client.locks import Contender, Lock
 from cluster.client.locks.held_lock import HeldLock
 from cluster.errors import LockLost, TremulaError
 from pubsub.lease_ids import format_lease_id
+
+_GRACE_SHARE: Final = 0.75  # of the margin, between SIGTERM and SIGKILL after a loss
 
 Name = Annotated[str, typer.Argument(help="The name. Its keys are NAME/LEASE.")]
 Command = Annotated[
@@ -63,12 +68,14 @@ async def _lock(
     The command gets the fencing token in TREMULA_LOCK_TOKEN, and its exit status is passed on. If
     the lock is lost, the command is terminated and the exit status is 3.
     """
-    async with cli.client() as client:
+
+    def make_lock(client: Client) -> Lock:
         make = client.lock if limit is None else partial(client.semaphore, limit=limit)
-        lock = make(
+        return make(
             name, value=_value(value), ttl_ms=ttl_ms, timeout_ms=0 if is_try else timeout_ms
         )
-        await _hold(cli, lock, command)
+
+    await _hold(cli, make_lock, command)
 
 
 async def _elect(
@@ -89,14 +96,15 @@ async def _elect(
     """
     if observe and (command or is_try or (value, ttl_ms, timeout_ms) != (None, None, None)):
         raise typer.BadParameter("--observe takes only the name of the election")
+
+    def campaign(client: Client) -> Lock:
+        wait_ms = 0 if is_try else timeout_ms
+        return client.election(name).campaign(_value(value), ttl_ms=ttl_ms, timeout_ms=wait_ms)
+
+    if not observe:
+        await _hold(cli, campaign, command)
     async with cli.client() as client:
-        election = client.election(name)
-        if not observe:
-            timeout_ms = 0 if is_try else timeout_ms
-            lock = election.campaign(_value(value), ttl_ms=ttl_ms, timeout_ms=timeout_ms)
-            await _hold(cli, lock, command)
-            return
-        async for leader in election.observe():
+        async for leader in client.election(name).observe():
             text = "no leader" if leader is None else f"{leader.token}\t{cell(leader.value)}"
             cli.out.print_result(text, {"name": name, "leader": leader and _fields(leader)})
 
@@ -130,10 +138,17 @@ async def _locks(
     cli.out.show([_fields(each) for each in contenders], table)
 
 
-async def _hold(cli: Cli, lock: Lock, command: list[str] | None) -> None:
-    """Acquire a lock, and hold it while the command runs or until a signal arrives."""
+async def _hold(cli: Cli, make: Callable[[Client], Lock], command: list[str] | None) -> NoReturn:
     if command:
-        require_program(command)
+        find_program(command[0])
+    with dying_from_signals():
+        async with cli.client() as client:
+            ending = await _acquire_and_hold(cli, make(client), command)
+        raise ending
+
+
+async def _acquire_and_hold(cli: Cli, lock: Lock, command: list[str] | None) -> typer.Exit:
+    """Acquire a lock, and hold it while the command runs or until a signal arrives."""
     acquired: list[HeldLock] = []
 
     async def acquire() -> None:
@@ -145,20 +160,20 @@ async def _hold(cli: Cli, lock: Lock, command: list[str] | None) -> None:
         await held.wait_lost()
 
     number = await until_signal(acquire)
-    status = 0 if number is None else 128 + number
+    ending = typer.Exit() if number is None else Signalled(number)
     for held in acquired:
         try:
             if command and number is None:
-                status = await _run(held, command)
+                ending = await _run(cli, held, command)
             elif number is None:
                 await until_signal(announce_and_wait)
         finally:
             await _release(cli, held)
-    raise typer.Exit(status)
+    return ending
 
 
-async def _run(held: HeldLock, arguments: list[str]) -> int:
-    """Run a command until it exits or the lock is lost. None of its process group is left."""
+async def _run(cli: Cli, held: HeldLock, arguments: list[str]) -> typer.Exit:
+    """Run a command until it exits or the lock is lost. None of its descendants is left."""
     variables = {
         "TREMULA_LOCK_NAME": held.name,
         "TREMULA_LOCK_KEY": held.key,
@@ -166,23 +181,33 @@ async def _run(held: HeldLock, arguments: list[str]) -> int:
         "TREMULA_LOCK_FENCE": f"{held.name}:{held.token}",
         "TREMULA_LOCK_LEASE": format_lease_id(held.lease),
     }
-    async with run_in_foreground(arguments, variables) as command:
-        with trio.CancelScope() as running:
-            held.on_lost = running.cancel
+    command = ForegroundCommand(arguments, variables)
+    command.renew(held.deadline, held.margin_s)
+    async with command.running(cli.out), trio.open_nursery() as nursery:
+        nursery.start_soon(command.follow_lease, lambda: held.deadline, held.margin_s)
+        with trio.CancelScope() as holding:
+            held.on_lost = holding.cancel
             if not held.lost:
-                await command.wait()
-        left_s = min(held.margin_s, held.deadline - trio.current_time())
-        await command.stop(max(0, left_s - held.margin_s / 4))
-        return await command.wait()
+                await command.finish()
+        await command.stop(held.margin_s * _GRACE_SHARE)
+        nursery.cancel_scope.cancel()
+    if command.is_expired:  # A renewal may have succeeded while this process was paused.
+        reason = "its lease was not renewed in time"
+        raise _failure(LockLost(format_lease_id(held.lease), reason, held.name))
+    return await command.exit()
 
 
 async def _release(cli: Cli, held: HeldLock) -> None:
     try:
         await held.release()
     except LockLost as error:
-        raise Failure(error.message(), code=Exit.UNKNOWN_OUTCOME, error_code=error.code) from None
+        raise _failure(error) from None
     except TremulaError as error:  # The command's exit status matters more.
         cli.out.note(f"{held.name} stays held until its lease expires: {error}", style="yellow")
+
+
+def _failure(error: LockLost) -> Failure:
+    return Failure(error.message(), code=Exit.UNKNOWN_OUTCOME, error_code=error.code)
 
 
 def _value(given: str | None) -> bytes:

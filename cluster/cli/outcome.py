@@ -38,6 +38,8 @@ class Exit(IntEnum):
     USAGE = 2
     UNKNOWN_OUTCOME = 3
     UNAVAILABLE = 4
+    NOT_EXECUTABLE = 126  # as in a shell, for the command that a wrapper runs
+    NOT_FOUND = 127
 
 
 class Failure(Exception):
@@ -70,6 +72,8 @@ _ERROR_CODES = {
     Exit.USAGE: "usage",
     Exit.UNKNOWN_OUTCOME: "unknown_outcome",
     Exit.UNAVAILABLE: "unavailable",
+    Exit.NOT_EXECUTABLE: "usage",
+    Exit.NOT_FOUND: "usage",
 }
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _OUTCOMES = {Exit.UNKNOWN_OUTCOME: "unknown"}

@@ -1,22 +1,26 @@
 """Run a command with input and output pipes, for shell handlers and `cluster job work`.
 
-A command runs in its own session. It has ended when its first process exits, even if a background
-process still holds the pipes. Whatever is left in its process group is then killed.
+A command runs in its own session. Its result is known when its first process exits, even if a
+background process still holds the pipes. The rest of its process tree then gets SIGTERM, and
+SIGKILL after a grace period.
 """
 
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from subprocess import DEVNULL, PIPE
-from typing import Final
+from typing import Any, Final
 
 import trio
 
+from hooks.handlers import process_tree
+from hooks.handlers.process_tree import GRACE_S, Process, ProcessTree
 from hooks.system_ports import Spawn
 
 _READ_BYTES: Final = 64 * 1024
 _PIPE_BYTES_MAX: Final = 1024 * 1024  # the most that Linux buffers in a pipe
+_POLL_S_MAX: Final = 0.25
 _DISCARD: Final = ("/bin/sh", "-c", "exec 3<&0; command -p cat <&3 &")
 
 OnOutput = Callable[[bytes], None]
@@ -34,35 +38,37 @@ class Command:
         *,
         working_dir: str | None = None,
         keep_background: bool = False,
+        grace_s: float = GRACE_S,
+        marks: Collection[str] = (),
         spawn: Spawn = trio.lowlevel.open_process,
     ) -> None:
-        """With `keep_background`, other processes survive if the first one exits by itself."""
+        """With `keep_background`, other processes survive if the first one exits by itself.
+
+        The variables in `marks` identify this command's daemons among the orphans of a node.
+        """
         self._arguments = arguments
         self._environment = environment
         self._working_dir = working_dir
         self._keep_background = keep_background
+        self._grace_s = grace_s
+        self._marks = {os.fsencode(f"{name}={environment[name]}") for name in marks}
         self._spawn = spawn
+        self._tree = ProcessTree(self._is_root)
+        self._first: Process | None = None
+        self._is_over = False  # nothing is left to end
 
     async def start(self) -> None:
         """Start the process. Raises OSError or ValueError. The caller must then `communicate`."""
-        self.process = await self._spawn(
-            self._arguments,
-            stdin=PIPE,
-            stdout=PIPE,
-            stderr=PIPE,
-            cwd=self._working_dir,
-            env=self._environment,
-            start_new_session=True,
-        )
+        self.process = await self._open(stdin=PIPE, stdout=PIPE, stderr=PIPE)
+        self._first = process_tree.read_process(self.process.pid)
 
     @asynccontextmanager
     async def communicate(
-        self, data: bytes, on_stdout: OnOutput, on_stderr: OnOutput, *, linger_s: float = 0.0
+        self, data: bytes, on_stdout: OnOutput, on_stderr: OnOutput
     ) -> AsyncIterator[None]:
         """Write `data` and read all output while the block waits for the process.
 
-        If the process is still running at the end of the block, it is killed. Background processes
-        that hold the pipes get `linger_s` to close them.
+        After an error or a cancellation, all of its processes are killed at once.
         """
         process = self.process
         assert process.stdin is not None, "opened as a pipe"
@@ -73,16 +79,13 @@ class Command:
                 for pipe in pipes:
                     nursery.start_soon(pipe.read)
                 yield
-                with trio.move_on_after(linger_s):
-                    for pipe in pipes:
-                        await pipe.ended.wait()
+                await self.finish()
                 nursery.cancel_scope.cancel()
         finally:
             keeps = self._keep_background and process.returncode is not None
             if not keeps:
-                signal_group(process)
+                await self.kill()
             with trio.CancelScope(shield=True):
-                await process.wait()
                 await process.stdin.aclose()
                 for pipe in pipes:
                     with closing(pipe):
@@ -90,18 +93,72 @@ class Command:
                         if keeps and not pipe.ended.is_set():
                             await self._discard(pipe)
 
+    async def finish(self) -> None:
+        """Wait for the first process, and then stop those that it has left behind."""
+        await self.process.wait()
+        if self._keep_background or self._is_over:
+            return
+        if await self._wait_while(self._has_session, min(process_tree.LINGER_S, self._grace_s)):
+            await self.stop(self._grace_s)
+        self._is_over = True
+
     def request_stop(self) -> None:
-        """Send SIGTERM to the process group."""
+        """Send SIGTERM to all processes."""
         self._keep_background = False
-        signal_group(self.process, signal.SIGTERM)
+        try:
+            self._tree.terminate()
+        except OSError:  # No descriptor is free.
+            signal_group(self.process, signal.SIGTERM)
 
     async def stop(self, grace_s: float) -> None:
-        """Send SIGTERM, and SIGKILL if the process is still running after `grace_s`."""
-        self.request_stop()
-        with trio.move_on_after(grace_s):
-            await self.process.wait()
-        signal_group(self.process)
-        await self.process.wait()
+        """Send SIGTERM to all processes, and SIGKILL to those that are left after `grace_s`."""
+        self._keep_background = False
+        await self._wait_while(self._tree.terminate, grace_s)
+        await self.kill()
+
+    async def kill(self) -> None:
+        """Kill all processes and wait for them, even if the caller is cancelled."""
+        if not self._is_over:
+            with trio.CancelScope(shield=True):
+                signal_group(self.process, signal.SIGSTOP)  # Finding the others takes a moment.
+                await self._wait_while(self._tree.kill, process_tree.KILL_WAIT_S)
+                signal_group(self.process)
+                await self.process.wait()
+            self._is_over = True
+
+    async def _open(self, **streams: Any) -> trio.Process:
+        return await self._spawn(
+            self._arguments,
+            cwd=self._working_dir,
+            env=self._environment,
+            start_new_session=True,
+            **streams,
+        )
+
+    async def _wait_while(self, scan: Callable[[], bool], timeout_s: float) -> bool:
+        """Repeat a scan of all processes while it finds some. Return whether the time ran out."""
+        deadline, pause_s = trio.current_time() + timeout_s, process_tree.POLL_S / 4
+        while True:
+            with suppress(OSError):  # No descriptor is free, so the next scan must tell.
+                if not await trio.to_thread.run_sync(scan):
+                    return False
+            if trio.current_time() >= deadline:
+                return True
+            await trio.sleep_until(min(trio.current_time() + pause_s, deadline))
+            pause_s = min(2 * pause_s, _POLL_S_MAX)
+
+    def _has_session(self) -> bool:
+        pids, read = process_tree.list_processes()
+        found = (read(pid) for pid in pids if process_tree.session_of(pid) == self.process.pid)
+        return any(each and not each.is_dead for each in found)
+
+    def _is_root(self, process: Process) -> bool:
+        if process.session == self.process.pid:
+            return True
+        if not (self._marks and self._first) or process.start_time < self._first.start_time:
+            return False
+        is_adopted = process.parent == os.getpid()
+        return is_adopted and self._marks <= set(process_tree.read_strings(process.pid, "environ"))
 
     async def _discard(self, pipe: "_OutputPipe") -> None:
         """Pass a pipe to a reader that lives as long as its writers, which would get SIGPIPE."""
@@ -160,7 +217,7 @@ def signal_group(process: trio.Process, number: signal.Signals = signal.SIGKILL)
     """Send a signal to the process and to the descendants that are still in its group."""
     try:
         os.killpg(process.pid, number)
-    except ProcessLookupError:
+    except (ProcessLookupError, PermissionError):
         pass
 
 

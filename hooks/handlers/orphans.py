@@ -1,10 +1,10 @@
-"""Find and kill processes that handlers left running outside their process group. Linux only.
+"""Find and kill processes that handlers left running outside their session. Linux only.
 
-When a command ends, its process group is killed (see `shell`). A daemon escapes that by starting
-its own session. Once its parent exits, it is reparented to the nearest "child subreaper" ancestor.
-`StrayReaper.adopt` makes this process a subreaper, so such *strays* become its children. A stray is
-killed once all commands that were running when it was first seen have ended. Until then, it may be
-a helper that one of them needs.
+When a command ends, so do the processes of its session (see `command`). A daemon escapes that by
+starting its own. Once its parent exits, it is reparented to the nearest "child subreaper" ancestor.
+`StrayReaper.become_subreaper` makes such *strays* children of this process. A stray gets SIGTERM,
+and SIGKILL after a grace period, once all commands that were running when it was first seen have
+ended. Until then, it may be a helper that one of them needs.
 
 Other orphans are reparented here too: those that an entrypoint started before it became the node
 and, if the node is PID 1 of a container, all orphans in the container. They are never killed, only
@@ -19,7 +19,6 @@ Only a real node process adopts orphans. The subreaper property is not inherited
 and nodes that another process starts are unaffected.
 """
 
-import ctypes
 import os
 import secrets
 import signal
@@ -30,15 +29,15 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from hooks.handlers import process_tree
+from hooks.handlers.process_tree import GRACE_S, read_process, read_strings
 from hooks.handlers.shell import ATTEMPT_VARIABLE, HANDLER_VARIABLE, KEEP_VARIABLE
 from hooks.ports import Log
 
 MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"
-_SET_CHILD_SUBREAPER: Final = 36  # a prctl option
 _IDLE_SECONDS: Final = 5.0  # the scan interval when idle
 _BUSY_SECONDS: Final = 0.5  # the interval while a command runs or a stray is known
 _SCAN_GAP_SECONDS: Final = 0.1  # the minimum time between scans
-_STAT_BYTES_MAX: Final = 4096
 
 
 @dataclass(slots=True)
@@ -61,7 +60,7 @@ class _Child(NamedTuple):
     """A child of this process. The start time distinguishes it from a later one with its pid."""
 
     pid: int
-    start_time: bytes
+    start_time: int
 
 
 @dataclass(slots=True)
@@ -70,7 +69,7 @@ class _Orphan:
 
     serial: int  # the serial of the last process started before it was first seen
     is_stray: bool = False
-    is_logged: bool = False
+    kill_at: float | None = None  # set at its SIGTERM
     is_out_of_reach: bool = False  # it now belongs to another user
 
 
@@ -95,8 +94,8 @@ class StrayReaper:
         try:
             # A process without children has no descendants at all.
             self._has_foreign_orphans = os.getpid() == 1 or bool(_children())
-            return bool(ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
-        except (AttributeError, OSError):
+            return process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, 1)
+        except OSError:
             return False
 
     @property
@@ -133,7 +132,7 @@ class StrayReaper:
                 await trio.sleep(_SCAN_GAP_SECONDS)
         finally:
             self._started = {}  # the hooks have stopped, so no stray is needed any more
-            self._scan(_children_if_any())
+            self._scan(_children_if_any(), is_last=True)
 
     @property
     def _is_busy(self) -> bool:
@@ -142,7 +141,7 @@ class StrayReaper:
             orphan.is_stray and not orphan.is_out_of_reach for orphan in self._orphans.values()
         )
 
-    def _scan(self, children: set[_Child]) -> None:
+    def _scan(self, children: set[_Child], is_last: bool = False) -> None:
         """Kill the strays that are due, and reap dead orphans. `children` may be out of date."""
         running = {n: s for n, s in self._started.items() if not _is_reaped(s.process)}
         before, self._started = self._started, running
@@ -157,24 +156,27 @@ class StrayReaper:
         starting = min((n for n, s in running.items() if s.process is None), default=inf)
         active = min((n for n, s in running.items() if s.is_active), default=inf)
         for child, orphan in self._orphans.items():
-            fields = _stat_fields(child.pid)
-            if fields is None or not _is_child(fields) or fields[19] != child.start_time:
+            process = read_process(child.pid)
+            if process is None or process.parent != os.getpid() or process[:2] != child:
                 continue
-            if fields[0] == b"Z":
+            if process.is_dead:
                 if starting > orphan.serial:
                     _reap(child.pid)
                 continue
             # Remember a match, because a later exec may clear the environment.
             orphan.is_stray = orphan.is_stray or self._is_stray(child.pid)
             if orphan.is_stray and active > orphan.serial:
-                self._kill(child.pid, orphan)
+                if is_last or (orphan.kill_at or inf) <= trio.current_time():
+                    self._signal(child.pid, orphan, signal.SIGKILL)
+                elif orphan.kill_at is None:
+                    self._signal(child.pid, orphan, signal.SIGTERM)
 
     def _is_stray(self, pid: int) -> bool:
         return (
             not self._has_foreign_orphans or _environment_variable(pid, MARK_VARIABLE) == self._mark
         )
 
-    def _kill(self, pid: int, orphan: _Orphan) -> None:
+    def _signal(self, pid: int, orphan: _Orphan, number: int) -> None:
         fields = {
             "pid": pid,
             "command": _command(pid),
@@ -182,15 +184,15 @@ class StrayReaper:
         }
         try:
             if os.getpgid(pid) == pid:
-                os.killpg(pid, signal.SIGKILL)
+                os.killpg(pid, number)
             else:
-                os.kill(pid, signal.SIGKILL)
+                os.kill(pid, number)
         except ProcessLookupError:
             return
         except PermissionError:
             orphan.is_out_of_reach = True
-        if not orphan.is_logged:
-            orphan.is_logged = True
+        if orphan.kill_at is None:
+            orphan.kill_at = trio.current_time() + GRACE_S
             if orphan.is_out_of_reach:
                 message = (
                     "a process that a handler left behind belongs to another user: it keeps running"
@@ -223,47 +225,20 @@ def _children_if_any() -> set[_Child]:
 
 
 def _children() -> set[_Child]:
-    """Return this process's children. Only some kernels list them, so scan all processes."""
-    found = set()
-    for name in os.listdir("/proc"):
-        if name.isdigit() and (fields := _stat_fields(int(name))) and _is_child(fields):
-            found.add(_Child(int(name), fields[19]))
-    return found
-
-
-def _is_child(fields: list[bytes]) -> bool:
-    return int(fields[1]) == os.getpid()
-
-
-def _stat_fields(pid: int) -> list[bytes] | None:
-    """Read /proc/PID/stat after the name: state, parent, ..., start time at 19. Hot path."""
-    try:
-        descriptor = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            return os.read(descriptor, _STAT_BYTES_MAX).rpartition(b")")[2].split()
-        finally:
-            os.close(descriptor)
-    except OSError:
-        return None
+    """Return this process's children."""
+    pids, read = process_tree.list_processes()
+    found = filter(None, map(read, pids))
+    return {_Child(each.pid, each.start_time) for each in found if each.parent == os.getpid()}
 
 
 def _command(pid: int) -> str:
-    return _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace").strip()
+    return b" ".join(read_strings(pid, "cmdline")).decode(errors="replace").strip()
 
 
 def _environment_variable(pid: int, name: str) -> str | None:
     """Return a variable from a process's initial environment, or None if it is unavailable."""
     start = f"{name}=".encode()
-    for each in _read(pid, "environ").split(b"\0"):
+    for each in read_strings(pid, "environ"):
         if each.startswith(start):
             return each.removeprefix(start).decode(errors="replace")
     return None
-
-
-def _read(pid: int, name: str) -> bytes:
-    """Read a file in /proc/PID. Return b"" if the process is gone or belongs to another user."""
-    try:
-        with open(f"/proc/{pid}/{name}", "rb") as file:
-            return file.read()
-    except OSError:
-        return b""

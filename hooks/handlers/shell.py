@@ -2,9 +2,9 @@
 
 The command reads each event from stdin as one line of CloudEvents JSON. Its environment has a few
 details of the event and is otherwise built from an allow list. It runs in its own session, and exit
-code 0 means success. At the timeout its process group gets SIGTERM, and SIGKILL after a grace
-period. Unless the handler has `keep_background`, no process in the group outlives the attempt, and
-`orphans` finds those that left it.
+code 0 means success. At the timeout all of its processes get SIGTERM, and SIGKILL after a grace
+period. Unless the handler has `keep_background`, no process of its session outlives the attempt,
+and `orphans` finds those that left it.
 
 All output is read, and a limited amount is kept for the log, the history and the error message. A
 command has no effects, because only Python code can return them.
@@ -45,6 +45,7 @@ BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.
 ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # set for every command
 HANDLER_VARIABLE: Final = "TREMULA_HOOK_HANDLER"
 KEEP_VARIABLE: Final = "TREMULA_HOOK_KEEP_BACKGROUND"  # exempts a command from `orphans`
+_MARKS: Final = (HANDLER_VARIABLE, "TREMULA_HOOK_EVENT_ID", ATTEMPT_VARIABLE)  # of one attempt
 
 
 class ShellRunner(Runner):
@@ -81,6 +82,8 @@ class ShellRunner(Runner):
             environment(attempt, self._environment),
             working_dir=settings.working_dir,
             keep_background=settings.keep_background,
+            grace_s=self._limits.shell_grace_ms / 1000,
+            marks=() if settings.keep_background else _MARKS,
             spawn=self._spawn,
         )
         try:

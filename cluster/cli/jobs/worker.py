@@ -8,31 +8,29 @@ reports progress.
 from __future__ import annotations
 
 import os
-import shutil
+import signal
 from codecs import getincrementaldecoder
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated
 
 import trio
 import typer
 
+from cluster.cli.kept_command import KeptCommand, find_program
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
 from cluster.client.jobs.handle import Job
+from cluster.client.jobs.worker import MARGIN_S
 from cluster.errors import Rejected, TremulaError
 from cluster.tracing.export import exporting
 from hooks import tracing
-from hooks.handlers.command import Command, describe_status
+from hooks.handlers.command import describe_status
+from hooks.handlers.process_tree import GRACE_S
 from hooks.jobs import commands
 from hooks.jobs.progress_reports import ProgressReporter
 from hooks.registry import Snooze
 from pubsub import exact_json
 from pubsub.limits import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
-
-KILL_AFTER_S: Final = 5.0
-"""Time between SIGTERM and SIGKILL. It is shorter if the job's lease expires sooner."""
-LINGER_S: Final = 0.25
-"""Time for a background filter, as in `exec > >(tee log)`, to pass on the last output."""
 
 
 def register(app: typer.Typer) -> None:
@@ -58,8 +56,10 @@ async def _work(
 
     The command reads the payload from standard input, and its standard output becomes the result.
     """
-    if shutil.which(command[0]) is None:
-        raise Failure(f"command {command[0]!r} not found", code=Exit.USAGE)
+    try:
+        find_program(command[0])
+    except Failure as failure:  # A worker's exit status is its own, not a command's.
+        raise Failure(failure.message, hint=failure.hint, code=Exit.USAGE) from None
     async with cli.client() as client:
         try:
             if (await client.queue(queue).info())["paused"]:
@@ -82,7 +82,7 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
     environment = {f"TREMULA_JOB_{name}": value for name, value in variables.items()}
     if job.traceparent is not None:
         environment[tracing.VARIABLE] = job.traceparent
-    running = _RunningCommand(Command(command, {**os.environ, **environment}), job)
+    running = _RunningCommand(KeptCommand(command, environment), job)
     status = await running.run()
     await running.progress_reporter.flush()
     cli.out.print_result(
@@ -109,7 +109,7 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
 class _RunningCommand:
     """A running command and its output."""
 
-    def __init__(self, command: Command, job: Job) -> None:
+    def __init__(self, command: KeptCommand, job: Job) -> None:
         self.result = bytearray()
         self.printed_bytes = 0
         self._log_tail = ""
@@ -126,22 +126,25 @@ class _RunningCommand:
 
     async def run(self) -> int:
         """Run the command and return its exit status. If cancelled, stop it gracefully."""
-        command = self._command
+        command, job = self._command, self._job
+        margin_s = min(MARGIN_S, max(0, job.until - trio.current_time()) / 8)
+        command.renew(job.until, margin_s)
         await command.start()
         async with (
-            command.communicate(self._job.data, self._add_result, self._add_log, linger_s=LINGER_S),
+            command.communicate(job.data, self._add_result, self._add_log),
             trio.open_nursery() as nursery,
         ):
+            nursery.start_soon(command.follow_lease, lambda: job.until, margin_s)
             nursery.start_soon(self._stop_when_cancelled)
             nursery.start_soon(self.progress_reporter.run)
             try:
-                status = await command.process.wait()
+                await command.finish()
             finally:
-                if command.process.returncode is None:
-                    with trio.CancelScope(shield=True):
-                        await self._stop()
+                with trio.CancelScope(shield=True):
+                    await self._stop()
             nursery.cancel_scope.cancel()
-        return status
+        # A command that exits with 0 at SIGTERM has not done its job.
+        return -signal.SIGTERM if command.is_expired else await command.wait()
 
     def _add_result(self, data: bytes) -> None:
         self.printed_bytes += len(data)
@@ -158,7 +161,7 @@ class _RunningCommand:
 
     async def _stop(self) -> None:
         lease_left_s = self._job.until - trio.current_time()
-        await self._command.stop(max(0.1, min(KILL_AFTER_S, lease_left_s)))
+        await self._command.stop(max(0.1, min(GRACE_S, lease_left_s)))
 
     async def _report_progress(self, text: str, percent: int | None) -> None:
         try:

@@ -8,8 +8,9 @@ import trio
 import typer
 
 from cluster.cli.files import value_bytes
-from cluster.cli.foreground import CommandLine, require_program, run_in_foreground
+from cluster.cli.foreground import CommandLine, ForegroundCommand, dying_from_signals
 from cluster.cli.health_checks import HealthCheck, make_probes
+from cluster.cli.kept_command import find_program
 from cluster.cli.leases import TtlOption, renew_until_gone
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
@@ -19,10 +20,10 @@ from cluster.client.call import is_permanent
 from cluster.client.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
 from cluster.client.leases.requests import ttl_of
 from cluster.errors import TremulaError
+from hooks.handlers.process_tree import GRACE_S
 from pubsub.lease_ids import format_lease_id
 
 RETRY_S: Final = 1.0
-STOP_GRACE_S: Final = 5.0
 
 
 def register(group: typer.Typer) -> None:
@@ -66,25 +67,27 @@ async def _run(
 
     Signals are forwarded to the command, and the exit status is the command's.
     """
-    require_program(command)
+    find_program(command[0])
     data = value_bytes(value or "", None) if file is None else value_bytes(value, file)
     check = HealthCheck(
         make_probes(url, address, script), interval_s, check_timeout_s, failures_max
     )
-    async with cli.client() as client:
-        # Report a bad TTL, a missing grant or a wrong address before the command starts.
-        await client.leases.revoke(await client.leases.grant(ttl_ms=ttl_ms))
-        registration = _Registration(client, cli.out, key, data, ttl_ms)
-        async with run_in_foreground(command) as running:
-            try:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(registration.follow, check)
-                    status = await running.wait()
-                    nursery.cancel_scope.cancel()
-            except* TremulaError:
-                await running.stop(STOP_GRACE_S)
-                raise
-    raise typer.Exit(status)
+    with dying_from_signals():
+        async with cli.client() as client:
+            # Report a bad TTL, a missing grant or a wrong address before the command starts.
+            await client.leases.revoke(await client.leases.grant(ttl_ms=ttl_ms))
+            registration = _Registration(client, cli.out, key, data, ttl_ms)
+            service = ForegroundCommand(command, {})
+            async with service.running(cli.out):
+                try:
+                    async with trio.open_nursery() as nursery:
+                        nursery.start_soon(registration.follow, check)
+                        await service.wait()
+                        nursery.cancel_scope.cancel()
+                except* TremulaError:
+                    await service.stop(GRACE_S)
+                    raise
+        raise await service.exit()
 
 
 class _Registration:

@@ -1,59 +1,206 @@
-"""A command in the foreground of a wrapper process: signals, the terminal and the exit status."""
+"""Commands under `lock`, `lease run` and `job work`: their processes, signals and terminal."""
 
 import os
 import pty
 import select
+import shlex
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from cluster.cli.foreground import run_in_foreground
-from tests.waiting import TIMEOUT_S, until
+from cluster.client.blocking import open_client
+from tests.cluster.cli_node import run, running_node
+from tests.hooks.process_state import is_alive
+from tests.real.ports import free_ports
+from tests.waiting import TIMEOUT_S, until_sync
 
-WRAPPER = """
-import sys, trio
-from cluster.cli.foreground import run_in_foreground
-async def main():
-    async with run_in_foreground(["sh", "-c", sys.argv[1]]) as command:
-        return await command.wait()
-sys.exit(trio.run(main))
+CLUSTER = (sys.executable, "-m", "cluster.cli")
+LOCK = ("lock", "unit", "--ttl", "5s", "--")
+LEASE_RUN = ("lease", "run", "--key", "service", "--")
+# Each of these leaves the script's process group in another way, and appends its pid to `pids`.
+TREE = """
+timeout 600 sh server &
+setsid sh server &
+(setsid env -i sh server &)
 """
-# The shell reports only after the wrapper has forwarded a signal, so both are ready by then.
-WITH_CHILD = "sleep 1000 & trap 'echo ready' WINCH; kill -WINCH $PPID; wait; wait"
+SERVER = """
+trap 'trap "" TERM; sleep 0.3; echo >>clean; exit' TERM
+sleep 600 &
+echo $$ >>pids
+wait
+"""
+COUNTER = """
+import signal, sys
+numbers = {signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGTERM, signal.SIGWINCH}
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print("ready", flush=True)
+while (number := signal.sigwait(numbers)) != signal.SIGWINCH:
+    print(number.name, flush=True)
+"""
 
 
-@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)])
-def test_the_command_and_its_children_end_with_the_wrapper(number: int, status: int) -> None:
-    """The output ends only when all processes have exited."""
-    arguments = [sys.executable, "-c", WRAPPER, WITH_CHILD]
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as wrapper:
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Run a single node."""
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+@pytest.fixture(autouse=True)
+def workplace(endpoint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Run commands in an empty directory, and release the lock of a wrapper that was killed."""
+    monkeypatch.setenv("TREMULA_ENDPOINTS", endpoint)
+    monkeypatch.chdir(tmp_path)
+    Path("server").write_text(SERVER)
+    yield
+    with open_client(endpoint) as client:
+        for holder in client.contenders("unit"):
+            client.delete(holder.key)
+
+
+def lines(name: str) -> list[str]:
+    return Path(name).read_text().splitlines() if Path(name).exists() else []
+
+
+def survivors() -> list[str]:
+    return [pid for pid in lines("pids") if is_alive(int(pid))]
+
+
+def holders() -> list[dict[str, str]]:
+    return list(run("locks", "unit", "--json").json)
+
+
+@contextmanager
+def wrapped(*words: str, servers: int = 0) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `cluster WORDS` in a process group of its own, and wait for its servers."""
+    with subprocess.Popen([*CLUSTER, *words], stdout=subprocess.PIPE, process_group=0) as wrapper:
+        try:
+            until_sync(lambda: len(lines("pids")) == servers)
+            yield wrapper
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(wrapper.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("words", [LOCK, LEASE_RUN])
+def test_sigterm_gives_every_descendant_the_grace_period(words: tuple[str, ...]) -> None:
+    """That includes a stopped one. The wrapper then releases, and dies from the signal."""
+    with wrapped(*words, "sh", "-c", TREE + "wait", servers=3) as wrapper:
+        os.kill(int(lines("pids")[0]), signal.SIGSTOP)
+        wrapper.terminate()
+        assert wrapper.wait(TIMEOUT_S) == -signal.SIGTERM
+        assert (len(lines("clean")), survivors(), holders()) == (3, [], [])
+
+
+def test_what_a_command_leaves_behind_ends_before_the_release() -> None:
+    """A filter of its output finishes by itself."""
+    script = TREE + "until [ $(wc -l <pids) = 3 ]; do sleep 0.02; done; echo last > >(sort >log)"
+    Path("pids").touch()
+    assert run(*LOCK, "bash", "-c", script + "; exit 7").code == 7
+    assert (len(lines("clean")), survivors(), lines("log")) == (3, [], ["last"])
+
+
+def test_a_revoked_lock_ends_descendants_that_resist() -> None:
+    """They ignore SIGTERM, and one keeps forking. The output ends when all have exited."""
+    Path("hop").write_text("[ -e server ] && sh hop &")
+    script = f"{TREE} trap '' TERM; sh hop; while :; do setsid sleep 600 & sleep 0.05; done"
+    try:
+        with wrapped(*LOCK, "sh", "-c", script, servers=3) as wrapper:
+            assert run("lease", "revoke", holders()[0]["lease"]).code == 0
+            wrapper.communicate(timeout=TIMEOUT_S)
+            assert (wrapper.returncode, survivors()) == (3, [])
+    finally:
+        Path("server").unlink()
+
+
+@pytest.mark.parametrize("victim", ["wrapper", "group", "keeper", "worker"])
+def test_nothing_survives_sigkill(victim: str) -> None:
+    """The output ends when all processes have exited."""
+    words = ("job", "work", "killed", "--") if victim == "worker" else LOCK
+    if victim == "worker":
+        assert run("job", "submit", "killed", "job").code == 0
+    tree = TREE.replace("env -i", "") if victim == "keeper" else TREE
+    with wrapped(*words, "sh", "-c", f"echo $PPID >keeper; {tree} wait", servers=3) as wrapper:
+        targets = {"group": -wrapper.pid, "keeper": int(lines("keeper")[0])}
+        os.kill(targets.get(victim, wrapper.pid), signal.SIGKILL)
+        wrapper.communicate(timeout=TIMEOUT_S)
+        until_sync(lambda: not survivors())
+
+
+@pytest.mark.slow
+def test_a_paused_wrapper_does_not_let_its_command_outlive_the_lease(endpoint: str) -> None:
+    """The next holder finds none of the processes."""
+    with wrapped(*LOCK, "sh", "-c", TREE + "wait", servers=3) as wrapper:
+        wrapper.send_signal(signal.SIGSTOP)
+        with open_client(endpoint) as client, client.lock("unit"):
+            assert survivors() == []
+        wrapper.send_signal(signal.SIGCONT)
+        assert wrapper.wait(TIMEOUT_S) == 3
+
+
+def test_a_signal_arrives_once() -> None:
+    """It does not matter whether it is sent to the wrapper or to its process group."""
+    with wrapped(*LOCK, sys.executable, "-c", COUNTER) as wrapper:
         assert wrapper.stdout is not None
         assert wrapper.stdout.readline() == b"ready\n"
-        wrapper.send_signal(number)
-        wrapper.communicate(timeout=TIMEOUT_S)
-    assert wrapper.returncode == status
+        for send in (os.kill, os.killpg):
+            for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGTERM):
+                send(wrapper.pid, number)
+                assert wrapper.stdout.readline().decode() == f"{number.name}\n"
+        wrapper.send_signal(signal.SIGWINCH)
+        assert (wrapper.stdout.read(), wrapper.wait(TIMEOUT_S)) == (b"", 0)
 
 
-async def test_a_command_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
-    """`stop` escalates after the grace period."""
-    ready = tmp_path / "ready"
-    script = 'trap "" TERM; touch "$READY"; sleep 1000'
-    async with run_in_foreground(["sh", "-c", script], {"READY": str(ready)}) as command:
-        await until(ready.exists)
-        await command.stop(0.01)
-        assert await command.wait() == 128 + signal.SIGKILL
+@pytest.mark.parametrize(
+    "setup", ["exec 9<server", "trap '' HUP INT; umask 027; ulimit -Sn 99; exec <&- >&- 2>&-"]
+)
+def test_the_command_inherits_what_it_would_without_the_wrapper(setup: str) -> None:
+    """Descriptors, signals, limits and the environment, also in the C locale."""
+    Path("report").write_text(  # It has no #! line.
+        "exec >&3; ls /proc/$$/fd; grep -E '^(Sig[BI]|Umask)' /proc/self/status; ulimit -a\n"
+        "env | grep -v ^TREMULA_LOCK | sort"
+    )
+    Path("report").chmod(0o755)
+    environment = {name: os.environ[name] for name in ("PATH", "TREMULA_ENDPOINTS")}
+    bare, locked = (
+        subprocess.check_output(
+            ["sh", "-c", f'exec 3>&1; {setup}; "$@" ./report', "sh", *prefix], env=environment
+        )
+        for prefix in ((), (*CLUSTER, *LOCK))
+    )
+    assert b"SigIgn" in bare
+    assert locked == bare
+
+
+@pytest.mark.parametrize(
+    ("program", "code", "message"),
+    [
+        ("no-such-program", 127, "not found"),
+        ("./missing", 127, "not found"),
+        ("./server", 126, "is not executable"),
+        ("server", 126, "is not executable"),
+        ("/tmp", 126, "Is a directory"),
+        ("./windows", 127, "bad interpreter"),
+    ],
+)
+def test_a_command_that_cannot_run(program: str, code: int, message: str) -> None:
+    """The exit code is a shell's, and the lock is free."""
+    Path("windows").write_bytes(b"#!/bin/sh\r\n")
+    Path("windows").chmod(0o755)
+    result = run(*LOCK, program, environment={"PATH": os.getcwd()})
+    assert (result.code, message in result.err, holders()) == (code, True, [])
 
 
 @contextmanager
 def interactive_shell() -> Iterator[int]:
     """Run a shell with job control, and yield its terminal."""
     terminal, device = pty.openpty()
-    environment = {**os.environ, "PYTHON": sys.executable, "WRAPPER": WRAPPER, "PS1": "prompt>"}
+    environment = {**os.environ, "LOCK": shlex.join((*CLUSTER, *LOCK)), "PS1": "prompt>"}
     arguments = ["setsid", "--ctty", "sh", "-i"]
     with subprocess.Popen(arguments, stdin=device, stdout=device, stderr=device, env=environment):
         os.close(device)
@@ -72,10 +219,25 @@ def enter(terminal: int, typed: str, expected: str) -> None:
 
 
 def test_the_command_reads_the_terminal_and_follows_job_control() -> None:
-    """Ctrl-Z returns to the shell, `fg` continues, and Ctrl-C ends the command."""
+    """Ctrl-Z and `fg` work. Ctrl-C also ends the script around it, and SIGQUIT releases too."""
     with interactive_shell() as terminal:
-        enter(terminal, '"$PYTHON" -c "$WRAPPER" "exec sed s/in/out/"\nin 1\n', "out 1")
+        enter(terminal, "bash -c '$LOCK sed s/in/out/; touch next'\nin 1\n", "out 1")
         enter(terminal, "\x1a", "prompt>")
         enter(terminal, "fg\nin 2\n", "out 2")
         enter(terminal, "\x03", "prompt>")
         enter(terminal, "echo status $?\n", "status 130")
+        assert (Path("next").exists(), holders()) == (False, [])
+        enter(terminal, "ulimit -c 0; $LOCK sed s/in/out/\nin 3\n", "out 3")
+        enter(terminal, "\x1c", "Quit")
+        assert holders() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("redirection", ["</dev/null", "<&-"])
+def test_the_gateway_stops_cleanly_at_the_end_of_its_input(redirection: str) -> None:
+    """It does so even if the input has ended before it has started."""
+    words = [*CLUSTER, "gateway", "--until-eof", "--listen", f"127.0.0.1:{free_ports().client}"]
+    ran = subprocess.run(
+        ["sh", "-c", f'"$@" {redirection}', "sh", *words], capture_output=True, timeout=TIMEOUT_S
+    )
+    assert (ran.returncode, ran.stderr) == (0, b"")

@@ -245,6 +245,24 @@ async def test_nothing_outlives_a_command_that_left_it_behind(tmp_path: Path) ->
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())))
 
 
+@pytest.mark.parametrize(
+    ("launcher", "ending"), [("timeout 600", "exit"), ("timeout 600", "wait"), ("setsid", "wait")]
+)
+async def test_every_descendant_gets_the_grace_period(
+    tmp_path: Path, launcher: str, ending: str
+) -> None:
+    """A server in another process group or session has cleaned up when the attempt ends."""
+    server = "trap 'trap \"\" TERM; sleep 0.1; touch clean; exit' TERM; : >ready; sleep 600 & wait"
+    (tmp_path / "server").write_text(server)
+    os.mkfifo(tmp_path / "ready")
+    handler = definition(
+        type="shell", shell=True, working_dir=str(tmp_path), timeout_ms=1000,
+        command=f"{launcher} sh server & cat ready; {ending}",
+    )  # fmt: skip
+    await ShellRunner({}, ListLog()).execute(attempt(handler))
+    assert (tmp_path / "clean").exists()
+
+
 async def test_keep_background_lets_a_process_run_and_print(tmp_path: Path) -> None:
     """The attempt ends with the command. The process then prints more than a pipe can hold."""
     os.mkfifo(tmp_path / "go")

@@ -1,0 +1,142 @@
+"""Find and signal all processes that descend from a command, in any process group or session.
+
+Every keeper imports this module at its start, so it uses only a few standard modules.
+"""
+
+import ctypes
+import os
+import signal
+from collections import namedtuple
+from collections.abc import Callable, Iterator
+from functools import cache
+
+GRACE_S = 5.0  # between SIGTERM and SIGKILL, unless a lease or a setting gives another time
+LINGER_S = 0.25  # for a filter, as in `exec > >(tee log)`, to finish after the command
+KILL_WAIT_S = 2.0  # a process that outlasts SIGKILL for so long is stuck, or another user's
+POLL_S = 0.02
+SET_DEATH_SIGNAL = 1  # the prctl option for a signal when the parent exits
+SET_CHILD_SUBREAPER = 36  # the prctl option to adopt orphaned descendants
+_STAT_BYTES_MAX = 4096
+_HAS_PROC = os.path.exists("/proc/self/stat")
+
+# The start time distinguishes a process from a later one with its pid.
+Process = namedtuple("Process", "pid start_time parent group session is_dead")
+
+
+class ProcessTree:
+    """The processes that `is_root` accepts, and their descendants.
+
+    A member that was seen once remains one, even after its parent has exited.
+    """
+
+    def __init__(self, is_root: Callable[[Process], bool]) -> None:
+        self._is_root = is_root
+        self._seen: set[tuple[int, int]] = set()
+        self._terminated: set[tuple[int, int]] = set()
+
+    def members(self) -> Iterator[Process]:
+        """Yield the living members.
+
+        Parents come before their children, so that a script is signalled before it can react to
+        the death of its current step. Otherwise the newest come first, to catch up with forks.
+        """
+        pids, read = list_processes()
+        is_member: dict[int, bool] = {}
+        for pid in sorted(pids, reverse=True):
+            lineage = []
+            while pid not in is_member and (process := read(pid)):
+                is_member[pid] = False
+                lineage.append(process)
+                pid = process.parent
+            for process in reversed(lineage):
+                if is_member.get(process.parent) or self._is_known(process):
+                    is_member[process.pid] = True
+                    self._seen.add(process[:2])
+                    if not process.is_dead:
+                        yield process
+
+    def terminate(self, *, again: bool = False, reached_group: int | None = None) -> bool:
+        """Send SIGTERM to the members outside `reached_group`. Return whether there are members.
+
+        Without `again`, no process gets it twice, which many servers take as an order to quit at
+        once. What a process starts after its SIGTERM is part of its cleanup, and is spared too.
+        """
+        members = list(self.members())
+        spared: set[int] = set()
+        for process in members:
+            if not again and (process[:2] in self._terminated or process.parent in spared):
+                spared.add(process.pid)
+                continue
+            self._terminated.add(process[:2])
+            if process.group != reached_group:
+                send_signal(process.pid, signal.SIGTERM)
+            send_signal(process.pid, signal.SIGCONT)  # a stopped process could not react
+        return bool(members)
+
+    def kill(self) -> bool:
+        """Send SIGKILL to the members, and return whether there were any."""
+        has_members = False
+        for process in self.members():
+            send_signal(process.pid, signal.SIGKILL)
+            has_members = True
+        return has_members
+
+    def _is_known(self, process: Process) -> bool:
+        return process[:2] in self._seen or self._is_root(process)
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Send a signal, unless the process is gone or belongs to another user."""
+    try:
+        os.kill(pid, number)
+    except (ProcessLookupError, PermissionError):
+        pass
+
+
+def session_of(pid: int) -> int | None:
+    """Return the session of a process. This is much faster than `read_process`."""
+    try:
+        return os.getsid(pid)
+    except OSError:
+        return None
+
+
+def list_processes() -> tuple[list[int], Callable[[int], Process | None]]:
+    """Return all pids, and a function that describes one. Few kernels can list children."""
+    if _HAS_PROC:
+        return [int(name) for name in os.listdir("/proc") if name.isdigit()], cache(read_process)
+    found = {}
+    with os.popen("/bin/ps -A -o pid= -o ppid= -o pgid= -o stat=") as lines:
+        for *numbers, state in map(str.split, lines):
+            pid, parent, group = map(int, numbers)
+            found[pid] = Process(pid, 0, parent, group, session_of(pid), state[0] == "Z")
+    return list(found), found.get
+
+
+def read_process(pid: int) -> Process | None:
+    """Read /proc/PID/stat. Return None if the process is gone. Hot path."""
+    try:
+        descriptor = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fields = os.read(descriptor, _STAT_BYTES_MAX).rpartition(b")")[2].split()
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
+    is_dead = fields[0] == b"Z" and int(fields[17]) <= 1  # other threads can outlive the first
+    return Process(pid, int(fields[19]), int(fields[1]), int(fields[2]), int(fields[3]), is_dead)
+
+
+def read_strings(pid: int, name: str) -> list[bytes]:
+    """Read the `cmdline` or the initial `environ` of a process. Return [] if that fails."""
+    try:
+        with open(f"/proc/{pid}/{name}", "rb") as file:
+            return file.read().split(b"\0")
+    except OSError:
+        return []
+
+
+def prctl(option: int, value: int) -> bool:
+    """Set an option of this process. Return False if the system does not have it."""
+    function = getattr(ctypes.CDLL(None), "prctl", None)
+    return function is not None and function(option, value, 0, 0, 0) == 0
