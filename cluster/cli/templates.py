@@ -1,7 +1,6 @@
 """`cluster template render | watch`: render templates on any machine that can reach the cluster."""
 
 import os
-import re
 import signal
 from contextlib import suppress
 from dataclasses import replace
@@ -107,7 +106,7 @@ async def _watch(
     ] = "50ms",  # type: ignore[assignment]
     step_timeout_ms: Annotated[
         int, duration_option("--step-timeout", help="Time limit for a render and for each command.")
-    ] = "30s",  # type: ignore[assignment]
+    ] = "5m",  # type: ignore[assignment]
     failover_ms: Annotated[
         int, duration_option("--failover", help="Switch nodes after this much silence.")
     ] = "500ms",  # type: ignore[assignment]
@@ -121,11 +120,9 @@ async def _watch(
         raise Failure("DESTINATION must not be the template itself", code=Exit.USAGE)
     if failover_ms < 100:
         raise Failure("--failover must be at least 100ms", code=Exit.USAGE)
-    is_octal = mode is not None and re.fullmatch(r"(0o)?[0-7]+", mode)
     handler = _handler(
         template=str(template), path=str(destination.absolute()), check_command=check,
-        reload_command=reload, mode=int(str(mode), 8) if is_octal else mode, overwrite=overwrite,
-        timeout_ms=step_timeout_ms,
+        reload_command=reload, mode=mode, overwrite=overwrite, timeout_ms=step_timeout_ms,
     )  # fmt: skip
     source = _load_template(handler)
     silence_s = failover_ms / 1000
@@ -182,6 +179,7 @@ class _Watcher:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGHUP) as signals:
             async for number in signals:
                 if number == signal.SIGHUP:
+                    self._updater.reload_timeouts.clear()
                     self._store.changed.set()
                 elif once:
                     raise typer.Exit(128 + number)
@@ -243,7 +241,7 @@ def _load_template(handler: HandlerDefinition) -> bytes | None:
 def _managed_file(handler: HandlerDefinition, store: Store, source: bytes | None) -> ManagedFile:
     target = target_of(handler, "template", DEFAULT_LIMITS)
     target = target._replace(overwrite_hint="pass --overwrite")
-    return ManagedFile(handler, store, target, os.environ, source)
+    return ManagedFile(handler, store, target, os.environ, source, "--step-timeout")
 
 
 def _failure(error: Exception) -> Failure:

@@ -156,8 +156,8 @@ class HandlerDefinition:
     timeout_ms: int = setting(
         job_config.timeout,
         5_000,
-        "The time limit for one attempt. A handler that runs in jobs may have up to 12 hours, and"
-        " one that serves a `queue` defaults to 1 hour.",
+        "The time limit for one attempt. A file handler, or one that runs in jobs, may have up to"
+        " 12 hours. One that serves a `queue` defaults to 1 hour.",
     )
     retry_count: int = setting(
         integer(0, lambda limits: limits.retry_count_max), 3, "Retries after the first attempt."

@@ -40,14 +40,16 @@ TEMPLATE_FILTER: Final = (
     'event.topic.startsWith("hooks.kv.") || event.topic.startsWith("hooks.cluster.")'
 )
 """The default filter of a template. Each node narrows it to the data that the template read."""
-FILE_PLACEHOLDER: Final = "{file}"
-SHELL: Final = ("sh", "-c")
+FILE_PLACEHOLDER: Final = re.compile(r"(?<!\$)\{file\}")  # `${file}` is a variable of the shell
+_SHELL: Final = ("sh", "-c")
 _DOMAIN: Final = re.compile(r"([A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?\.)*[A-Za-z0-9-]{1,63}")
 _DOMAIN_BYTES_MAX: Final = 253
 _LABEL: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _LABEL_VALUE_BYTES_MAX: Final = 1_024
 _READABLE: Final = 0o400
-_MODE_BITS: Final = 0o644
+_MODE_BITS: Final = 0o775
+_OCTAL: Final = re.compile(r"(0o)?[0-7]+")
+_MISTAKEN_DECIMALS: Final = (400, 440, 444, 500)  # the others exceed the mode bits
 
 
 class Renderer(StrEnum):
@@ -94,24 +96,29 @@ def _labels(value: object, reader: TableReader) -> tuple[tuple[str, str], ...]:
     return sorted_items(labels)
 
 
-@parser("octal integer")
+@parser("octal integer or string")
 def _mode(value: Any, reader: TableReader) -> object:
     """Accept safe permissions. This also catches a decimal meant as octal: 644 is 0o1204."""
-    if not is_integer(value, 0, _MODE_BITS) or value & ~_MODE_BITS or not value & _READABLE:
-        raise ValueError("expected permissions such as 0o644 or 0o600: only the node may write")
-    return value
+    mode = int(value, 8) if isinstance(value, str) and _OCTAL.fullmatch(value) else value
+    is_safe = is_integer(mode, 0, _MODE_BITS) and not mode & ~_MODE_BITS and mode & _READABLE
+    if not is_safe or value in _MISTAKEN_DECIMALS:
+        raise ValueError(
+            "expected permissions such as 0o644 or 0o600: only the owner and the group may write,"
+            " the owner must be able to read, and special bits are not allowed"
+        )
+    return mode
 
 
 @parser("string or array of strings")
 def _command(value: object, reader: TableReader) -> tuple[str, ...]:
     is_script = isinstance(value, str) and value.strip()
-    return check_arguments((*SHELL, value) if is_script else value, reader)
+    return check_arguments((*_SHELL, value) if is_script else value, reader)
 
 
 def _check_problem(arguments: tuple[str, ...]) -> str | None:
-    if any(FILE_PLACEHOLDER in argument for argument in arguments):
+    if any(map(FILE_PLACEHOLDER.search, arguments)):
         return None
-    return f"must contain {FILE_PLACEHOLDER}, or it would check the old file"
+    return "must contain {file}, or it would check the old file"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,8 +169,8 @@ class FileSettings(TypeSettings):
     mode: int | None = setting(
         _mode,
         None,
-        "File permissions; only the node may write. By default an existing file keeps its"
-        " permissions and a new one gets `0o644`.",
+        "File permissions, at most `0o775`. By default an existing file keeps its permissions and a"
+        " new one gets `0o644`.",
     )
     block: bool = setting(
         boolean, False, "For `hosts`: manage only a block of lines in a shared file."

@@ -5,30 +5,28 @@ causes no command. A pending reload is recorded on disk before the file is repla
 when the command has succeeded, so it survives a crash.
 """
 
-import shlex
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import trio
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.file_settings import (
-    FILE_PLACEHOLDER,
-    MEMBERS,
-    SHELL,
-    FileSettings,
-    Renderer,
-)
+from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
 from hooks.handlers import managed_file
 from hooks.handlers.command import Command, describe_status
 from hooks.handlers.managed_file import Target
+from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
 from hooks.handlers.renderers import Entry, Rendering, render
 from hooks.handlers.shell import KEEP_VARIABLE, OutputTail
 from hooks.limits import HookLimits
 from hooks.system_ports import Spawn
 from hooks.templates.renderer import TemplateRenderer
 from hooks.templates.store import PREFIX, Query, RenderError, Store
+
+RELOAD_TIMEOUTS_MAX: Final = 3
+"""Attempts per version of a file. Each one may interrupt a slow restart of a service."""
 
 RunBlocking = Callable[..., Awaitable[Any]]
 """Runs `function(*arguments)` where it may block on disk I/O."""
@@ -60,6 +58,7 @@ class ManagedFile(NamedTuple):
     target: Target
     environment: Mapping[str, str]  # of the commands
     source: bytes | None = None  # the template, if it does not come from a regular file
+    timeout_setting: str = "`timeout`"  # how the user raises the time limit of the commands
 
 
 def target_of(handler: HandlerDefinition, writer: str, limits: HookLimits) -> Target:
@@ -91,6 +90,7 @@ class FileUpdater:
         self._spawn = spawn
         self._run_blocking = run_blocking
         self._templates = TemplateRenderer(spawn, environment, limits)
+        self.reload_timeouts = Counter[str]()  # by path, since the file was last written
 
     async def aclose(self) -> None:
         """Stop the template worker."""
@@ -119,6 +119,8 @@ class FileUpdater:
             try:
                 rendering = await self.render(file)
                 is_written = await self._write(file, rendering.content, on_exit)
+                if is_written:
+                    del self.reload_timeouts[file.target.path]
             except (RenderError, CommandError):
                 await self._reload(file, on_exit)  # for an earlier version that passed its check
                 raise
@@ -151,7 +153,12 @@ class FileUpdater:
         command, target = FileSettings.of(file.handler.settings).reload_command, file.target
         if not command or not await self._run_blocking(managed_file.is_reload_pending, target):
             return False
-        if problem := await self._run(file, command, target.path, on_exit, keep_background=True):
+        if self.reload_timeouts[target.path] >= RELOAD_TIMEOUTS_MAX:
+            raise CommandError(
+                f"{target.path} is written, but the reload timed out {RELOAD_TIMEOUTS_MAX} times"
+                f" and waits for the next change; raise {file.timeout_setting}"
+            )
+        if problem := await self._run(file, command, target.path, on_exit, is_reload=True):
             raise CommandError(f"{target.path} is written, but the reload failed: {problem}")
         with trio.CancelScope(shield=True):
             await self._run_blocking(managed_file.clear_pending_reload, target)
@@ -163,15 +170,15 @@ class FileUpdater:
         words: tuple[str, ...],
         path: str,
         on_exit: OnExit,
-        keep_background: bool = False,  # a reload command may start its service
+        is_reload: bool = False,
     ) -> str | None:
         """Run a command for the file at `path`. Return why it failed, or None."""
-        arguments = [word.replace(FILE_PLACEHOLDER, path) for word in words]
-        if words[:2] == SHELL and len(words) > 2:
-            arguments[2] = words[2].replace(FILE_PLACEHOLDER, shlex.quote(path))
-        environment = {**file.environment, **({KEEP_VARIABLE: "1"} if keep_background else {})}
+        arguments, grace_s = insert_path(words, path), self._limits.shell_grace_ms / 1000
+        environment = {**file.environment, FILE_VARIABLE: path}
+        if is_reload:  # It may start its service.
+            environment[KEEP_VARIABLE] = "1"
         command = Command(
-            arguments, environment, keep_background=keep_background, spawn=self._spawn
+            arguments, environment, keep_background=is_reload, grace_s=grace_s, spawn=self._spawn
         )
         try:
             await command.start()
@@ -183,11 +190,12 @@ class FileUpdater:
                 with trio.move_on_after(timeout_ms / 1000) as timeout:
                     await command.process.wait()
                 if timeout.cancelled_caught:
-                    await command.stop(self._limits.shell_grace_ms / 1000)
+                    await command.stop(grace_s)
         finally:
             on_exit(arguments, command.process.returncode)
         if timeout.cancelled_caught:
-            return f"stopped at its timeout of {timeout_ms} ms"
+            self.reload_timeouts[file.target.path] += is_reload
+            return f"stopped at its timeout of {timeout_ms} ms; {file.timeout_setting} sets it"
         if status := command.process.returncode:
             return f"{describe_status(status)}: {output.text().strip()}".removesuffix(": ")
         return None

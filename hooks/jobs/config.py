@@ -35,9 +35,13 @@ _JOB_TIMEOUT: Final = integer(1, LEASE_MS_MAX)
 
 
 def _parse_timeout(value: object, reader: TableReader) -> object:
-    """Allow a job to run as long as a lease, because no other event waits for it."""
+    """Allow a job to run as long as a lease, because no other event waits for it.
+
+    The same goes for a file handler, whose next update covers all events that arrive meanwhile.
+    """
     has_jobs = "queue" in reader.table or reader.table.get("execution_mode") == ExecutionMode.JOB
-    return (_JOB_TIMEOUT if has_jobs else _EVENT_TIMEOUT).parse(value, reader)
+    is_file = reader.table.get("type") == "file"
+    return (_JOB_TIMEOUT if has_jobs or is_file else _EVENT_TIMEOUT).parse(value, reader)
 
 
 timeout: Final = _EVENT_TIMEOUT._replace(parse=_parse_timeout)

@@ -13,6 +13,8 @@ import trio
 from cluster.client import ClientOptions, blocking, template_store
 from cluster.client.template_store import ClusterStore
 from cluster.server.limits import ServerLimits
+from hooks.handlers.file_updater import RELOAD_TIMEOUTS_MAX
+from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
 from hooks.limits import DEFAULT_LIMITS
 from hooks.templates.store import KEY, PREFIX, Query
 from tests.cluster.cli_node import run, running_node
@@ -168,13 +170,60 @@ def test_watch_with_a_narrow_token(folder: Folder, endpoint: str) -> None:
     [
         (["--check", "nginx -t"], "--check: must contain {file}"),
         (["--mode", "rw"], "--mode: expected permissions"),
-        (["--step-timeout", "1h"], "--step-timeout: expected"),
+        (["--step-timeout", "13h"], "--step-timeout: expected"),
     ],
 )
 def test_invalid_options(folder: Folder, options: list[str], expected: str) -> None:
     """They are usage errors, which need no cluster."""
     result = run("template", "watch", str(folder.template), str(folder.made), *options)
     assert (result.code, expected in result.err) == (2, True)
+
+
+def test_an_executable_file_with_a_space_in_its_path(folder: Folder, endpoint: str) -> None:
+    """The commands get the path inside any quotes, and may take longer than a handler."""
+    made = folder.path / "it's $(made) here"
+    words = ["template", "watch", str(folder.template), str(made), "--once", "-e", endpoint]
+    words += ["--check", 'test -x "{file}"', "--reload", "test -f '{file}'"]
+    assert run(*words, "--mode", "755", "--step-timeout", "1h").code == 0
+    assert made.stat().st_mode & 0o777 == 0o755
+
+
+@pytest.mark.parametrize("shell", [("sh", "-c"), ("/usr/bin/env", "bash", "-ec")])
+@pytest.mark.parametrize(
+    "script",
+    [
+        "echo_ {file}",
+        'echo_ "{file}"',
+        "echo_ '{file}'",
+        """: "it's" \\' '"'; echo_ {file}""",
+        "# it's a comment\necho_ {file}",
+        """echo_ "$(echo_ '{file}')\"""",
+        'echo_ "`echo_ {file}`"',
+        ': "$( (:) )"; file=; echo_ "${file}{file}"',
+        "cat <<END\n{file}\nEND",
+        "cat <<'END'\n{file}\nEND",
+        ": <<END; echo_ {file}\nit's\nEND",
+    ],
+)
+def test_the_path_stays_text(shell: tuple[str, ...], script: str) -> None:
+    """It arrives as one unchanged word in every quoting context."""
+    path = "/a  b/'\"$(echo x)`echo y`;*\\ $HOME"
+    arguments = insert_path([*shell, 'echo_() { printf "%s\\n" "$@"; }\n' + script], path)
+    printed = subprocess.check_output(arguments, env={FILE_VARIABLE: path}, text=True)
+    assert printed == f"{path}\n"
+
+
+@pytest.mark.slow
+def test_a_reload_that_keeps_timing_out_waits_for_a_change(folder: Folder) -> None:
+    """The problem names the setting to raise."""
+    reload = f"cat {{file}} >> {folder.path}/reloads; exec sleep 1000"
+    settings = HANDLER.format(check=CHECK, reload=reload) + 'timeout = "500ms"\n'
+    settings += '[limits.hooks]\nbackoff_first = "10ms"\nbackoff_max = "10ms"\n'
+    with running_node(folder.path, settings) as endpoint, blocking.open_client(endpoint) as client:
+        until_sync(lambda: "raise `timeout`" in str(client.hooks.list()))
+        assert folder.reloads() == [""] * RELOAD_TIMEOUTS_MAX
+        client.put("app/blue/1", "b")
+        until_sync(lambda: "b;" in folder.reloads())
 
 
 def test_a_loop_of_symbolic_links(folder: Folder) -> None:

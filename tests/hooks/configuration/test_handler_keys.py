@@ -119,6 +119,9 @@ GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
     ("block", True, True, FILE),
     ("overwrite", True, True, FILE),
     ("mode", 0o600, 0o600, FILE),
+    ("mode", 0o755, 0o755, FILE),
+    ("mode", "0660", 0o660, FILE),
+    ("timeout_ms", 600_000, 600_000, FILE),
     ("mode", 0o444, 0o444, FILE),
 ]
 
@@ -303,7 +306,7 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
     ("disable_on_gone", 410, "expected true or false", WEBHOOK),
     ("mode", 644, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
     ("mode", 400, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
-    ("mode", 0o755, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
+    ("mode", 0o666, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
     ("mode", True, "mode: expected permissions such as 0o644 or 0o600: only the", FILE),
     ("template", "", "expected a non-empty string", FILE),
     ("source", "a/", "cannot be combined with template", {**FILE, "template": "a.j2"}),
