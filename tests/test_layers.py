@@ -25,7 +25,8 @@ IO_MODULES = {
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
     " runner runtime service session",
     "hooks/handlers": "cancellation command file_runner file_updater host host_main host_process"
-    " inprocess lazy_host managed_file orphans output_capture shell threads",
+    " inprocess keeper_main lazy_host managed_file orphans output_capture process_tree shell"
+    " threads",
     "hooks/jobs": "attempts pool progress_reports workers",
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports http_client http_connection sending verification",
