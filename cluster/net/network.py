@@ -89,6 +89,8 @@ class Listener(Protocol):
     accepted: int
     refused_full: int
     refused_handshake: int
+    # Called at each refusal: whether descriptors were lacking, and the client's address.
+    on_full: Callable[[bool, str], None] | None
 
     @property
     def host(self) -> str:
