@@ -13,6 +13,7 @@ from math import isfinite
 from typing import Any, Final, NoReturn
 
 _DIGITS_MAX: Final = 500  # converting an integer takes quadratic time
+_COUNTED_AT_ONCE: Final = 65_536  # characters; split into short strings, they take 20 times as much
 
 
 class Number:
@@ -42,8 +43,13 @@ def dumps(value: object, *, default: Callable[[Any], object] | None = None, **op
 
 def count_values(text: str) -> int:
     """Count the commas and opening brackets outside of strings, much faster than decoding."""
-    parts = text.replace("\\\\", "").replace('\\"', "").split('"')
-    return sum(map("".join(parts[::2]).count, ",[{"))
+    text = text.replace("\\\\", "").replace('\\"', "")
+    count = quotes = 0
+    for start in range(0, len(text), _COUNTED_AT_ONCE):
+        parts = text[start : start + _COUNTED_AT_ONCE].split('"')
+        count += sum(map("".join(parts[quotes % 2 :: 2]).count, ",[{"))
+        quotes += len(parts) - 1
+    return count
 
 
 def dumps_in_steps(value: object, **options: Any) -> str:
