@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
+from functools import partial
 from time import monotonic
 from typing import Any, Final
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote
 
 from starlette.routing import Router
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from cluster.errors import TremulaError, Unauthorized
-from cluster.gateway.etcd import errors, maintenance
+from cluster.gateway.etcd import errors, health, maintenance
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call, Peer
 from cluster.gateway.etcd.errors import Code, EtcdError
@@ -38,7 +40,12 @@ PEER: Final = "peer"
 CALLS_MAX: Final = 32_768
 """Calls and streams in progress, of all clients."""
 _JSON_PREFIXES: Final = ("/v3/", "/v3beta/")
-_GRPC_METHODS: Final = {f"/etcdserverpb.{each.name}".encode(): each for each in METHODS}
+_GRPC_TYPE: Final = re.compile(rb"application/grpc($|[+;])", re.IGNORECASE)
+_GRPC_METHODS: Final = {
+    f"/{package}.{each.name}".encode(): each
+    for package, methods in (("etcdserverpb", METHODS), ("grpc.health.v1", health.METHODS))
+    for each in methods
+}
 _JSON_METHODS: Final = {
     prefix + path: each for each in METHODS for path in each.paths for prefix in _JSON_PREFIXES
 }
@@ -47,7 +54,7 @@ _TEXT: Final = b"text/plain; charset=utf-8"
 
 
 class Application:
-    """Serves gRPC calls, and as an ASGI application everything else."""
+    """Serves HTTP/2 requests, and as an ASGI application those of HTTP/1.1."""
 
     def __init__(self, service: Service, nodes: Nodes, view: ClusterView) -> None:
         self.peers: set[Peer] = set()
@@ -56,26 +63,48 @@ class Application:
         self._view = view
         self._calls = 0
 
-    def start_grpc(
+    def start_http2(
         self, peer: Peer, stream: Stream, headers: dict[bytes, bytes]
     ) -> Coroutine[Any, Any, None]:
         """Serve a request on an HTTP/2 connection. Hot path."""
-        path = headers.get(b":path", b"")
-        is_grpc = headers.get(b"content-type", b"").startswith(b"application/grpc")
-        exchange = GrpcExchange(Call(self._service, self._view, peer), stream)
-        return self._serve(_GRPC_METHODS.get(path) if is_grpc else None, path, exchange, headers)
+        call, path = Call(self._service, self._view, peer), headers[b":path"]
+        stream.on_reset = call.end
+        if headers[b":method"] == b"POST" and _GRPC_TYPE.match(headers.get(b"content-type", b"")):
+            return self._serve(_GRPC_METHODS.get(path), path, GrpcExchange(call, stream), headers)
+        return self._serve_plain_http2(call, stream, headers)
+
+    async def _serve_plain_http2(
+        self, call: Call, stream: Stream, headers: dict[bytes, bytes]
+    ) -> None:
+        """Serve a request that is not a gRPC call, as on HTTP/1.1."""
+        verb = headers[b":method"].decode("latin-1")
+        raw_path, _, query = headers[b":path"].partition(b"?")
+        path = unquote(raw_path.decode("latin-1"))
+
+        async def send(event: Message) -> None:
+            await stream.send_event({**event, "body": b""} if verb == "HEAD" else event)
+
+        if raw_path in _GRPC_METHODS:
+            if verb != "POST":
+                return await _refuse_method(send, b"POST")
+            return await send_page(send, 415, b"expected application/grpc\n", _TEXT)
+        if verb != "POST" or not path.startswith(_JSON_PREFIXES):
+            return await self._serve_page(verb, path, query, send)
+        exchange = JsonExchange(call, stream.receive, send)
+        await self._serve(_JSON_METHODS.get(path), raw_path, exchange, headers)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request on an HTTP/1.1 connection."""
         if scope["type"] != "http":
             return await Router(lifespan=self._lifespan)(scope, receive, send)
-        if scope["method"] != "POST" or not scope["path"].startswith(_JSON_PREFIXES):
-            return await self._serve_page(scope, send)
-        method = _JSON_METHODS.get(scope["path"])
+        verb, path = scope["method"], scope["path"]
+        if verb != "POST" or not path.startswith(_JSON_PREFIXES):
+            return await self._serve_page(verb, path, scope["query_string"], send)
+        method = _JSON_METHODS.get(path)
         if method is not None and method.is_stream:
             scope[ENDS_AT_EOF] = True
         call = Call(self._service, self._view, scope["state"][PEER])
-        exchange = JsonExchange(call, receive, send)
+        exchange = JsonExchange(call, partial(_receive_data, receive), send)
         try:
             await self._serve(method, scope["raw_path"], exchange, dict(scope["headers"]))
         except ConnectionResetError:
@@ -101,6 +130,7 @@ class Application:
         call = exchange.call
         self._calls += 1
         try:
+            exchange.begin(headers)
             if method is None:
                 name = path.decode(errors="replace")
                 raise EtcdError(Code.UNIMPLEMENTED, f"tremula: {name} is not supported")
@@ -117,8 +147,7 @@ class Application:
             failure = EtcdError(Code.INTERNAL, "tremula: internal error; see the node's log")
         finally:
             self._calls -= 1
-            if call.reserved_bytes:
-                call.reserve(-call.reserved_bytes)
+            exchange.close()
         await exchange.end(failure)
 
     def _admit(self, call: Call, headers: dict[bytes, bytes]) -> str:
@@ -138,7 +167,10 @@ class Application:
         call = exchange.call
         if method.is_public:
             exchange.body_bytes_max = UNCOUNTED_BYTES_MAX  # the limit before authentication
-            with self._service.rate_limiter.slot(call.peer.address, monotonic(), is_stream=False):
+            limiter = self._service.rate_limiter
+            with limiter.slot(call.peer.address, monotonic(), is_stream=method.is_stream):
+                if method.is_stream:
+                    return await self._run_stream(method, exchange)
                 request = await exchange.read(method.request)
                 return await exchange.respond(await method.handler(call, request))
         try:
@@ -174,16 +206,17 @@ class Application:
             call.peer.streams.remove(call)
         await exchange.end(None)
 
-    async def _serve_page(self, scope: Scope, send: Send) -> None:
+    async def _serve_page(self, verb: str, path: str, query_string: bytes, send: Send) -> None:
         """Serve the pages that need no credentials."""
-        path = scope["path"]
-        if path not in _PAGES and path not in _JSON_METHODS:
+        if path in _JSON_METHODS:
+            return await _refuse_method(send, b"POST")
+        if path not in _PAGES:
             return await send_page(send, 404, b"404 page not found\n", _TEXT)
-        if path not in _PAGES or scope["method"] not in ("GET", "HEAD"):
-            return await send_page(send, 405, b"Method Not Allowed\n", _TEXT)
+        if verb not in ("GET", "HEAD"):
+            return await _refuse_method(send, b"GET, HEAD")
         if path == "/version":
             return await send_page(send, 200, _compact_json(maintenance.VERSION))
-        query = parse_qs(scope["query_string"].decode("latin-1"))
+        query = parse_qs(query_string.decode("latin-1"))
         problem = await maintenance.health_problem(
             self._service,
             self._view,
@@ -193,8 +226,19 @@ class Application:
         status = 503 if problem else 200
         if path != "/health":
             return await send_page(send, status, f"{problem or 'ok'}\n".encode(), _TEXT)
-        health = {"health": "false" if problem else "true", "reason": problem or ""}
-        await send_page(send, status, _compact_json(health))
+        state = {"health": "false" if problem else "true", "reason": problem or ""}
+        await send_page(send, status, _compact_json(state))
+
+
+async def _receive_data(receive: Receive) -> tuple[bytes, bool]:
+    event = await receive()
+    if event["type"] == "http.disconnect":  # an incomplete request must do nothing
+        raise ConnectionResetError
+    return event["body"], event["more_body"]
+
+
+async def _refuse_method(send: Send, allowed: bytes) -> None:
+    await send_page(send, 405, b"Method Not Allowed\n", _TEXT, (b"allow", allowed))
 
 
 def _compact_json(value: object) -> bytes:

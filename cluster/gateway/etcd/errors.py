@@ -17,6 +17,7 @@ class Code(IntEnum):
     """gRPC's status codes."""
 
     INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
     NOT_FOUND = 5
     PERMISSION_DENIED = 7
     RESOURCE_EXHAUSTED = 8
@@ -66,6 +67,7 @@ NO_LEADER: Final = _error(Code.UNAVAILABLE, "no leader")
 LEADER_CHANGED: Final = _error(Code.UNAVAILABLE, "leader changed")
 STOPPED: Final = _error(Code.UNAVAILABLE, "server stopped")
 TIMED_OUT: Final = _error(Code.UNAVAILABLE, "request timed out")
+DEADLINE_EXCEEDED: Final = Code.DEADLINE_EXCEEDED, "context deadline exceeded"
 
 _EQUIVALENTS: Final = {
     "empty_key": EMPTY_KEY,

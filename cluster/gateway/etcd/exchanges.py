@@ -4,22 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
-from starlette.types import Receive, Send
+from jh2.errors import ErrorCodes
+from starlette.types import Send
 
 from cluster.errors import Overloaded
 from cluster.gateway.call import decode_body
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
-from cluster.gateway.etcd.errors import REQUEST_TOO_LARGE, TIMED_OUT, Code, EtcdError
+from cluster.gateway.etcd.errors import (
+    DEADLINE_EXCEEDED,
+    REQUEST_TOO_LARGE,
+    TIMED_OUT,
+    TOO_MANY_OPERATIONS,
+    Code,
+    EtcdError,
+)
 from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.http2_state import GRPC_HEADERS, GRPC_OK
 from cluster.gateway.etcd.json_mapping import from_json, to_json
+from cluster.gateway.etcd.value_count import is_json_excessive, is_protobuf_excessive
+
+Receive: TypeAlias = Callable[[], Awaitable[tuple[bytes, bool]]]
+"""Returns the next data and whether more follows, or raises ConnectionError."""
 
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's limit for a gRPC message: its limit for writes, plus 512 KiB."""
@@ -30,6 +44,9 @@ UNCOUNTED_BYTES_MAX: Final = 16 * 1024
 """Larger messages count toward the port's memory limit."""
 _PREFIX_BYTES: Final = 5  # of a gRPC message: a flag for compression, and the length
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
+_TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_UNITS_S: Final = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_TIMEOUT_S_MIN: Final = 0.001  # the resolution of the loop's timers
 _HTTP_STATUSES: Final = {
     Code.INVALID_ARGUMENT: 400, Code.NOT_FOUND: 404, Code.PERMISSION_DENIED: 403,
     Code.RESOURCE_EXHAUSTED: 429, Code.FAILED_PRECONDITION: 400, Code.OUT_OF_RANGE: 400,
@@ -47,10 +64,17 @@ class Exchange:
     _is_started = False
     _is_inside_message = False  # at the end: the client did not read, and the call was cancelled
 
-    def __init__(self, call: Call, receive: Callable[[], Awaitable[tuple[bytes, bool]]]) -> None:
-        """`receive` returns the next data and whether more follows, or raises ConnectionError."""
+    def __init__(self, call: Call, receive: Receive) -> None:
         self.call = call
         self._receive = receive
+
+    def begin(self, headers: dict[bytes, bytes]) -> None:
+        """Apply the headers that belong to the encoding. Raises EtcdError."""
+
+    def close(self) -> None:
+        """Release what the call holds."""
+        if self.call.reserved_bytes:
+            self.call.reserve(-self.call.reserved_bytes)
 
     async def read(self, kind: Any) -> pb.Message:
         """Read the request of a unary call."""
@@ -126,15 +150,32 @@ class GrpcExchange(Exchange):
     """Length-prefixed protobuf messages, with the status in the trailers."""
 
     body_bytes_max = _PREFIX_BYTES + MESSAGE_BYTES_MAX
+    _deadline: asyncio.TimerHandle | None = None
+    _encoding = b"identity"
 
     def __init__(self, call: Call, stream: Stream) -> None:
         super().__init__(call, stream.receive)
         self._stream = stream
-        stream.on_reset = call.end
+
+    def begin(self, headers: dict[bytes, bytes]) -> None:
+        """Hot path."""
+        self._encoding = headers.get(b"grpc-encoding") or self._encoding
+        if (timeout := headers.get(b"grpc-timeout")) is None:
+            return
+        if (match := _TIMEOUT.fullmatch(timeout)) is None:
+            raise EtcdError(Code.INTERNAL, "malformed grpc-timeout: expected a value such as 500m")
+        if (seconds := int(match[1]) * _UNITS_S[match[2]]) < _TIMEOUT_S_MIN:
+            raise EtcdError(*DEADLINE_EXCEEDED)
+        self._deadline = asyncio.get_running_loop().call_later(seconds, self._expire)
+
+    def close(self) -> None:
+        super().close()
+        if self._deadline is not None:
+            self._deadline.cancel()
 
     async def read(self, kind: Any) -> pb.Message:
         body = await self._read_body()
-        if _message_end(body, MESSAGE_BYTES_MAX) != len(body):
+        if self._message_end(body, MESSAGE_BYTES_MAX) != len(body):
             raise EtcdError(Code.INTERNAL, "grpc: expected exactly one request message")
         return _parse(kind, body[_PREFIX_BYTES:])
 
@@ -149,7 +190,7 @@ class GrpcExchange(Exchange):
         buffer = bytearray()
         async for chunk in self._chunks():
             buffer += chunk
-            while (end := _message_end(buffer, STREAM_MESSAGE_BYTES_MAX)) <= len(buffer):
+            while (end := self._message_end(buffer, STREAM_MESSAGE_BYTES_MAX)) <= len(buffer):
                 yield _parse(kind, bytes(buffer[_PREFIX_BYTES:end]))
                 del buffer[:end]
         if buffer:
@@ -159,18 +200,42 @@ class GrpcExchange(Exchange):
         await self._write(_framed(response))
 
     async def end(self, error: EtcdError | None) -> None:
+        self._send_status(error)
+
+    def _expire(self) -> None:
+        """End the call now. As after a reset, a unary request still runs to its end."""
+        with suppress(ConnectionResetError):
+            self._send_status(EtcdError(*DEADLINE_EXCEEDED))
+        self._stream.reset(ErrorCodes.CANCEL)  # it sends nothing after a status
+
+    def _send_status(self, error: EtcdError | None) -> None:
         if self._is_inside_message:
             raise ConnectionResetError
         trailers = GRPC_OK
         if error is not None:
             text = quote(error.text[:1024].strip(), _PRINTABLE, errors="replace").encode()
             trailers = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
+            if self._encoding != b"identity":
+                trailers.append((b"grpc-accept-encoding", b"identity"))
         headers = trailers if self._is_started else GRPC_HEADERS + trailers
         self._stream.send_headers(headers, is_last=True)
 
     def _refuse_large(self, start: bytearray) -> None:
-        _message_end(start, MESSAGE_BYTES_MAX)  # raises gRPC's own error
+        self._message_end(start, MESSAGE_BYTES_MAX)  # raises gRPC's own error
         super()._refuse_large(start)
+
+    def _message_end(self, data: bytes | bytearray, bytes_max: int) -> int:
+        """Return where the first message ends, which may be beyond the data."""
+        if len(data) < _PREFIX_BYTES:
+            return _PREFIX_BYTES
+        if data[0] == 1 and self._encoding != b"identity":
+            raise EtcdError(Code.UNIMPLEMENTED, "grpc: compressed messages are not supported")
+        if data[0]:
+            raise EtcdError(Code.INTERNAL, "grpc: the compressed flag does not match grpc-encoding")
+        if (size := int.from_bytes(data[1:_PREFIX_BYTES])) > bytes_max:
+            text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
+            raise EtcdError(Code.RESOURCE_EXHAUSTED, text)
+        return _PREFIX_BYTES + size
 
     async def _write(self, data: bytes) -> None:
         if self._is_inside_message:
@@ -189,17 +254,13 @@ class JsonExchange(Exchange):
     body_bytes_max = JSON_BYTES_MAX
 
     def __init__(self, call: Call, receive: Receive, send: Send) -> None:
-        async def receive_data() -> tuple[bytes, bool]:
-            event = await receive()
-            if event["type"] == "http.disconnect":  # an incomplete request must do nothing
-                raise ConnectionResetError
-            return event["body"], event["more_body"]
-
-        super().__init__(call, receive_data)
+        super().__init__(call, receive)
         self._send = send
 
     async def read(self, kind: Any) -> pb.Message:
         body = await self._read_body()
+        if is_json_excessive(body):
+            raise _too_many_values(kind)
         return await decode_body(self.call.service, len(body), _parse_json, kind, body)
 
     async def respond(self, response: pb.Message) -> None:
@@ -257,9 +318,15 @@ class JsonExchange(Exchange):
         self._is_inside_message = False
 
 
-async def send_page(send: Send, status: int, body: bytes, content_type: bytes = _JSON_TYPE) -> None:
-    """Send a whole HTTP response."""
-    headers = [(b"content-type", content_type), (b"content-length", b"%d" % len(body))]
+async def send_page(
+    send: Send,
+    status: int,
+    body: bytes,
+    content_type: bytes = _JSON_TYPE,
+    *more: tuple[bytes, bytes],
+) -> None:
+    """Send a whole HTTP response, with `more` headers."""
+    headers = [(b"content-type", content_type), (b"content-length", b"%d" % len(body)), *more]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
 
@@ -269,20 +336,10 @@ def _framed(message: pb.Message) -> bytes:
     return len(data).to_bytes(_PREFIX_BYTES) + data
 
 
-def _message_end(data: bytes | bytearray, bytes_max: int) -> int:
-    """Return where the first gRPC message ends, which may be beyond the data."""
-    if len(data) < _PREFIX_BYTES:
-        return _PREFIX_BYTES
-    if data[0]:
-        raise EtcdError(Code.UNIMPLEMENTED, "grpc: compressed messages are not supported")
-    if (size := int.from_bytes(data[1:_PREFIX_BYTES])) > bytes_max:
-        text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
-        raise EtcdError(Code.RESOURCE_EXHAUSTED, text)
-    return _PREFIX_BYTES + size
-
-
 def _parse(kind: Any, data: bytes) -> pb.Message:
     try:
+        if is_protobuf_excessive(kind, data):
+            raise _too_many_values(kind)
         return kind.FromString(data)
     except DecodeError as error:
         raise EtcdError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
@@ -293,6 +350,10 @@ def _parse_json(kind: Any, text: bytes | str) -> pb.Message:
         return from_json(kind, json.loads(text.strip() or "{}"))
     except (ValueError, RecursionError) as error:
         raise EtcdError(Code.INVALID_ARGUMENT, str(error)[:1024]) from None
+
+
+def _too_many_values(kind: Any) -> EtcdError:
+    return EtcdError(*(TOO_MANY_OPERATIONS if kind is pb.TxnRequest else REQUEST_TOO_LARGE))
 
 
 def _dump_json(response: pb.Message) -> bytes:

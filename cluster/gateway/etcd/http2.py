@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from http import HTTPStatus
 from typing import Any, Final
 
 from jh2 import events
 from jh2.errors import ErrorCodes
 from jh2.exceptions import H2Error
+from starlette.types import Message
 
-from cluster.gateway.etcd.http2_state import (
-    CONNECTION_CALLS_MAX,
-    WINDOW_BYTES,
-    Headers,
-    StateMachine,
-)
+from cluster.gateway.etcd.http2_headers import Headers, are_trailers_valid, parse_request
+from cluster.gateway.etcd.http2_state import CONNECTION_CALLS_MAX, WINDOW_BYTES, StateMachine
+from cluster.gateway.framing import LINGER_S
 from cluster.gateway.limits import GatewayLimits
 
 TURN_BYTES: Final = 1_024
@@ -63,8 +63,8 @@ class Stream:
         if self.is_reset:
             raise ConnectionResetError
         self._connection.h2.send_headers(self.id, headers, is_last)
-        if is_last and not self.is_ended:  # tell the client to stop sending
-            self._connection.reset(self, ErrorCodes.NO_ERROR)
+        if is_last:
+            self._finish()
         self._connection.flush_soon()
 
     async def send(self, data: bytes) -> None:
@@ -82,6 +82,20 @@ class Stream:
             start += size
             connection.flush_soon(len(piece))
 
+    async def send_event(self, event: Message) -> None:
+        """Send a part of an ordinary HTTP response, like ASGI's `send`."""
+        if event["type"] == "http.response.start":
+            if event["status"] != HTTPStatus.OK:
+                await self._discard_input()
+            return self.send_headers([(b":status", b"%d" % event["status"]), *event["headers"]])
+        await self.send(event.get("body", b""))
+        if self.is_reset:
+            raise ConnectionResetError
+        if not event.get("more_body"):
+            self._connection.h2.end_stream(self.id)
+            self._finish()
+            self._connection.flush_soon()
+
     def respond_at_once(self, data: bytes) -> bool:
         """Send a whole successful response, unless it would have to wait. Hot path."""
         connection = self._connection
@@ -91,10 +105,37 @@ class Stream:
         connection.flush_soon(len(data))
         return is_sent
 
+    def reset(self, code: int) -> None:
+        """End the stream at once."""
+        if not self.is_reset:
+            with suppress(H2Error):  # it is closed already
+                self._connection.h2.reset_stream(self.id, code)
+            self._connection.flush_soon()
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Make the call's task stop using the stream."""
+        self.is_reset = True
+        self.wake()
+        self._connection.wake_senders()
+        if self.on_reset is not None:
+            self.on_reset()
+
     def wake(self) -> None:
         """Wake the task that waits for data."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
+
+    async def _discard_input(self) -> None:
+        """Let an upload end: curl 7 drops a response if the stream is reset while it sends."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_S):
+                while not self.is_ended:
+                    await self.receive()
+
+    def _finish(self) -> None:
+        if not self.is_ended:  # tell the client to stop sending
+            self.reset(ErrorCodes.NO_ERROR)
 
 
 class Http2Connection:
@@ -135,26 +176,29 @@ class Http2Connection:
 
     def resume_writing(self) -> None:
         self.is_paused = False
-        self._wake_senders()
+        self.wake_senders()
         self._parse_soon()
 
     def connection_lost(self) -> None:
         self._greeting_timer.cancel()
         self._input.clear()
         for stream in self._streams.values():
-            self._abandon(stream)
+            stream.abandon()
 
     def shutdown(self) -> None:
         """Refuse new calls, and close once the running ones have ended."""
-        self._is_stopping = True
+        if not self._is_stopping:
+            self._is_stopping = True
+            self.h2.go_away()
+            self.flush_soon()
         if not self._streams and not self._transport.is_closing():
-            self.h2.close_connection()
             self._close()
 
-    def reopen_window(self, stream: Stream, size: int) -> None:
+    def reopen_window(self, stream: Stream | None, size: int) -> None:
         """Let the client send `size` more bytes. Hot path."""
-        if size and not (stream.is_ended or stream.is_reset):
-            self.h2.increment_flow_control_window(size, stream.id)
+        if size and stream is not None and not (stream.is_ended or stream.is_reset):
+            with suppress(H2Error, KeyError):  # a later frame of this turn has closed it
+                self.h2.increment_flow_control_window(size, stream.id)
             self.flush_soon()
         self._consumed_bytes += size
         if self._consumed_bytes >= _BUFFER_BYTES and not self._transport.is_closing():
@@ -162,14 +206,9 @@ class Http2Connection:
             self._consumed_bytes = 0
             self.flush_soon()
 
-    def reset(self, stream: Stream, code: int) -> None:
-        """End a stream at once."""
-        stream.is_reset = True
-        try:
-            self.h2.reset_stream(stream.id, code)
-        except H2Error:
-            return  # it is closed already
-        self.flush_soon()
+    def wake_senders(self) -> None:
+        self.may_send.set()
+        self.may_send.clear()
 
     def flush_soon(self, size: int = 0) -> None:
         """Write the output after the other tasks of this turn, or now if there is much of it."""
@@ -208,6 +247,7 @@ class Http2Connection:
             return self._close()  # it has queued GOAWAY with the reason
         self._eventless_bytes = 0 if found else self._eventless_bytes + len(piece)
         if self._eventless_bytes > 2 * WINDOW_BYTES:
+            self.h2.go_away(ErrorCodes.FRAME_SIZE_ERROR)
             return self._close()
         for event in found:
             self._handle(event)
@@ -223,48 +263,48 @@ class Http2Connection:
         if kind is events.RequestReceived:
             stream = Stream(self, event.stream_id)
             if len(self._streams) >= CONNECTION_CALLS_MAX or self._is_stopping:
-                return self.reset(stream, ErrorCodes.REFUSED_STREAM)  # clients retry these
+                return stream.reset(ErrorCodes.REFUSED_STREAM)  # clients retry these
+            if (headers := parse_request(event.headers, has_body=not event.stream_ended)) is None:
+                return stream.reset(ErrorCodes.PROTOCOL_ERROR)
             self._streams[stream.id] = stream
-            self._tasks[stream] = self._loop.create_task(self._run(stream, dict(event.headers)))
+            self._tasks[stream] = self._loop.create_task(self._run(stream, headers))
         elif kind is events.DataReceived:
-            unused = event.flow_controlled_length
-            if (known := self._streams.get(event.stream_id)) is not None:
-                known.chunks += event.data
-                known.wake()
-                unused -= len(event.data)  # padding
-            self._consumed_bytes += unused
+            self._take_data(event)
         elif kind is events.StreamEnded:
             if (known := self._streams.get(event.stream_id)) is not None:
                 known.is_ended = True
                 known.wake()
         elif kind is events.StreamReset:
             if (known := self._streams.get(event.stream_id)) is not None:
-                self._abandon(known)
+                known.abandon()
+        elif kind is events.TrailersReceived:
+            known = self._streams.get(event.stream_id)
+            if known is not None and not are_trailers_valid(event.headers):
+                known.reset(ErrorCodes.PROTOCOL_ERROR)
         elif kind is events.ConnectionTerminated:
             self._close()
         elif kind is events.WindowUpdated or kind is events.RemoteSettingsChanged:
             self._greeting_timer.cancel()
-            self._wake_senders()
+            self.wake_senders()
+
+    def _take_data(self, event: Any) -> None:
+        """Hot path."""
+        stream, unused = self._streams.get(event.stream_id), event.flow_controlled_length
+        if stream is not None:
+            stream.chunks += event.data
+            stream.wake()
+            unused -= len(event.data)  # padding
+        if unused:
+            self.reopen_window(stream, unused)
 
     async def _run(self, stream: Stream, headers: dict[bytes, bytes]) -> None:
         try:
             await self._serve(stream, headers)
         except (ConnectionResetError, H2Error):
-            self.reset(stream, ErrorCodes.INTERNAL_ERROR)  # after CANCEL, a watch would not resume
+            stream.reset(ErrorCodes.INTERNAL_ERROR)  # after CANCEL, a watch would not resume
         finally:
             del self._streams[stream.id], self._tasks[stream]
             stream.is_reset, stream.on_reset = True, None
             self.reopen_window(stream, len(stream.chunks))
             if self._is_stopping:
                 self.shutdown()
-
-    def _abandon(self, stream: Stream) -> None:
-        stream.is_reset = True
-        stream.wake()
-        self._wake_senders()
-        if stream.on_reset is not None:
-            stream.on_reset()
-
-    def _wake_senders(self) -> None:
-        self.may_send.set()
-        self.may_send.clear()

@@ -1,19 +1,30 @@
-"""jh2's state machine, set up for gRPC. Only this module uses jh2's private names."""
+"""jh2's state machine, set up for gRPC, and corrected where it departs from RFC 9113.
+
+Only this module uses jh2's private names.
+"""
 
 from __future__ import annotations
 
 import struct
-from typing import Final
+from typing import Any, Final
 
+from jh2 import events
 from jh2.config import H2Configuration
-from jh2.connection import H2Connection
+from jh2.connection import H2Connection, HPACKError
+from jh2.errors import ErrorCodes
+from jh2.exceptions import InvalidBodyLengthError, ProtocolError
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
+from jh2.hyperframe.frame import (
+    GoAwayFrame,
+    HeadersFrame,
+    PriorityFrame,
+    RstStreamFrame,
+    SettingsFrame,
+)
 from jh2.settings import SettingCodes
 from jh2.stream import StreamClosedBy
 
 from cluster.gateway.limits import MIB
-
-Headers = list[tuple[bytes, bytes]]
 
 CONNECTION_CALLS_MAX: Final = 4_096
 """Calls and streams on one connection. A gRPC client waits for a free slot."""
@@ -22,6 +33,8 @@ WINDOW_BYTES: Final = 1 * MIB
 GRPC_HEADERS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 GRPC_OK: Final = [(b"grpc-status", b"0")]
 _INITIAL_WINDOW_BYTES: Final = 65_535
+_INITIAL_TABLE_BYTES: Final = 4_096
+_KNOWN_SETTINGS: Final = frozenset(SettingCodes)
 _FRAME: Final = struct.Struct(">IBI")  # the length with the type, the flags, and the stream
 _DATA, _HEADERS, _END_STREAM, _END_HEADERS = 0, 1, 1, 4
 _HEADERS_BLOCK, _OK_BLOCK = (
@@ -37,9 +50,11 @@ class StateMachine(H2Connection):  # type: ignore[misc]
     MAX_CLOSED_STREAMS = CONNECTION_CALLS_MAX  # that are remembered; by default, megabytes of them
     _count_again_at = 0
     _announced_table_bytes = -1  # the size of the HPACK table at the last ordinary response
+    _is_greeted = False  # the client has sent its first SETTINGS
+    _last_stream_id: int | None = None  # in the first GOAWAY; later ones must not raise it
 
     def __init__(self, head_bytes_max: int) -> None:
-        # The handlers look only at a few headers, and send only constant ones.
+        # http2_headers.py validates the requests, and the responses have fixed header names.
         super().__init__(
             H2Configuration(
                 client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False,
@@ -52,6 +67,11 @@ class StateMachine(H2Connection):  # type: ignore[misc]
             SettingCodes.MAX_HEADER_LIST_SIZE: head_bytes_max,
         })  # fmt: skip
         self.local_settings.acknowledge()  # so that the first SETTINGS frame has them
+        self.remote_settings.update({  # jh2 assumes a browser's settings, not the RFC's defaults
+            SettingCodes.INITIAL_WINDOW_SIZE: _INITIAL_WINDOW_BYTES,
+            SettingCodes.HEADER_TABLE_SIZE: _INITIAL_TABLE_BYTES,
+        })  # fmt: skip
+        self.remote_settings.acknowledge()
         self.decoder.max_header_list_size = head_bytes_max
         self.initiate_connection()
         self.increment_flow_control_window(WINDOW_BYTES - _INITIAL_WINDOW_BYTES)
@@ -85,3 +105,65 @@ class StateMachine(H2Connection):  # type: ignore[misc]
             pack(len(_OK_BLOCK) << 8 | _HEADERS, last, stream_id), _OK_BLOCK,
         ))  # fmt: skip
         return True
+
+    def go_away(self, code: int = ErrorCodes.NO_ERROR) -> None:
+        """Send GOAWAY. Unlike `close_connection`, this lets the open streams finish."""
+        if self._last_stream_id is None:
+            self._last_stream_id = self.highest_inbound_stream_id
+        self._prepare_for_sending([GoAwayFrame(0, self._last_stream_id, code)])
+
+    _terminate_connection = go_away
+
+    def _receive_frame(self, frame: Any) -> Any:
+        """Correct the scope and the code of errors. Hot path."""
+        if not self._is_greeted and (type(frame) is not SettingsFrame or "ACK" in frame.flags):
+            raise ProtocolError("the first frame must be SETTINGS")
+        highest = self.highest_inbound_stream_id
+        try:
+            return super()._receive_frame(frame)
+        except InvalidBodyLengthError:
+            if frame.flow_controlled_length:
+                self.increment_flow_control_window(frame.flow_controlled_length)
+        except ProtocolError as error:
+            if isinstance(error.__context__, HPACKError):
+                error.error_code = ErrorCodes.COMPRESSION_ERROR
+            is_new_request = self.highest_inbound_stream_id > highest
+            if not (is_new_request or self._concerns_one_stream(frame, error)):
+                raise
+        del self.streams[frame.stream_id]
+        self._closed_streams[frame.stream_id] = StreamClosedBy.SEND_RST_STREAM
+        self._prepare_for_sending([RstStreamFrame(frame.stream_id, ErrorCodes.PROTOCOL_ERROR)])
+        event = events.StreamReset()
+        event.stream_id = frame.stream_id
+        return [event]
+
+    def _concerns_one_stream(self, frame: Any, error: Exception) -> bool:
+        """Recognize trailers that do not end their stream, and a stream that depends on itself."""
+        return (
+            type(frame) in (HeadersFrame, PriorityFrame)
+            and frame.stream_id in self.streams
+            and type(error) is ProtocolError
+            and error.__context__ is None  # not from HPACK, whose table all streams share
+        )
+
+    def _receive_settings_frame(self, frame: Any) -> Any:
+        """Ignore unknown settings, of which jh2 would store tens of megabytes."""
+        self._is_greeted = True
+        frame.settings = {k: v for k, v in frame.settings.items() if k in _KNOWN_SETTINGS}
+        return super()._receive_settings_frame(frame)
+
+    def _receive_goaway_frame(self, frame: Any) -> Any:
+        """Without an error, GOAWAY ends none of the client's calls (section 6.8)."""
+        return super()._receive_goaway_frame(frame) if frame.error_code else ([], [])
+
+    def _receive_rst_stream_frame(self, frame: Any) -> Any:
+        if frame.stream_id > self.highest_inbound_stream_id:
+            raise ProtocolError("RST_STREAM on an idle stream")
+        return super()._receive_rst_stream_frame(frame)
+
+    def _handle_data_on_closed_stream(self, found: Any, error: Any, frame: Any) -> Any:
+        """Do not reset a stream again for data that was already on its way (section 5.1)."""
+        frames, found = super()._handle_data_on_closed_stream(found, error, frame)
+        if not found and self._stream_closed_by(frame.stream_id) is StreamClosedBy.SEND_RST_STREAM:
+            frames = [each for each in frames if type(each) is not RstStreamFrame]
+        return frames, found

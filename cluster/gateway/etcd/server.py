@@ -51,7 +51,8 @@ async def serve(
 ) -> None:
     """Serve until `stop` is set, like `cluster.gateway.server.serve`."""
     limits = settings.limits
-    service = Service(settings, Callers(nodes.client, limits.callers_max, limits.tickets_max))
+    callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
+    service = Service(settings, callers)
     app = Application(service, nodes, view)
     certificate = None
     if settings.certificate and settings.key:
@@ -70,7 +71,7 @@ def _load_context(
     context = server_context(client_ca or certificate, certificate, key, for_probes=True)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # the most that etcd's clients offer until 3.4
     context.options |= ssl.OP_NO_TICKET
-    context.set_alpn_protocols(["http/1.1", "h2"])  # gRPC clients offer only the second
+    context.set_alpn_protocols(["h2", "http/1.1"])
     if client_ca is None:
         context.verify_mode = ssl.CERT_NONE
     authorities = {*context.get_ca_certs(binary_form=True)}
@@ -119,7 +120,7 @@ class _SharedConnection(Connection):
             self._first_bytes = None
             if data.startswith(_PREFACE):
                 self._cancel_timer()
-                start = partial(self.application.start_grpc, self._peer)
+                start = partial(self.application.start_http2, self._peer)
                 self._http2 = Http2Connection(self._raw, self.limits, start)
         if self._http2 is None:
             super().data_received(data)

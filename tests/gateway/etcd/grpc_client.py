@@ -59,8 +59,9 @@ class GrpcClient:
 
     def open(self, method: str, **metadata: str) -> int:
         stream: int = self.h2.get_next_available_stream_id()
+        path = method if method.startswith("/") else f"/etcdserverpb.{method}"
         headers = {
-            ":method": "POST", ":scheme": "http", ":path": f"/etcdserverpb.{method}",
+            ":method": "POST", ":scheme": "http", ":path": path,
             ":authority": HOST, "content-type": "application/grpc", "te": "trailers", **metadata,
         }  # fmt: skip
         self.h2.send_headers(stream, [*headers.items()])
@@ -71,7 +72,7 @@ class GrpcClient:
         while stream not in self._statuses:
             size = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
             if size == 0:
-                self._read()
+                self.read()
                 continue
             self.h2.send_data(stream, data[:size], is_last and size >= len(data))
             if not (data := data[size:]):
@@ -84,7 +85,7 @@ class GrpcClient:
         while len(data) < (end := 5 + int.from_bytes(data[1:5])):
             if stream in self._statuses:
                 raise Failed(*self._statuses[stream])
-            self._read()
+            self.read()
         message = kind.FromString(bytes(data[5:end]))
         del data[:end]
         return message
@@ -92,13 +93,14 @@ class GrpcClient:
     def status(self, stream: int) -> tuple[int, str]:
         """Wait for the end of a call. A reset is reported with its negated HTTP/2 code."""
         while stream not in self._statuses:
-            self._read()
+            self.read()
         return self._statuses[stream]
 
     def flush(self) -> None:
         self.socket.sendall(self.h2.data_to_send())
 
-    def _read(self) -> None:
+    def read(self) -> None:
+        """Wait for data, and process it."""
         self.flush()
         if not (data := self.socket.recv(1 << 16)):
             raise ConnectionResetError

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import json
 import socket
+import subprocess
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
+from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 from jh2.settings import SettingCodes
 
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.exchanges import MESSAGE_BYTES_MAX
 from cluster.gateway.etcd.http2_state import WINDOW_BYTES
+from cluster.gateway.etcd.json_mapping import to_json
+from cluster.gateway.etcd.value_count import REQUEST_VALUES_MAX
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort
+from tests.gateway.etcd.test_access import watch
 from tests.peers.grpc_wire import DATA, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame
 
 GET = pb.RangeRequest(key=b"absent")
 PUT = framed(pb.PutRequest(key=b"incomplete", value=b"value"))
+TOO_MANY = 3, "etcdserver: too many operations in txn request"
 
 
 @pytest.mark.parametrize(
     ("body", "code"),
-    [(b"", 13), (PUT[:-1], 13), (PUT + PUT, 13), (framed(b"\xff"), 13), (b"\1" + PUT[1:], 12)],
+    [(b"", 13), (PUT[:-1], 13), (PUT + PUT, 13), (framed(b"\xff"), 13), (b"\1" + PUT[1:], 13)],
 )
 def test_invalid_message_fails_only_its_call(
     port: LivePort, grpc: GrpcClient, body: bytes, code: int
@@ -100,3 +108,122 @@ def test_protocol_violation_closes_the_connection(port: LivePort, frames: bytes)
             while sock.recv(1 << 16):
                 pass
     assert port.etcd.is_healthy()
+
+
+def test_only_compressed_messages_are_unimplemented(grpc: GrpcClient) -> None:
+    """A client that names an encoding may still send messages without it."""
+    gzip = {"grpc-encoding": "gzip"}
+    assert grpc.call("KV/Range", GET, **gzip).count == 0
+    stream = grpc.open("KV/Put", **gzip)
+    grpc.send(stream, b"\1" + PUT[1:], is_last=True)
+    assert grpc.status(stream)[0] == 12
+
+
+def test_deadline_ends_a_call(grpc: GrpcClient) -> None:
+    """The client need not cancel. A write whose deadline is over does not start."""
+    exceeded = 4, "context deadline exceeded"
+    for method in ("KV/Put", "Watch/Watch", "Lease/LeaseKeepAlive"):
+        assert grpc.status(grpc.open(method, **{"grpc-timeout": "50m"})) == exceeded
+    late = pb.PutRequest(key=b"late")
+    assert grpc.error("KV/Put", late, **{"grpc-timeout": "1n"}) == exceeded
+    assert grpc.error("KV/Put", late, **{"grpc-timeout": "soon"})[0] == 13
+    assert grpc.call("KV/Range", pb.RangeRequest(key=b"late"), **{"grpc-timeout": "1H"}).count == 0
+
+
+def test_padding_does_not_use_up_the_windows(grpc: GrpcClient) -> None:
+    """Neither the stream's nor the connection's."""
+    stream = watch(grpc)
+    for _ in range(2 * WINDOW_BYTES // 256):
+        while grpc.h2.local_flow_control_window(stream) < 256:
+            grpc.read()
+        grpc.h2.send_data(stream, b"", pad_length=255)
+    grpc.send(stream, framed(pb.WatchRequest(cancel_request={})))
+    assert grpc.receive(stream, pb.WatchResponse).canceled
+
+
+@pytest.mark.parametrize(("service", "check", "status"), [("", 0, 1), ("other", 5, 3)])
+def test_health_service(grpc: GrpcClient, service: str, check: int, status: int) -> None:
+    """As in etcd, only the empty name is known, and a watch of another one is no error."""
+    request = StringValue(value=service)
+    assert grpc.error("/grpc.health.v1.Health/Check", request)[0] == check
+    stream = grpc.open("/grpc.health.v1.Health/Watch")
+    grpc.send(stream, framed(request), is_last=True)
+    assert grpc.receive(stream, Int32Value).value == status
+
+
+def curl(port: LivePort, path: str, *options: str) -> tuple[int, str]:
+    command = ["curl", "-sS", "--http2-prior-knowledge", "--noproxy", "*", "-w", "%{http_code}"]
+    command += [*options, f"http://{HOST}:{port.etcd.port}{path}"]
+    output = subprocess.check_output(command, text=True, timeout=TIMEOUT_S)
+    return int(output[-3:]), output[:-3]
+
+
+@pytest.mark.parametrize(
+    ("path", "options", "status", "text"),
+    [
+        ("/version", (), 200, '"etcdserver"'),
+        ("/version", ("--head",), 200, "content-length"),
+        ("/health?serializable=true", (), 200, '"health":"true"'),
+        ("/absent", (), 404, "not found"),
+        ("/v3/kv/put", ("--include",), 405, "allow: POST"),
+        ("/v3/kv/put", ("-d", "{}"), 400, "key is not provided"),
+        ("/v3/lease/keepalive", ("-d", '{"ID":7}'), 200, '{"result":'),
+        ("/etcdserverpb.KV/Put", ("-H", "content-type: application/grpc"), 405, "Not Allowed"),
+        ("/etcdserverpb.KV/Put", ("-H", "content-type: application/grpc-web", "-d", ""), 415, ""),
+    ],
+)
+def test_curl_gets_the_pages_of_http1(
+    port: LivePort, path: str, options: tuple[str, ...], status: int, text: str
+) -> None:
+    """Only a gRPC call gets the status 200 with its error in the trailers."""
+    found, body = curl(port, path, *options)
+    assert found == status
+    assert text in body
+
+
+def test_curl_uploads_beyond_the_window(port: LivePort, grpc: GrpcClient, tmp_path: Path) -> None:
+    """It gets the response even if that does not depend on the body."""
+    (body := tmp_path / "body").write_text(
+        json.dumps({"key": "Y3VybA==", "value": "A" * 1_600_000})
+    )
+    assert curl(port, "/absent", "-d", f"@{body}")[0] == 404
+    assert curl(port, "/v3/kv/put", "-d", f"@{body}")[0] == 200
+    assert grpc.call("KV/Range", pb.RangeRequest(key=b"curl")).kvs[0].value == bytes(1_200_000)
+    assert "A" * 1_600_000 in curl(port, "/v3/kv/range", "-d", '{"key":"Y3VybA=="}')[1]
+
+
+@pytest.mark.parametrize("item", ["{}", "[]", '"ab"', '{"request_txn":{}}'])
+@pytest.mark.parametrize("field", ["compare", "unknown"])
+def test_json_with_too_many_values_is_not_decoded(port: LivePort, field: str, item: str) -> None:
+    """The body is cut short, which decoding would have reported."""
+    body = f'{{"{field}":[' + f"{item}," * REQUEST_VALUES_MAX
+    status, error = port.etcd.exchange("POST", "/v3/kv/txn", body)
+    assert (status, error["message"]) == (400, TOO_MANY[1])
+
+
+def test_protobuf_with_too_many_values_is_not_decoded(grpc: GrpcClient) -> None:
+    """Fields count at every level, even those that replace each other."""
+
+    def field(number: int, data: bytes) -> bytes:
+        return bytes([number << 3 | 2]) + pb.PutRequest(key=data).SerializeToString()[1:]
+
+    many = b"\x0a\x00\x12\x00" * REQUEST_VALUES_MAX + b"\xff"
+    for request in (many, field(2, many), field(2, field(4, many))):
+        assert grpc.error("KV/Txn", request) == TOO_MANY
+    assert grpc.error("KV/Put", many) == (3, "etcdserver: request is too large")
+    assert grpc.error("KV/Txn", b"\xff" + many)[0] == 13
+
+
+def test_largest_transaction_is_below_the_limit_on_values(port: LivePort, grpc: GrpcClient) -> None:
+    """It has 1,000 parts, and sets every field in both encodings."""
+    numbers = ("limit", "min_mod_revision", "max_mod_revision", "min_create_revision")
+    read = {
+        "key": b"x" * 99, "range_end": b"y", "revision": -1, "sort_order": 1, "sort_target": 1,
+        "serializable": True, "keys_only": True, "count_only": True, "max_create_revision": 1,
+        **dict.fromkeys(numbers, 1),
+    }  # fmt: skip
+    request = pb.TxnRequest(
+        success=[{"request_txn": {"success": [{"request_range": read}] * 99}}] * 10
+    )
+    assert grpc.call("KV/Txn", request).succeeded
+    assert port.etcd("kv/txn", **to_json(request))["succeeded"]
