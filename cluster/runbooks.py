@@ -22,7 +22,7 @@ _CHECKS: Final = {
     "disk-full": "disk retention state",
     "erase-secret": "erasure",
     "failing-handler": "handlers",
-    "host-problems": "descriptors gateway log packages permissions software",
+    "host-problems": "connections descriptors gateway log packages permissions software",
     "node-down": "cluster leader members node",
     "quorum-lost": "quorum",
     "rehearse-restore": "paused",

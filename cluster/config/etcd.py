@@ -20,6 +20,10 @@ from hooks.configuration.tables import setting
 LISTEN: Final = Address("127.0.0.1", 2379)
 BUFFERED_BYTES_MIN: Final = 256 * MIB
 """Memory for the large requests and responses in flight. A range without a limit is one message."""
+CONNECTIONS_MAX: Final = 16_384
+ADDRESS_CONNECTIONS_MAX: Final = 12_288
+"""These replace the defaults of `[limits.gateway]`. Each kube-apiserver has a connection to every
+node for each kind of resource, so three of them with 2,000 CRDs need some 6,300."""
 
 
 def _url_problem(url: str) -> str | None:
@@ -89,11 +93,10 @@ class EtcdSettings(gateway.Settings):
 
 def etcd_settings(section: EtcdSection, tls: TlsSection, limits: GatewayLimits) -> EtcdSettings:
     """Return the settings of a node's etcd port, which inherits the node's TLS settings."""
-    buffered_bytes = max(limits.bodies_bytes_max, BUFFERED_BYTES_MIN)
     settings = EtcdSettings(
         listen=section.listen, advertise_url=section.advertise_url, insecure=section.insecure,
         certificate=section.certificate, key=section.key, client_ca=section.client_ca,
-        has_node_tls=tls.enabled, limits=replace(limits, bodies_bytes_max=buffered_bytes),
+        has_node_tls=tls.enabled, limits=_port_limits(limits),
     )  # fmt: skip
     if section.insecure:
         return settings
@@ -101,6 +104,18 @@ def etcd_settings(section: EtcdSection, tls: TlsSection, limits: GatewayLimits) 
     if section.certificate or section.key:
         return settings
     return replace(settings, certificate=tls.certificate, key=tls.key, insecure=tls.insecure)
+
+
+def _port_limits(limits: GatewayLimits) -> GatewayLimits:
+    defaults, total, each = GatewayLimits(), limits.connections_max, limits.address_connections_max
+    if total == defaults.connections_max:
+        total = CONNECTIONS_MAX
+    if each == defaults.address_connections_max:
+        each = min(ADDRESS_CONNECTIONS_MAX, total)
+    buffered = max(limits.bodies_bytes_max, BUFFERED_BYTES_MIN)
+    return replace(
+        limits, connections_max=total, address_connections_max=each, bodies_bytes_max=buffered
+    )
 
 
 def problems(settings: EtcdSettings) -> Iterator[tuple[str, str]]:

@@ -19,8 +19,9 @@ from cluster.limits import KEY_BYTES_MAX
 from cluster.machine.machine import Machine
 from pubsub.history import lost_with
 
-ETCD_WATCHES_MAX: Final = 12_000
-"""Watches plus their streams on one connection. Closing it removes them all in one step."""
+ETCD_WATCHES_MAX: Final = 24_576
+"""Watches plus their streams on one connection: one of each for every connection that the etcd port
+accepts from an address. Closing the connection removes them all in one step."""
 ETCD_NODE_WATCHES_MAX: Final = 48_000
 CHECKED_KEYS_MAX: Final = 10_000
 """How many changes of one tick are checked against idle watches. Above that, all are woken."""

@@ -4,8 +4,8 @@ Standard input has the settings as one line of JSON, then lines with the other n
 gateway fails over. The gateway that serves etcd's API also gets the node's reports, as JSON lists.
 It stops at the end of the input.
 
-Standard output gets one line when the gateway serves or fails to start, then a dot as a heartbeat,
-and an exclamation mark for each request that failed because of a bug.
+Standard output gets lines of JSON: one with `problem` when the gateway serves or fails to start,
+and heartbeats with its `findings` and the number of new `faults`, which are caused by bugs.
 
 Standard error gets the log, where each record starts with its level.
 
@@ -20,6 +20,7 @@ import logging
 import os
 import sys
 from contextlib import suppress
+from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -29,6 +30,7 @@ import trio
 from cluster.config.address import Address, parse_address
 from cluster.config.etcd import EtcdSettings, missing_packages
 from cluster.config.gateway import Incoming, Settings
+from cluster.findings import Finding
 from cluster.gateway.etcd.view import ClusterView, Report
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.nodes import Names, Nodes
@@ -54,7 +56,7 @@ async def _run(config: dict[str, Any]) -> None:
     own: Names = {Address(*config["node_address"]): config["node"]}
     nodes = Nodes(own, tls)
     stop, view = trio.Event(), ClusterView()
-    started = partial(_write_output, f"{json.dumps({'problem': None})}\n")
+    started = partial(_write_output, problem=None)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_read_node_updates, nodes, own, view, stop)
         if not isinstance(settings, EtcdSettings):
@@ -99,13 +101,14 @@ async def _read_node_updates(nodes: Nodes, own: Names, view: ClusterView, stop: 
     stop.set()
 
 
-def _report_alive(faults: int) -> None:
-    _write_output("." + "!" * faults)
+def _report_alive(faults: int, findings: list[Finding]) -> None:
+    _write_output(faults=faults, findings=[*map(astuple, findings)])
 
 
-def _write_output(text: str) -> None:
+def _write_output(**message: object) -> None:
+    """A pipe takes a line of up to 4 KiB whole or not at all."""
     with suppress(OSError):  # a stopped node does not read, and a dead one never will
-        os.write(_OUTPUT, text.encode())
+        os.write(_OUTPUT, f"{json.dumps(message)}\n".encode())
 
 
 def main() -> None:
@@ -127,7 +130,7 @@ def main() -> None:
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         reason = error.strerror if isinstance(error, OSError) else None
-        _write_output(f"{json.dumps({'problem': reason or str(error)})}\n")
+        _write_output(problem=reason or str(error))
     else:
         return
     sys.exit(1)  # inside `except*`, Python before 3.11.4 would wrap SystemExit in a group

@@ -132,6 +132,7 @@ class Callers:
     def __init__(
         self, open_client: Callable[..., AsyncioClient], callers_max: int, tickets_max: int
     ) -> None:
+        self.on_full: Callable[[str], None] = lambda key: None
         self._open = open_client
         self._callers_max = callers_max
         self._tickets_max = tickets_max
@@ -270,6 +271,7 @@ class Callers:
                     self._released.clear()
                     await self._released.wait()
         except TimeoutError:
+            self.on_full("tickets_max" if is_ticket else "callers_max")
             raise Overloaded(f"the gateway's list of {noun} in use", limit) from None
 
     def _make_room(self, limit: int, *, is_ticket: bool) -> bool:

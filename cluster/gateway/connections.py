@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from http import HTTPStatus
 from ipaddress import ip_address, ip_network
 from typing import Any, cast
@@ -12,25 +11,34 @@ import uvloop
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
 from cluster.gateway.framing import FramedProtocol, closing_response
-from cluster.gateway.limits import GatewayLimits
+from cluster.gateway.service import Service
+from cluster.net import descriptors
 from cluster.net.network import HANDSHAKE_TIMEOUT_S
+from cluster.node.refusals import Limit
 
 
 class ConnectionSlots:
     """Counts connections. A trusted proxy is exempt from the limit per address."""
 
-    def __init__(self, limits: GatewayLimits, proxies: Sequence[str]) -> None:
-        self.limits = limits
+    def __init__(self, service: Service) -> None:
+        self.limits = service.settings.limits
+        self._service = service
         self._count = 0
-        self._proxies = [ip_network(each) for each in proxies]
+        self._proxies = [ip_network(each) for each in service.settings.trusted_proxies]
         self._by_address: dict[str, set[asyncio.BaseTransport]] = {}
 
     def acquire(self, address: str, connection: asyncio.BaseTransport) -> HTTPStatus | None:
         """Take a slot for a connection, or return the status with which to refuse it."""
         taken = self._by_address.get(address, set())
         if self._count >= self.limits.connections_max:
+            self._service.report_full("connections_max", address)
+            return HTTPStatus.SERVICE_UNAVAILABLE
+        number = connection.get_extra_info("socket").fileno()
+        if descriptors.is_reserved(number, descriptors.RESERVED_FROM_CLIENTS):
+            self._service.refusals.record(Limit.of_descriptors(), address)
             return HTTPStatus.SERVICE_UNAVAILABLE
         if len(taken) >= self.limits.address_connections_max and not self._is_proxy(address):
+            self._service.report_full("address_connections_max", address)
             return HTTPStatus.TOO_MANY_REQUESTS
         self._by_address.setdefault(address, taken).add(connection)
         self._count += 1

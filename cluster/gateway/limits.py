@@ -19,8 +19,10 @@ class GatewayLimits:
     """The limits of one gateway."""
 
     # nginx allows 512 per worker.
-    connections_max: int = limit(1_024, "Open connections.")
-    address_connections_max: int = limit(512, "Open connections from one IP address.")
+    connections_max: int = limit(1_024, "Open connections. The default on the etcd port is 16384.")
+    address_connections_max: int = limit(
+        512, "Open connections from one IP address. The default on the etcd port is 12288."
+    )
     requests_per_s_max: int = limit(0, "Requests per second per caller. 0 means no limit.")
     caller_requests_max: int = limit(256, "Concurrent requests per caller, even waiting ones.")
     caller_streams_max: int = limit(256, "Streams and WebSockets per caller.")

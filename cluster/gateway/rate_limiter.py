@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -42,6 +42,7 @@ class RateLimiter:
     """The limits of all callers."""
 
     def __init__(self, limits: GatewayLimits) -> None:
+        self.on_full: Callable[[str], None] = lambda key: None  # for limits on connections
         self._limits = limits
         self._requests: Counter[Hashable] = Counter()
         self._streams: Counter[Hashable] = Counter()
@@ -60,6 +61,8 @@ class RateLimiter:
             else (self._requests, limits.caller_requests_max, "concurrent requests")
         )
         if count[caller] >= limit:
+            if is_stream:
+                self.on_full("caller_streams_max")
             raise Overloaded(f"your quota of {what}", limit)
         self._request_rate.count(caller, now)
         count[caller] += 1

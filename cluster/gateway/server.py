@@ -14,7 +14,7 @@ from cluster.gateway.certificate import ReloadingCertificate
 from cluster.gateway.connections import ConnectionSlots, protocols
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
-from cluster.gateway.serving import run_server
+from cluster.gateway.serving import Heartbeat, run_server
 from cluster.security.reloading import Reloader
 
 
@@ -23,7 +23,7 @@ async def serve(
     nodes: Nodes,
     started: Callable[[], None],
     stop: trio.Event,
-    alive: Callable[[int], None] | None = None,
+    alive: Heartbeat | None = None,
     node_files: Reloader[Any] | None = None,
 ) -> None:
     """See `run_server`. `node_files` is given if the certificate in `settings` is a node's."""
@@ -34,5 +34,5 @@ async def serve(
         else None
     )
     service = Service(settings, Callers(nodes.client, limits.callers_max, limits.tickets_max))
-    classes = protocols(ConnectionSlots(limits, settings.trusted_proxies))
+    classes = protocols(ConnectionSlots(service))
     await run_server(service, make_app(service, nodes), classes, certificate, started, stop, alive)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import Final
@@ -23,6 +24,7 @@ from cluster.gateway.callers import (
 )
 from cluster.gateway.rate_limiter import RateLimiter
 from cluster.node.counters import RateLimitedCounters
+from cluster.node.refusals import Limit, Refusals
 
 log: Final = logging.getLogger("tremula.http")
 PROBE_S: Final = 0.8
@@ -32,11 +34,14 @@ PROBE_S: Final = 0.8
 class Service:
     """One gateway."""
 
-    def __init__(self, settings: Settings, callers: Callers) -> None:
+    def __init__(self, settings: Settings, callers: Callers, title: str = "gateway") -> None:
         self.settings = settings
         self._requires_token = settings.requires_token  # cached, because it parses addresses
         self.callers = callers
         self.rate_limiter = RateLimiter(settings.limits)
+        self.refusals = Refusals(title, self._warn_of_refusals, monotonic)
+        self.send_heartbeat: Callable[[], None] = lambda: None
+        callers.on_full = self.rate_limiter.on_full = self.report_full
         self.closing = asyncio.Event()  # set at shutdown, so that streams end first
         self.faults = 0  # requests and streams that failed because of a bug in the gateway
         # Decodes large bodies. One thread, because each takes the GIL away from the event loop.
@@ -84,6 +89,15 @@ class Service:
         if self._long_tokens.due(monotonic()):
             log.warning("refused a token: %s", detail)
         return Unauthorized(detail)
+
+    def report_full(self, key: str, address: str = "") -> None:
+        """Report that a key of `[limits.gateway]` has caused a refusal."""
+        limit = Limit.configured("gateway", key, getattr(self.settings.limits, key))
+        self.refusals.record(limit, address)
+
+    def _warn_of_refusals(self, text: str) -> None:
+        log.warning("%s", text)
+        self.send_heartbeat()  # so that `cluster doctor` knows at once
 
     def report_fault(self, scope: Scope, error: BaseException) -> None:
         """Log and count an unexpected exception in a handler."""

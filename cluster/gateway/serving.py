@@ -8,12 +8,13 @@ import logging
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 import uvicorn
 from starlette.types import ASGIApp
 
+from cluster.findings import Finding
 from cluster.gateway.certificate import ReloadingCertificate
 from cluster.gateway.connections import Loop
 from cluster.gateway.nodes import Nodes
@@ -21,6 +22,10 @@ from cluster.gateway.service import Service
 from cluster.gateway.trio_guest import guest
 from cluster.net import descriptors
 from cluster.net.network import listen
+from cluster.node.refusals import Limit
+
+Heartbeat: TypeAlias = Callable[[int, list[Finding]], None]
+"""Takes the number of new faults, and the limits that were reached recently."""
 
 HEARTBEAT_S: Final = 2
 STOP_TIMEOUT_S: Final = 3
@@ -56,22 +61,28 @@ async def run_server(
     certificate: ReloadingCertificate | None,
     started: Callable[[], None],
     stop: trio.Event,
-    alive: Callable[[int], None] | None,
+    alive: Heartbeat | None,
 ) -> None:
     """Serve until `stop` is set. Raise OSError if the address cannot be bound.
 
-    While the server runs, `alive` is called every `HEARTBEAT_S` with the number of new faults.
+    While the server runs, `alive` is called every `HEARTBEAT_S`.
     """
     settings, reported = service.settings, 0
 
-    async def notify() -> None:
+    def send_heartbeat() -> None:
         nonlocal reported
-        if certificate is not None:
-            certificate.reload_if_changed()
         if alive is not None:
-            alive(service.faults - reported)
+            alive(service.faults - reported, [*service.refusals.findings()])
             reported = service.faults
 
+    async def notify() -> None:
+        if certificate is not None:
+            certificate.reload_if_changed()
+        if descriptors.are_scarce(0):  # TLS handshakes have taken the reserve, and libuv is silent
+            service.refusals.record(Limit.of_descriptors())
+        send_heartbeat()
+
+    service.send_heartbeat = send_heartbeat
     with suppress(OSError, ValueError):  # each connection needs a file descriptor
         descriptors.raise_limit()
     logging.getLogger("uvicorn.error").setLevel(logging.WARNING)  # its info lines contain full URLs

@@ -26,6 +26,7 @@ RESERVED_FROM_OTHERS: Final = 128
 
 When no others are free, starting a subprocess waits, and peers and health probes have to reconnect.
 """
+WHERE_TO_RAISE: Final = "LimitNOFILE in a systemd unit, ulimit -Hn in a shell"
 _FULL_RESERVE_FROM: Final = 512  # below this limit the reserves shrink proportionally
 
 
@@ -66,5 +67,5 @@ def findings(connections_max: int) -> Iterator[Finding]:
         yield Finding("descriptors", "ok", f"{maximum or 'any number of'} open files are allowed")
         return
     detail = f"{maximum} open files are allowed: not enough for {connections_max} clients"
-    remedy = f"Allow at least {needed}: LimitNOFILE in a systemd unit, ulimit -Hn in a shell"
+    remedy = f"Allow at least {needed}: {WHERE_TO_RAISE}"
     yield Finding("descriptors", "warning", detail, remedy)

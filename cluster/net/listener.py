@@ -33,6 +33,7 @@ class TcpListener:
         self.accepted = 0
         self.refused_full = 0
         self.refused_handshake = 0
+        self.on_full: Callable[[bool, str], None] | None = None
         self._socket = sock
         self._connections_max = connections_max
         self._reserved_files = kept
@@ -51,11 +52,12 @@ class TcpListener:
             while self._socket.fileno() >= 0:
                 await trio.lowlevel.wait_readable(self._socket)
                 try:
-                    client, _ = self._socket.accept()
+                    client, address = self._socket.accept()
                 except OSError as error:
                     # A client that has already disconnected is harmless. A full descriptor table
                     # would make this loop spin.
                     if error.errno in OUT_OF_DESCRIPTORS:
+                        self._report_full(lacks_descriptors=True)
                         await trio.sleep(OUT_OF_DESCRIPTORS_PAUSE_S)
                     continue
                 if self._has_capacity(client):
@@ -64,6 +66,7 @@ class TcpListener:
                     nursery.start_soon(self._serve, client, serve)
                     continue
                 self.refused_full += 1
+                self._report_full(address[0], lacks_descriptors=self.open < self._connections_max)
                 if turn_away is None:
                     client.close()
                     continue
@@ -73,6 +76,10 @@ class TcpListener:
             pass
         finally:
             self.close()
+
+    def _report_full(self, address: str = "", *, lacks_descriptors: bool) -> None:
+        if self.on_full is not None:
+            self.on_full(lacks_descriptors, address)
 
     def _has_capacity(self, client: socket.socket) -> bool:
         return self.open < self._connections_max and not descriptors.is_reserved(

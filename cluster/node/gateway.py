@@ -67,6 +67,7 @@ class GatewaySupervisor:
                 config.gateway, config.tls, config.limits.gateway, config.webhooks.incoming
             )
         self._problem: str | None = _STARTING  # why it is not serving
+        self._findings: list[Finding] = []  # of its last heartbeat
         self._stopping = trio.CancelScope()
         self._sleep = trio.CancelScope()
 
@@ -84,6 +85,7 @@ class GatewaySupervisor:
         """Yield the gateway's state for `cluster doctor`."""
         if self._settings is None:
             return
+        yield from self._findings
         if self._problem in (None, _STARTING):
             verb = "will serve" if self._problem else "serves"
             yield Finding("gateway", "ok", f"{verb} {self._settings.url}{self.page}")
@@ -182,27 +184,34 @@ class GatewaySupervisor:
 
     async def _monitor(self, output: trio.abc.ReceiveStream) -> str:
         """Read its status and heartbeats. Return why it failed, if it reported that or hangs."""
-        line, timeout_s = b"", START_TIMEOUT_S
+        rest = b""
         while True:
+            timeout_s = SILENCE_S_MAX if self.is_up else START_TIMEOUT_S
             data = await _receive_within(timeout_s, output)
             if data is None:
                 return f"it was silent for {timeout_s:.0f} s"
             if not data:
                 return ""
-            if self.is_up:
-                self.faults += data.count(b"!")
-            line = (line + data)[-_READ_BYTES:]
-            if b"\n" in line:
+            *lines, rest = (rest[-_READ_BYTES:] + data).split(b"\n")
+            for line in lines:
                 try:
-                    problem: str | None = json.loads(line.partition(b"\n")[0].lstrip(b"."))[
-                        "problem"
-                    ]
+                    problem = self._take_message(json.loads(line))
                 except (ValueError, TypeError, KeyError):
                     return f"unexpected output {line!r}"
                 if problem is not None:
                     return problem
-                self._problem, timeout_s, line = None, SILENCE_S_MAX, b""
-                self._log.info(f"{self.title} serves", url=self._settings and self._settings.url)
+
+    def _take_message(self, message: dict[str, Any]) -> str | None:
+        """Handle a line of its output, and return why it cannot start if it says so."""
+        if "problem" not in message:
+            self.faults += message["faults"]
+            self._findings = [Finding(*each) for each in message["findings"]]
+        elif message["problem"] is not None:
+            return str(message["problem"])
+        else:
+            self._problem = None
+            self._log.info(f"{self.title} serves", url=self._settings and self._settings.url)
+        return None
 
     async def _terminate(self, process: trio.Process) -> None:
         """End the process, gracefully if the node is stopping."""

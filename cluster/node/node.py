@@ -45,6 +45,7 @@ from cluster.node.metrics.backlogs import publish_backlog_metrics
 from cluster.node.metrics.handlers import publish_handler_metrics
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.node.readiness import Readiness
+from cluster.node.refusals import Limit, Refusals
 from cluster.node.replica import Replica
 from cluster.node.reporting import NodeReporter
 from cluster.node.shutdown import shut_down
@@ -198,6 +199,7 @@ class Node:
                 http = await self._ports.network.serve(
                     listen.http.host, listen.http.port, http_tls, pages.serve, nursery
                 )
+            self._report_refusals("metrics port", http)
             nursery.start_soon(self.certificates.run)
             nursery.start_soon(self._start, stop, http, nursery)
             await stop.wait()
@@ -212,6 +214,7 @@ class Node:
         with attribute_errors_to("listen", "peer"):
             peer = await self.transport.serve((listen.host, listen.port), nursery)
         node_metrics.publish_refused_connections(self.metrics, {"http": http, "peer": peer})
+        self._report_refusals("peer port", peer)
         await self._serve(stop)
         nursery.cancel_scope.cancel()
 
@@ -265,6 +268,10 @@ class Node:
                 self.credentials.server,
             )
             node_metrics.publish_refused_connections(self.metrics, {"client": listener})
+            limit = Limit.configured(
+                "client", "connections_max", self.server.limits.connections_max
+            )
+            self._report_refusals("client port", listener, limit)
             nursery.start_soon(self._make_readiness(engine.core).run)
             nursery.start_soon(self.gateway.run)
             nursery.start_soon(self.etcd_port.run)
@@ -286,6 +293,11 @@ class Node:
             nursery.cancel_scope.cancel()
         self.replica.close(raft_log)
         self.log.info("stopped")
+
+    def _report_refusals(self, port: str, listener: Listener, limit: Limit | None = None) -> None:
+        refusals = Refusals(port, self.log.warning, trio.current_time)
+        refusals.observe(listener, limit)
+        self.checks.append(refusals.findings)
 
     async def _transfer_leadership(self) -> None:
         """If this node is the leader, transfer the leadership (Raft thesis, section 3.10)."""

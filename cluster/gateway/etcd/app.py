@@ -34,6 +34,7 @@ from cluster.gateway.headers import ENDS_AT_EOF
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import hosting_clients
+from cluster.node.refusals import Limit
 
 PEER: Final = "peer"
 """The key of the connection's `Peer` in the state of an ASGI scope."""
@@ -153,6 +154,7 @@ class Application:
     def _admit(self, call: Call, headers: dict[bytes, bytes]) -> str:
         """Check the metadata of a call, and return its token."""
         if self._calls > CALLS_MAX:
+            self._service.refusals.record(Limit.fixed(CALLS_MAX, "calls"), call.peer.address)
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         if b"origin" in headers:  # any site can make a browser send requests to this machine
             raise EtcdError(Code.PERMISSION_DENIED, "tremula: requests from browsers are refused")

@@ -24,7 +24,7 @@ from cluster.gateway.etcd.http2 import Http2Connection
 from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
-from cluster.gateway.serving import run_server
+from cluster.gateway.serving import Heartbeat, run_server
 from cluster.net.network import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
 from cluster.security.identity import key_id_of
 from cluster.security.reloading import Reloader
@@ -46,13 +46,13 @@ async def serve(
     view: ClusterView,
     started: Callable[[], None],
     stop: trio.Event,
-    alive: Callable[[int], None],
+    alive: Heartbeat,
     node_files: Reloader[Any] | None,
 ) -> None:
     """Serve until `stop` is set, like `cluster.gateway.server.serve`."""
     limits = settings.limits
     callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
-    service = Service(settings, callers)
+    service = Service(settings, callers, "etcd port")
     app = Application(service, nodes, view)
     certificate = None
     if settings.certificate and settings.key:
@@ -60,7 +60,7 @@ async def serve(
         load = partial(_load_context, *files, app, set())
         certificate = ReloadingCertificate([*filter(None, files)], node_files, load)
     base = type("Etcd", (_SharedConnection,), {"application": app})
-    classes = protocols(ConnectionSlots(limits, ()), base)
+    classes = protocols(ConnectionSlots(service), base)
     await run_server(service, app, classes, certificate, started, stop, alive)
 
 
