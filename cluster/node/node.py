@@ -267,11 +267,7 @@ class Node:
                 client.port,
                 self.credentials.server,
             )
-            node_metrics.publish_refused_connections(self.metrics, {"client": listener})
-            limit = Limit.configured(
-                "client", "connections_max", self.server.limits.connections_max
-            )
-            self._report_refusals("client port", listener, limit)
+            self._observe_client_port(listener)
             nursery.start_soon(self._make_readiness(engine.core).run)
             nursery.start_soon(self.gateway.run)
             nursery.start_soon(self.etcd_port.run)
@@ -293,6 +289,12 @@ class Node:
             nursery.cancel_scope.cancel()
         self.replica.close(raft_log)
         self.log.info("stopped")
+
+    def _observe_client_port(self, listener: Listener) -> None:
+        node_metrics.publish_refused_connections(self.metrics, {"client": listener})
+        maximum = self.config.limits.client.connections_max
+        limit = Limit.configured("client", "connections_max", maximum)
+        self._report_refusals("client port", listener, limit)
 
     def _report_refusals(self, port: str, listener: Listener, limit: Limit | None = None) -> None:
         refusals = Refusals(port, self.log.warning, trio.current_time)

@@ -8,10 +8,10 @@ from __future__ import annotations
 import struct
 from typing import Any, Final
 
-from jh2 import events
 from jh2.config import H2Configuration
 from jh2.connection import H2Connection, HPACKError
 from jh2.errors import ErrorCodes
+from jh2.events import StreamReset
 from jh2.exceptions import InvalidBodyLengthError, ProtocolError
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 from jh2.hyperframe.frame import (
@@ -133,7 +133,7 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         del self.streams[frame.stream_id]
         self._closed_streams[frame.stream_id] = StreamClosedBy.SEND_RST_STREAM
         self._prepare_for_sending([RstStreamFrame(frame.stream_id, ErrorCodes.PROTOCOL_ERROR)])
-        event = events.StreamReset()
+        event = StreamReset()
         event.stream_id = frame.stream_id
         return [event]
 

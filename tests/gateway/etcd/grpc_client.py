@@ -25,6 +25,12 @@ def framed(message: Any) -> bytes:
     return len(data).to_bytes(5) + data
 
 
+class _Connection(H2Connection):
+    def _receive_goaway_frame(self, frame: Any) -> Any:
+        """Let open calls finish after a graceful GOAWAY, which jh2 treats as the end."""
+        return super()._receive_goaway_frame(frame) if frame.error_code else ([], [])
+
+
 class GrpcClient:
     """One connection. It reads only while a test waits for something."""
 
@@ -33,7 +39,7 @@ class GrpcClient:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_hostname=HOST)
-        self.h2 = H2Connection(H2Configuration(client_side=True))
+        self.h2 = _Connection(H2Configuration(client_side=True))
         self.h2.initiate_connection()
         self._data: defaultdict[int, bytearray] = defaultdict(bytearray)
         self._statuses: dict[int, tuple[int, str]] = {}
