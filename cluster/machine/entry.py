@@ -9,6 +9,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.access import quota_table
+from cluster.etcd.deferred import DeferredValues
 from cluster.etcd.history import Recorder
 from cluster.limits import QUOTA_OVERHEAD_BYTES
 from cluster.machine.sessions import Sessions
@@ -36,8 +37,9 @@ class Entry(Apply):
     """
 
     __slots__ = (
-        "capture", "changed_contenders", "execute", "history", "is_prepaid", "is_result_needed",
-        "operation", "own_leases_only", "payer", "quotas", "rows", "sessions", "term", "vetoes",
+        "capture", "changed_contenders", "deferred", "execute", "history", "is_prepaid",
+        "is_result_needed", "operation", "own_leases_only", "payer", "quotas", "rows", "sessions",
+        "term", "vetoes",
     )  # fmt: skip
 
     def __init__(self, connection: apsw.Connection, run: Run, sessions: Sessions) -> None:
@@ -55,6 +57,7 @@ class Entry(Apply):
         # The veto rules that requests must have passed; None if there has never been a rule.
         self.vetoes: veto_state.ActiveRules | None = veto_state.load(connection)
         self.history = Recorder.load(connection)  # None while no member has the etcd port
+        self.deferred = DeferredValues(connection)
         self.term = 0  # of the entry
         self.operation = 0  # the revision before the current request
         self.quotas = quota_table.principals(connection)  # the principals that have one
@@ -102,8 +105,10 @@ class Entry(Apply):
         """See `Apply.atomically`. A rollback also clears the cache and the recorded changes."""
         if self.history is not None:
             self.history.flush()
+        deferred = self.deferred.by_revision
         result = super().atomically(steps)
         if result.__class__ is Rejection:
+            self.deferred.roll_back(deferred, self.revision)
             self.rows.clear()
             self.history = self.history and Recorder.load(self.connection)
         return result
