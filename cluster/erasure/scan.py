@@ -232,6 +232,7 @@ class Slice:
         """Erase replaced values, and compact the history so that no reader misses them."""
         erasure, execute = self._erasure, self._connection.execute
         self._apply.reload_history()
+        self._apply.deferred.write()
         window = "SELECT revision FROM key_history WHERE revision > :after ORDER BY 1 LIMIT :rows"
         is_target = "key = :key AND old_mod <= :last" if erasure.kind == KEY else "old_mod = :last"
         while self._budget > 0:

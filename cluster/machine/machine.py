@@ -107,6 +107,7 @@ class Machine:
         self._sessions = Sessions(connection, aliases=self._operators)
         self._apply = Entry(connection, self._run_nested, self._sessions)
         self.changed_contenders = self._apply.changed_contenders
+        self.deferred = self._apply.deferred
         self._apply.job_ended = schedule_state.job_ended
         self._apply.replaced_bytes = partial(replaced_bytes, connection)
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
@@ -177,7 +178,7 @@ class Machine:
         try:
             applied = self._apply_entry(index, term, command)
         except apsw.Error as error:
-            raise self._fail(error) from error
+            raise self.fail(error) from error
         except BaseException:
             self._roll_back()
             raise
@@ -196,6 +197,7 @@ class Machine:
         if not self._uncommitted:
             return
         try:
+            self.deferred.write()
             self._store_published()
             self.connection.execute(
                 "UPDATE meta SET applied_index = ?, applied_term = ?, revision = ?, digest = ?,"
@@ -212,10 +214,10 @@ class Machine:
             )
             self.connection.execute("COMMIT")
         except apsw.Error as error:
-            raise self._fail(error) from error
+            raise self.fail(error) from error
         self._uncommitted = self._uncommitted_bytes = 0
 
-    def _fail(self, error: apsw.Error) -> Exception:
+    def fail(self, error: apsw.Error) -> Exception:
         """Mark the machine as failed after a disk error.
 
         Every later call raises the same error, because the first caller to see it may have been
