@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import apsw
 
 from cluster.etcd import keys
+from cluster.etcd.deferred import OLD_VALUE, SLICE_BYTES, DeferredValues
 from cluster.limits import HISTORY_ROW_BYTES
 from pubsub.limits import REPLACED_BYTES_MAX
 from pubsub.rejection import Rejection
@@ -139,6 +140,7 @@ class Entry(Protocol):
     operation: int
     steady_ms: int
     copied_bytes: int
+    deferred: DeferredValues
 
 
 class Recorder:
@@ -175,13 +177,15 @@ class Recorder:
             self._connection.execute(insert, (revision, head))
         _, created, modified, version, _, old_lease, value = old or _NO_ROW
         size = len(value) if value else 0
-        if size > _SMALL_VALUE_BYTES:
+        if value and size > _SMALL_VALUE_BYTES:
             apply.copied_bytes += size
             if apply.copied_bytes > REPLACED_BYTES_MAX and (modified or 0) < head:
                 # Many small requests replace large values. Copying them all would stall the node.
                 # A value that this transaction wrote is needed, because its put stays readable.
                 value, size, self.floor, self.intact_from = None, 0, head, head
                 restart(self._connection, head)
+            elif apply.copied_bytes > SLICE_BYTES:
+                apply.deferred.by_revision[revision], value = value, None
         self._total_bytes = total = self._total_bytes + HISTORY_ROW_BYTES + len(key) + size
         self._rows.append(
             (revision, head, apply.operation, apply.steady_ms, total, key, lease, created, modified,
@@ -255,9 +259,9 @@ def read(
 def _changes_query(in_range: str, previous: bool) -> str:
     return (
         "SELECT shared, operation, CAST(key AS BLOB), lease, iif(lease IS NULL, NULL, coalesce("
-        "(SELECT old_value FROM key_history WHERE old_mod = h.revision),"
+        f"(SELECT {OLD_VALUE} FROM key_history WHERE old_mod = h.revision),"
         " (SELECT value FROM kv WHERE kv.key = h.key AND mod_revision = h.revision), x'')),"
         f" {shared('old_create')}, {shared('old_mod')}, old_version, old_lease,"
-        f" {'old_value' if previous else 'NULL'} FROM key_history h"
+        f" {OLD_VALUE if previous else 'NULL'} FROM key_history h"
         f" WHERE {since(':from')} AND revision < :before AND {in_range} ORDER BY revision"
     )

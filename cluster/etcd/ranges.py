@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from cluster.etcd import keys
+from cluster.etcd.deferred import OLD_VALUE, OLD_VALUE_BYTES
 from cluster.etcd.history import KeyValue, shared, since
 from cluster.leases.table import LEASE_OF_KEY
 from cluster.limits import ETCD_SORTED_BYTES_MAX, INTEGER_MAX
@@ -24,7 +25,7 @@ COLUMNS: Final = {
 }  # fmt: skip
 """The fields of a KeyValue in `kv`, by the names of etcd's targets of sorting and comparison."""
 _OLD_COLUMNS: Final = {
-    "key": "key", "value": "old_value", "create": shared("old_create"), "mod": shared("old_mod"),
+    "key": "key", "value": OLD_VALUE, "create": shared("old_create"), "mod": shared("old_mod"),
     "version": "old_version", "lease": "coalesce(old_lease, 0)",
 }  # fmt: skip
 """The same for the value that a row of the history replaced."""
@@ -127,7 +128,7 @@ def value_bytes(connection: apsw.Connection, key: bytes, end: bytes, revision: i
     given = {**keys.bindings(key, end), "revision": revision}
     size = connection.execute(f"SELECT sum(length(value)) FROM kv WHERE {in_range}", given).get
     if revision:  # an upper bound
-        query = f"SELECT sum(length(old_value)) FROM key_history h WHERE {_LATER} AND {in_range}"
+        query = f"SELECT sum({OLD_VALUE_BYTES}) FROM key_history h WHERE {_LATER} AND {in_range}"
         size = (size or 0) + (connection.execute(query, given).get or 0)
     return int(size or 0)
 

@@ -97,6 +97,7 @@ class Replica:
             self._metrics.raft_fsync_seconds.observe,
             self._metrics.apply_seconds.observe,
             self._flush,
+            self.storage.continue_entry,
         )
         self.engine = Engine(
             driver,
@@ -190,6 +191,9 @@ class Replica:
         if not (applied and core.is_leader and core.log.persisted_index == persisted):
             storage.commit_if_due()
             self._compare_digests(core, transport)
+        if storage.machine.deferred.by_revision:
+            assert self.engine is not None, _NOT_OPEN
+            self.engine.wake()
 
     def _flush(self) -> None:
         for callback in self.on_flush:

@@ -41,11 +41,14 @@ class Driver:
         observe_fsync: Callable[[float], None] = lambda seconds: None,
         observe_apply: Callable[[float], None] = lambda seconds: None,
         on_responses: Callable[[], None] = lambda: None,
+        continue_entry: Callable[[], bool] = lambda: False,
     ) -> None:
         """`on_responses` is called after responses were produced and before the fsync that
-        follows."""
+        follows. `continue_entry` does a part of the work that applied entries have left, and
+        returns whether there was any. The next entry waits for that work."""
         self.core = core
         self._on_responses = on_responses
+        self._continue_entry = continue_entry
         self._observe_fsync = observe_fsync
         self._observe_apply = observe_apply
         self.snapshots = Snapshots(core, state, self._reply_later)
@@ -104,6 +107,8 @@ class Driver:
             self._observe_fsync(seconds)
 
     def _apply(self) -> None:
+        if self._continue_entry():
+            return
         entries = self.core.take_committed(APPLY_ENTRIES_MAX, APPLY_BYTES_MAX)
         if entries:
             began = now = self._monotonic()

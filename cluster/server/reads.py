@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 import apsw
 import trio
 
+from cluster.etcd import deferred
 from cluster.requests import REQUESTS, Kind, Request
 from cluster.server.caller import LARGE_MESSAGE_BYTES, Caller
 from cluster.server.context import Postponed, ReadContext
@@ -22,6 +23,7 @@ from cluster.server.faults import ContainFault
 from cluster.server.key_rows import without_leases
 from cluster.server.keys import get
 from cluster.server.node import ServedNode
+from cluster.storage.storage import commit_in_steps
 
 GET: Final = "get"
 GETS_PER_WRITE: Final = 32
@@ -37,10 +39,11 @@ async def read_in_thread(node: ServedNode, read: Callable[[apsw.Connection], T])
 
     Raise Overloaded if the node cannot open more files.
     """
-    node.machine.commit()  # in the thread, it could tear the entry being applied
+    await commit_in_steps(node)  # in the thread, it could tear the entry being applied
 
     def run() -> T:
         with closing(node.open_reader()) as reader:
+            deferred.register(reader)
             reader.execute("BEGIN")  # all reads see the same state
             return read(reader)
 

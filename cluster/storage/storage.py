@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import Protocol
 
 import apsw
 import msgpack
@@ -22,6 +23,7 @@ import trio
 
 from cluster.blocking import Blocking, cancellation_check, in_thread
 from cluster.errors import Overloaded
+from cluster.etcd.deferred import SLICE_BYTES
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, translate_errors
 from cluster.machine.machine import Machine
@@ -48,6 +50,30 @@ That slows the writers down, and keeps the write-ahead file bounded."""
 NO_SPACE_BACKOFF_S = 1.0
 INCOMING_SYNC_BYTES = 8 << 20
 """A snapshot is synced as it arrives, because one fsync of gigabytes would stall the node."""
+
+
+class _HasMachine(Protocol):
+    @property
+    def machine(self) -> Machine: ...
+
+
+def _write_deferred(machine: Machine) -> bool:
+    """Write a slice of the key history's deferred values. Return False if there are none."""
+    if not machine.deferred.by_revision:
+        return False
+    try:
+        machine.deferred.write(SLICE_BYTES)
+        machine.connection.cache_flush()  # or the commit would write all slices to the file
+    except apsw.Error as error:
+        raise machine.fail(error) from error
+    return True
+
+
+async def commit_in_steps(owner: _HasMachine) -> None:
+    """Commit the applied state, and yield while it has deferred values to write."""
+    while _write_deferred(owner.machine):  # a snapshot may replace the machine meanwhile
+        await trio.lowlevel.checkpoint()
+    owner.machine.commit()
 
 
 class Storage:
@@ -148,8 +174,12 @@ class Storage:
 
     def commit_if_due(self) -> None:
         """Commit if enough has been applied. Called when no client is waiting."""
-        if self.machine.is_commit_due:
+        if self.machine.is_commit_due and not self.machine.deferred.by_revision:
             self.machine.commit()
+
+    def continue_entry(self) -> bool:
+        """See `Driver`."""
+        return _write_deferred(self.machine)
 
     async def checkpoint(self) -> int | None:
         """Make the applied state durable, and return the index up to which the log may be cut.
@@ -157,7 +187,7 @@ class Storage:
         Only a checkpoint between two writes empties the write-ahead file, so the last one runs in
         the event loop. Checkpoints in a thread go first, until little is left for it.
         """
-        self.machine.commit()
+        await commit_in_steps(self)
         for _ in range(CHECKPOINT_ROUNDS_MAX):
             self._limit_truncation()
             written = state.pages_written(self.machine.connection)
@@ -165,7 +195,7 @@ class Storage:
             if done is None or done.wal_pages - done.moved_pages > LOOP_PAGES_MAX:
                 return None  # out of file descriptors, or a reader still needs the old pages
             self._limit_truncation()
-            self.machine.commit()
+            await commit_in_steps(self)
             if state.pages_written(self.machine.connection) - written <= LOOP_PAGES_MAX:
                 break
         return state.checkpoint(self.machine.connection).applied_index
@@ -267,7 +297,7 @@ class Storage:
 
         See `state.backup` for `on_step`. Raises StorageFailed, CorruptState, OSError, Overloaded.
         """
-        self.machine.commit()
+        await commit_in_steps(self)
         return await self._blocking(self._take_snapshot_in_thread, path, on_step)
 
     def _take_snapshot_in_thread(self, path: Path, on_step: Callable[[], None]) -> Snapshot:

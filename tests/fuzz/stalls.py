@@ -527,11 +527,41 @@ async def etcd(request: Meter) -> None:
     await request("etcd.compact", head + 1)
 
 
+async def replaced_history(request: Meter) -> None:
+    """Replace as much as each kind of request may, while the history copies and trims it."""
+    node = request.session.node
+    await node.client.submit("etcd.declare", ["solo", f"http://{HOST}:2379", None, 64 << 20])
+
+    async def fill(count: int, size: int, *options: Any) -> list[str]:
+        names = [item[1] for item in puts(count)]
+        await request.session.request_all("put", [[name, bytes(size), *options] for name in names])
+        await node.storage.checkpoint()  # type: ignore[union-attr]
+        return names
+
+    async def measured(name: str, *args: Any) -> None:
+        await request(name, *args)
+        await request("etcd.range", b"a", b"b", {"sort": "value"})  # in a thread, after a commit
+
+    for count in LARGE_VALUES_MAX, 1_000:
+        size = REPLACED_BYTES_MAX // count
+        await measured("batch", [["put", name, b""] for name in await fill(count, size)])
+        await measured("txn", [], [["delete", name] for name in await fill(count, size)])
+    await fill(15, len(MIB))
+    await measured("etcd.txn", [], [["delete", b"k", b"l", False]])
+    await request("lease.grant", HOUR_MS, 1)
+    await fill(LEASE_BYTES_MAX // len(MIB), len(MIB), None, None, 1)
+    await measured("lease.revoke", 1)
+    await fill(LARGE_VALUES_MAX, len(MIB), 2_000)
+    while (await request("etcd.range", b"k", b"l", {"count_only": True}))[4]:
+        pass  # until they have expired
+    await measured("etcd.compact", (await request("etcd.status"))["revision"])
+
+
 SCENARIOS = (
     keys, large_values, events, effects, queues, large_jobs, dead_letters, groups, schedules,
     access, webhooks, oversized, job_leases, checkpoints, replacing_effects,
     large_failures, long_queue, handler_lag, misspellings, leases, locks, connected_tokens,
-    etcd,
+    etcd, replaced_history,
 )  # fmt: skip
 
 

@@ -97,6 +97,31 @@ def test_an_entry_that_replaces_too_much_compacts_the_history(
     assert [each[2:4] for each in changes(driver)] == [(None, None)]
 
 
+def test_deferred_values_leave_the_same_state_as_values_written_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Replicas of any release agree, also after a rollback or an erasure."""
+    large, states = VALUE + bytes(2_000), []
+    for slice_bytes in 0, 1 << 30:
+        monkeypatch.setattr(history, "SLICE_BYTES", slice_bytes)
+        driver = with_history(commits_each=False)
+        driver.do("batch", [["put", key, large] for key in "abc"])
+        applied = driver.entry(
+            pack(0, 0, "batch", [[["put", "a", b""], ["delete", "b"]]]),
+            pack(0, 0, "etcd.txn", [[], [DELETE_ALL, put(b"c", None)]]),
+            pack(0, 0, "put", ["d", b""]),  # takes a revision that was rolled back
+            pack(0, 0, "put", ["e", b""]),
+            pack(0, 0, "erasure.start", ["a"]),
+        )
+        driver.entry(pack(0, 0, "erasure.step", [0]), pack(0, 0, "delete", ["c"]))
+        driver.machine.commit()
+        assert applied.results[1].code == "key_not_found"
+        states.append((driver.rows(), driver.machine.digest))
+    assert states[0] == states[1]
+    query = "SELECT key, old_value FROM key_history WHERE old_value IS NOT NULL ORDER BY revision"
+    assert driver.connection.execute(query).fetchall() == [("b", large), ("c", large)]
+
+
 def test_an_expired_key_is_visible_until_its_event() -> None:
     """A transaction that puts it expires it first, at an earlier revision."""
     driver = with_history()
