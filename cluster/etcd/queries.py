@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from functools import partial
 from typing import Any, Final
 
@@ -17,6 +18,9 @@ from pubsub.rejection import Rejection
 PASSED_ROWS_MAX: Final = 5_000
 COUNTED_KEYS_MAX: Final = 50_000
 """A page that scans more rows, or counts more keys in the index, is read in a thread."""
+ORDER_GROWTH: Final = 32
+"""A continued range is ordered this many times as far as it has been read. So it is scanned only a
+few times, and a client that stops early has cost little memory."""
 
 
 def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:
@@ -45,11 +49,14 @@ def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> o
 def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options) -> object:
     read = partial(_read_page, context, key, end, options)
     connection = context.machine.connection
-    in_index_order = options.sort == "key" and not options.is_filtered
+    in_index_order = options.sort == "key" and not (options.is_filtered or options.skip)
     keys_max = COUNTED_KEYS_MAX if in_index_order else PASSED_ROWS_MAX
+    needed = options.positions_needed(context.limits.page_rows_max)
+    if options.skip and (order := context.orders.find(_query(key, end, options), needed)):
+        return read(connection, order)
     is_long = (
         options.sort == "value"
-        or ranges.count_later(connection, options.revision, PASSED_ROWS_MAX) > PASSED_ROWS_MAX
+        or _is_far_back(connection, options.revision)
         or (
             not (in_index_order and options.after)  # such a page counts nothing
             and ranges.count_keys(connection, key, end, keys_max) > keys_max
@@ -58,12 +65,22 @@ def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options)
     return Postponed(Kind.SEARCH, read) if is_long else read(connection)
 
 
+def _is_far_back(connection: apsw.Connection, revision: int) -> bool:
+    return ranges.count_later(connection, revision, PASSED_ROWS_MAX) > PASSED_ROWS_MAX
+
+
+def _query(key: bytes, end: bytes, options: ranges.Options) -> Hashable:
+    """Return what the pages of one range have in common."""
+    return key, end, options._replace(skip=0, limit=0)
+
+
 def _read_page(
     context: ReadContext,
     key: bytes,
     end: bytes,
     options: ranges.Options,
     connection: apsw.Connection,
+    order: bytes | None = None,
 ) -> object:
     """Read a page on the node's connection, or in a thread on a snapshot."""
     bounds, limits = history.bounds(connection), context.limits
@@ -73,17 +90,47 @@ def _read_page(
         return problem
     revision = options.revision or bounds.head
     current = options._replace(revision=0) if revision == bounds.head else options
-    page = ranges.read(connection, key, end, current, limits.page_rows_max, limits.page_bytes_max)
+    sizes, query = (limits.page_rows_max, limits.page_bytes_max), _query(key, end, options)
+    if order is None and options.skip and options.revision and not options.count_only:
+        wanted = ORDER_GROWTH * options.positions_needed(limits.page_rows_max)
+        if isinstance(found := ranges.read_order(connection, key, end, current, wanted), Rejection):
+            return found
+        context.orders.add(query, order := found, wanted)
+    if order is None:
+        page = ranges.read(connection, key, end, current, *sizes)
+    else:
+        page = ranges.read_ordered(connection, order, options, *sizes)
     if isinstance(page, Rejection):
         return page
     following, count = None, len(page.kvs)
     if page.more and count != options.limit:
         rest = options._replace(revision=revision, limit=options.limit and options.limit - count)
-        if options.sort == "key":
+        if options.sort == "key" and not (options.skip or _is_far_back(connection, revision)):
             following = rest._replace(after=page.kvs[-1].key)._asdict()
         else:
             following = rest._replace(skip=options.skip + count)._asdict()
+    elif order is not None:
+        context.orders.forget(query)
     return bounds.head, context.machine.applied_term, *page, following
+
+
+def hash_keys(context: ReadContext, revision: int | None, connection: apsw.Connection) -> object:
+    """Serve `etcd.hash`."""
+    if (bounds := history.bounds(connection)) is None:
+        return history.OFF
+    if revision and (problem := bounds.problem(revision)):
+        return problem
+    return {
+        "node": context.node.name,
+        "revision": bounds.head,
+        "compact_revision": bounds.floor,
+        "hash": ranges.hash_all(connection, revision or bounds.head),
+    }
+
+
+def alarms(context: ReadContext) -> list[int]:
+    """Serve `etcd.alarms`."""
+    return list(context.machine.etcd_alarms)
 
 
 def status(context: ReadContext) -> dict[str, Any]:

@@ -7,13 +7,16 @@ changes replaced. A key whose TTL has passed stays visible until its expiry has 
 from __future__ import annotations
 
 from functools import lru_cache
+from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 import apsw
+import msgpack
 
 from cluster.etcd import keys
 from cluster.etcd.deferred import OLD_VALUE, OLD_VALUE_BYTES
 from cluster.etcd.history import KeyValue, shared, since
+from cluster.etcd.orders import POSITION
 from cluster.leases.table import LEASE_OF_KEY
 from cluster.limits import ETCD_SORTED_BYTES_MAX, INTEGER_MAX
 from pubsub.arguments import malformed
@@ -31,6 +34,9 @@ _OLD_COLUMNS: Final = {
 """The same for the value that a row of the history replaced."""
 _SORTS: Final = ("key", "version", "create", "mod", "value")
 _LATER: Final = since(":revision + 1")
+_IS_UNCHANGED: Final = f"(mod_revision <= :revision OR {COLUMNS['mod']} <= :revision)"
+_WAS_REPLACED: Final = f"{_LATER} AND {_OLD_COLUMNS['mod']} <= :revision"
+"""The rows of `kv` and of the history that together are the keys at a revision."""
 
 
 def _select(columns: dict[str, str], keys_only: bool) -> str:
@@ -39,9 +45,9 @@ def _select(columns: dict[str, str], keys_only: bool) -> str:
 
 
 _GET: Final = f"{_select(COLUMNS, False)} FROM kv WHERE key = CAST(? AS TEXT)"
-_BY_ID: Final = [
-    f"{_select(COLUMNS, keys_only)} FROM kv WHERE id = ?1 UNION ALL"
-    f" {_select(_OLD_COLUMNS, keys_only)} FROM key_history WHERE revision = -?1"
+_AT_POSITION: Final = [
+    f"{_select(COLUMNS, keys_only)} FROM kv WHERE id = ?1 AND mod_revision = ?2 UNION ALL"
+    f" {_select(_OLD_COLUMNS, keys_only)} FROM key_history WHERE old_mod = ?2 LIMIT 1"
     for keys_only in (False, True)
 ]
 
@@ -59,7 +65,7 @@ class Options(NamedTuple):
     max_mod: int = 0
     min_create: int = 0
     max_create: int = 0
-    after: bytes = b""  # continues a page that is sorted by key: its last key
+    after: bytes = b""  # continues a page in the order of the index: its last key
     skip: int = 0  # continues any other page
 
     @classmethod
@@ -90,6 +96,10 @@ class Options(NamedTuple):
     @property
     def is_continued(self) -> bool:
         return bool(self.after or self.skip)
+
+    def positions_needed(self, rows_max: int) -> int:
+        """Return how much of the order a page needs. One extra key shows whether more follow."""
+        return self.skip + min(self.limit or rows_max, rows_max) + 1
 
 
 _DEFAULTS: Final = Options()
@@ -145,11 +155,19 @@ def read(
 
     It scans the keys of the range, and all changes after the revision.
     """
-    in_range, is_past = keys.condition(key, end), options.revision > 0
-    given = {**options._asdict(), **keys.bindings(key, end)}
-    total = 0 if options.is_continued else _count(connection, in_range, is_past, given)
+    total = 0 if options.is_continued else _count(connection, key, end, options.revision)
     if options.count_only:
         return Page([], False, total)
+    order = read_order(connection, key, end, options, options.positions_needed(rows_max))
+    if isinstance(order, Rejection):
+        return order
+    return read_ordered(connection, order, options, rows_max, bytes_max)._replace(total=total)
+
+
+def read_order(
+    connection: apsw.Connection, key: bytes, end: bytes, options: Options, count: int
+) -> bytes | Rejection:
+    """Return the positions of the first `count` keys of a range, including the skipped ones."""
     if options.sort == "value" and (
         value_bytes(connection, key, end, options.revision) > ETCD_SORTED_BYTES_MAX
     ):
@@ -159,53 +177,69 @@ def read(
         if not options.descending:
             key = max(key, options.after + b"\0")
         elif options.after == keys.NO_END:  # the first of all keys; as an end it would mean none
-            return Page([], False, 0)
+            return b""
         else:
             end = options.after if end == keys.NO_END else min(end, options.after)
-        in_range = keys.condition(key, end)
-        given |= keys.bindings(key, end)
-    given["limit"] = rows_max = min(options.limit or rows_max, rows_max)
-    query = _page_query(in_range, is_past, options.sort, options.descending, options.is_filtered)
-    ids = connection.execute(query, given).fetchall()
+    given = {**options._asdict(), **keys.bindings(key, end), "limit": min(count, INTEGER_MAX)}
+    in_range, is_past = keys.condition(key, end), options.revision > 0
+    query = _order_query(in_range, is_past, options.sort, options.descending, options.is_filtered)
+    return connection.execute(query, given).get or b""
+
+
+def read_ordered(
+    connection: apsw.Connection, order: bytes, options: Options, rows_max: int, bytes_max: int
+) -> Page:
+    """Read a page of keys as they were when their order was read. It has no total."""
+    start, end = options.skip, options.positions_needed(rows_max)
+    positions = [*POSITION.iter_unpack(order[start * POSITION.size : end * POSITION.size])]
     kvs: list[KeyValue] = []
-    cursor = connection.executemany(_BY_ID[options.keys_only], ids[:rows_max])
+    cursor = connection.executemany(_AT_POSITION[options.keys_only], positions[: end - start - 1])
     for row in map(KeyValue._make, cursor):
         bytes_max -= len(row.key) + len(row.value)
         if kvs and bytes_max < 0:
             cursor.close(True)
             break
         kvs.append(row)
-    return Page(kvs, len(ids) > len(kvs), total)
+    return Page(kvs, len(positions) > len(kvs), 0)
+
+
+def hash_all(connection: apsw.Connection, revision: int) -> int:
+    """Hash all keys at a revision into 32 bits. As a sum, it does not depend on their order, and so
+    not on which of them have changed since. It is part of the protocol: releases must agree."""
+    query = (
+        f"{_select(COLUMNS, False)} FROM kv WHERE {_IS_UNCHANGED} UNION ALL"
+        f" {_select(_OLD_COLUMNS, False)} FROM key_history h WHERE {_WAS_REPLACED}"
+    )
+    rows = map(msgpack.Packer().pack, connection.execute(query, {"revision": revision}))
+    return sum(int.from_bytes(blake2b(row, digest_size=4).digest()) for row in rows) % 2**32
 
 
 @lru_cache(256)
-def _page_query(in_range: str, is_past: bool, sort: str, descending: bool, filters: bool) -> str:
-    """Return a query for row ids, which are negative in the history. No other value is sorted."""
+def _order_query(in_range: str, is_past: bool, sort: str, descending: bool, filters: bool) -> str:
+    """Return a query for an order. It is one value, because a thread waits for the GIL after each
+    row. No stored value is read unless it is sorted."""
 
-    def select(columns: dict[str, str], row_id: str, table: str) -> str:
-        query = (
-            f"SELECT {row_id} AS id, {columns[sort]} AS sorted, key FROM {table} WHERE {in_range}"
-        )
+    def select(columns: dict[str, str], position: str, table: str) -> str:
+        query = f"SELECT {position}, {columns[sort]} AS sorted, key FROM {table} WHERE {in_range}"
         for name in ("mod", "create") if filters else ():
             query += f" AND {columns[name]} BETWEEN :min_{name} AND"
             query += f" iif(:max_{name}, :max_{name}, {INTEGER_MAX})"
         return query
 
-    rows = select(COLUMNS, "id", "kv")
+    rows = select(COLUMNS, "id, mod_revision", "kv")
     if is_past:
-        rows += (
-            f" AND (mod_revision <= :revision OR {COLUMNS['mod']} <= :revision) UNION ALL"
-            f" {select(_OLD_COLUMNS, '-revision', 'key_history h')}"
-            f" AND {_LATER} AND {_OLD_COLUMNS['mod']} <= :revision"
-        )
+        replaced = select(_OLD_COLUMNS, "0, old_mod", "key_history h")
+        rows += f" AND {_IS_UNCHANGED} UNION ALL {replaced} AND {_WAS_REPLACED}"
     order = "sorted" + " DESC" * descending + ", key" * (sort != "key")
-    return f"SELECT id FROM ({rows} ORDER BY {order} LIMIT :limit + 1 OFFSET :skip)"
+    packed = "unhex(group_concat(printf('%016x%016x', id, mod_revision), ''))"
+    return f"SELECT {packed} FROM ({rows} ORDER BY {order} LIMIT :limit)"
 
 
-def _count(connection: apsw.Connection, in_range: str, is_past: bool, given: Any) -> int:
+def _count(connection: apsw.Connection, key: bytes, end: bytes, revision: int) -> int:
     """Count keys in the index alone, and undo the later creations and deletions."""
+    in_range, given = keys.condition(key, end), {**keys.bindings(key, end), "revision": revision}
     query = f"SELECT (SELECT count(*) FROM kv WHERE {in_range})"
-    if is_past:
+    if revision:
         query += (
             " + (SELECT coalesce(sum((lease IS NULL) - (old_mod IS NULL)), 0) FROM key_history h"
             f" WHERE {_LATER} AND {in_range})"

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from cluster.etcd.orders import Orders
 from cluster.machine.machine import Machine
 from cluster.requests import Kind
 from cluster.server.limits import ServerLimits
@@ -18,11 +20,13 @@ class Postponed(NamedTuple):
     run: Callable[..., object]
 
 
-class ReadContext(NamedTuple):
-    """The node to read from, and the limits on the size of a page."""
+@dataclass(frozen=True, slots=True)
+class ReadContext:
+    """The node to read from, the limits on the size of a page, and what later pages reuse."""
 
     node: ServedNode
     limits: ServerLimits
+    orders: Orders = field(default_factory=Orders)
 
     @property
     def machine(self) -> Machine:

@@ -91,9 +91,30 @@ async def delete_range(call: Call, request: pb.Message) -> pb.Message:
 
 async def txn(call: Call, request: pb.Message) -> pb.Message:
     arguments = _branches(request)
-    revision, term, succeeded, results = await _write(call, request, "etcd.txn", arguments)
+    try:
+        revision, term, succeeded, results = await _write(call, request, "etcd.txn", arguments)
+    except Rejected as error:
+        only_reads = all(item[0] == "range" for item in arguments[1] + arguments[2])
+        if error.code != "limit_exceeded" or not only_reads:
+            raise
+        return await _long_reads(call, request, arguments[0])
     outcome = _outcome(arguments, succeeded, results)
     return pb.TxnResponse(header=call.header_fields(revision, term), **outcome)
+
+
+async def _long_reads(call: Call, request: pb.Message, compares: list[Any]) -> pb.Message:
+    """Serve a transaction whose ranges are too long for a log entry: decide its compares, and read
+    the ranges in pages at that revision."""
+    revision, term, succeeded, _ = await call.client.request("etcd.txn", [compares, []])
+    response = pb.TxnResponse(header=call.header_fields(revision, term), succeeded=succeeded)
+    for operation in request.success if succeeded else request.failure:
+        read = operation.request_range
+        read.revision, read.serializable = max(read.revision, 0) or revision, False
+        found = await range_(call, read)
+        found.header.CopyFrom(pb.ResponseHeader(revision=revision))
+        call.reserve(found.ByteSize())
+        response.responses.add(response_range=found)
+    return response
 
 
 async def compact(call: Call, request: pb.Message) -> pb.Message:

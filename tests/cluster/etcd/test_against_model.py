@@ -108,17 +108,19 @@ def read_pages(driver: Driver, key: bytes, end: bytes, options: Any) -> list[Any
     return [[list(row) for page in pages for row in page[2]], pages[-1][3], pages[0][4]]
 
 
-@pytest.mark.parametrize("defers", [False, True], ids=["written", "deferred"])
+@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(n, marks=pytest.mark.full) for n in range(2, 100))]
 )
 def test_results_ranges_and_changes_match_the_model(
-    seed: int, defers: bool, monkeypatch: pytest.MonkeyPatch
+    seed: int, is_large: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rejected transaction changes nothing, and compaction keeps all that is above the floor."""
-    if defers:
+    if is_large:  # take the paths of large values and long ranges
         monkeypatch.setattr(history, "_SMALL_VALUE_BYTES", 0)
         monkeypatch.setattr(history, "SLICE_BYTES", 0)
+        monkeypatch.setattr(queries, "PASSED_ROWS_MAX", 3)
+        monkeypatch.setattr(queries, "ORDER_GROWTH", 1 + seed % 2)
     run = Run(seed)
     driver, model, random = run.driver, run.model, run.random
     for _ in range(200):

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cluster.errors import Forbidden, QuotaExceeded, Vetoed
-from cluster.etcd import queries
+from cluster.etcd import queries, ranges
 from cluster.growth import additions
 from cluster.server.limits import ServerLimits
 from pubsub.rejection import Rejection
@@ -30,6 +30,43 @@ async def etcd_cluster(limits: ServerLimits | None = None) -> AsyncIterator[Clus
     async with cluster_of(1, limits) as cluster:
         assert await apply(cluster, "etcd.declare", "n1", URL) is True
         yield cluster
+
+
+@pytest.mark.parametrize("sort", ["key", "version", "create", "mod", "value"])
+async def test_a_long_range_is_not_scanned_for_each_page(
+    sort: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Twice the keys take about twice SQLite's steps, also while they change between pages."""
+    steps: list[int] = []
+
+    def count_step() -> bool:
+        steps[-1] += 1
+        return False
+
+    def read_order(connection: Any, *arguments: Any, read: Any = ranges.read_order) -> Any:
+        connection.set_progress_handler(count_step, 100)
+        order = read(connection, *arguments)
+        connection.set_progress_handler(None)
+        return order
+
+    monkeypatch.setattr(ranges, "read_order", read_order)
+    monkeypatch.setattr(queries, "PASSED_ROWS_MAX", 20)
+    async with etcd_cluster(ServerLimits(page_rows_max=9)) as cluster, client_of(cluster) as client:
+        for count in 200, 400:
+            steps.append(0)
+            names = [f"k{number:03}" for number in range(count)]
+            await apply(cluster, "batch", [["put", name, name.encode()] for name in names])
+            options, found = {"sort": sort, "revision": cluster.node.machine.revision}, []
+            await apply(cluster, "batch", [["put", name, b""] for name in names[::2]])
+            while options:
+                _, _, rows, _, _, options = await client.request(
+                    "etcd.range", [b"k", b"l", options]
+                )
+                found += [row[1].decode() for row in rows]
+                await apply(cluster, "delete", names[-len(found)])
+            assert found == names
+            await apply(cluster, "etcd.txn", [], [DELETE_ALL])
+    assert steps[1] < 3 * steps[0]
 
 
 @pytest.mark.parametrize("rows_max", [1, 5_000], ids=["thread", "loop"])
