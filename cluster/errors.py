@@ -124,9 +124,11 @@ class DiskFull(DefiniteError):
     """So many nodes are low on disk space that only writes that free space are accepted."""
 
     kind = "disk_full"
-    nodes: list[str]
+    nodes: list[str]  # empty if only an operator's alarm says so
 
     def message(self) -> str:
+        if not self.nodes:
+            return "the alarm NOSPACE is set: writes are rejected until `etcdctl alarm disarm`"
         return (
             f"the disks of {', '.join(self.nodes)} are nearly full: writes are rejected until "
             "space is freed; reads, deletes and retention still work"

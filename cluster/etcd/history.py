@@ -56,6 +56,9 @@ CREATE TABLE IF NOT EXISTS etcd_members(
     max_age_ms INTEGER NOT NULL,     -- of the history; the highest of all members applies
     max_bytes INTEGER NOT NULL
 ) STRICT;
+CREATE TABLE IF NOT EXISTS etcd_alarms(
+    member_id TEXT PRIMARY KEY       -- in decimal, because it has 64 bits without a sign
+) STRICT;
 """
 
 OFF: Final = Rejection(

@@ -57,12 +57,15 @@ def declare(
 
 
 def forget_node(apply: Entry, node: str) -> None:
-    """Forget a member's etcd port. Without the last one, the history is off and is deleted."""
+    """Forget a member's etcd port. Without the last one, the history is off and is deleted,
+    and so are the alarms, which only that port shows."""
     if declaration_of(apply.connection, node) is not None:
         apply.execute("DELETE FROM etcd_members WHERE node = ?", (node,))
         apply.reload_history()
         if apply.history is None:
             history.restart(apply.connection, apply.revision + 1)
+            apply.execute("DELETE FROM etcd_alarms")
+            apply.reload_alarms()
 
 
 def compact(apply: Entry, revision: Any) -> list[int] | Rejection:

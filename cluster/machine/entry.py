@@ -37,7 +37,7 @@ class Entry(Apply):
     """
 
     __slots__ = (
-        "capture", "changed_contenders", "deferred", "execute", "history", "is_prepaid",
+        "alarms", "capture", "changed_contenders", "deferred", "execute", "history", "is_prepaid",
         "is_result_needed", "operation", "own_leases_only", "payer", "quotas", "rows", "sessions",
         "term", "vetoes",
     )  # fmt: skip
@@ -58,6 +58,8 @@ class Entry(Apply):
         self.vetoes: veto_state.ActiveRules | None = veto_state.load(connection)
         self.history = Recorder.load(connection)  # None while no member has the etcd port
         self.deferred = DeferredValues(connection)
+        self.alarms: list[int] = []  # the member ids of cluster/etcd/alarms.py
+        self.reload_alarms()
         self.term = 0  # of the entry
         self.operation = 0  # the revision before the current request
         self.quotas = quota_table.principals(connection)  # the principals that have one
@@ -100,6 +102,11 @@ class Entry(Apply):
         if self.history is not None:
             self.history.flush()
         self.history = Recorder.load(self.connection)
+
+    def reload_alarms(self) -> None:
+        """Read the alarms again, into the same list."""
+        rows = self.connection.execute("SELECT member_id FROM etcd_alarms")
+        self.alarms[:] = sorted(int(member_id) for (member_id,) in rows)
 
     def atomically(self, steps: Callable[[], Any]) -> Any:
         """See `Apply.atomically`. A rollback also clears the cache and the recorded changes."""

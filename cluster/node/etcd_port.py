@@ -75,6 +75,6 @@ class EtcdSupervisor(GatewaySupervisor):
             is_leaderless=now - self._leader_seen_at > leaderless_s,
             problem=node.readiness_problem() or (None if is_enabled else _NOT_ENABLED),
             members=[Member._make((*each, urls.get(each[0]))) for each in machine.members],
-            full_disks=list(node.disk_space.full),
+            full_disks=list(node.disk_space.full), alarms=list(machine.etcd_alarms),
         )  # fmt: skip
         return [report, *super()._updates()]

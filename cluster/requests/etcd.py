@@ -13,6 +13,7 @@ from cluster.requests.row import (
     MUTATION,
     PAGE,
     READ,
+    SEARCH,
     STREAM,
     Request,
 )
@@ -61,6 +62,22 @@ def etcd_compact(revision: int) -> t.EtcdHeader:
 @Request("etcd.status", READ, "cluster.etcd.queries:status", "", BOUNDED)
 def etcd_status() -> t.EtcdStatus:
     """Read the bounds of the key history, and the size of the state."""
+
+
+@Request("etcd.hash", SEARCH, "cluster.etcd.queries:hash_keys", "admin", BOUNDED)
+def etcd_hash(revision: Count | None = None) -> t.EtcdHash:
+    """Hash the keys that this node has, at the current revision or a past one."""
+
+
+@Request("etcd.alarm", MUTATION, "cluster.etcd.alarms:set_alarm", "admin", BOUNDED, since=11)
+def etcd_alarm(member_id: t.MemberId, is_active: bool) -> bool:
+    """Set or clear a NOSPACE alarm, which refuses the same writes as full disks. Return whether
+    that changed it."""
+
+
+@Request("etcd.alarms", READ, "cluster.etcd.queries:alarms", "", BOUNDED)
+def etcd_alarms() -> list[t.MemberId]:
+    """List the NOSPACE alarms that `etcd.alarm` has set."""
 
 
 @Request(

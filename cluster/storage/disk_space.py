@@ -79,6 +79,7 @@ class DiskSpace:
         self._reported_at = -inf
         self._log_busy_until = -inf
         self.is_short = False  # this node's disk is below its reserve
+        self.has_alarm = False  # an operator has set etcd's alarm NOSPACE
 
     @property
     def reserve_bytes(self) -> int:
@@ -90,7 +91,7 @@ class DiskSpace:
 
     def refusal(self, operation: bytes) -> DefiniteError | None:
         """Return the error for a packed operation that must be refused now, or None."""
-        if not self.full:
+        if not (self.full or self.has_alarm):
             return None
         size, per_s, now = len(operation), self.reserve_bytes / LOG_SHARE, trio.current_time()
         if grows(operation) or size > max(4 * per_s, SMALL_BYTES):
@@ -107,7 +108,7 @@ class DiskSpace:
 
     def growth_refusal(self) -> DiskFull | None:
         """Return the error for anything that grows the state, if that is refused now."""
-        return DiskFull(list(self.full)) if self.full else None
+        return DiskFull(list(self.full)) if self.full or self.has_alarm else None
 
     def record_report(self, name: str, is_short: bool) -> None:
         """Record another node's report of whether its disk is short."""
@@ -189,6 +190,9 @@ class DiskSpace:
             inside = f"{format_size(self.reusable_bytes)} of {format_size(self.state_bytes)}"
             text = f"{inside} of state.db are free pages, which `cluster defrag` returns"
             yield Finding("state", "ok", text)
+        if self.has_alarm:
+            text = "writes are refused, since an operator has set the alarm NOSPACE"
+            yield Finding("disk", "problem", text, "Clear it with `etcdctl alarm disarm`.")
         detail = f"{format_size(free)} of {format_size(size)} are free on the disk of {self._path}"
         remedy = "Find what takes the space with `cluster usage` and remove it, or enlarge the disk"
         if self.full:

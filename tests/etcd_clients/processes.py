@@ -73,14 +73,19 @@ async def background(
 
 
 async def run(
-    command: Sequence[str], folder: Path, stdin: str = "", *, check: bool = True
+    command: Sequence[str],
+    folder: Path,
+    stdin: str = "",
+    *,
+    check: bool = True,
+    environment: Mapping[str, str] = {},
 ) -> subprocess.CompletedProcess[str]:
     """Run a program to its end."""
     with trio.fail_after(TIMEOUT_S):
         done = await trio.run_process(
             command,
             cwd=folder,
-            env=_isolated(folder),
+            env={**_isolated(folder), **environment},
             stdin=stdin.encode(),
             capture_stdout=True,
             capture_stderr=True,

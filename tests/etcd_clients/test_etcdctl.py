@@ -6,9 +6,11 @@ import signal
 from pathlib import Path
 
 import pytest
+import trio
 
 from tests.etcd_clients.etcdctl import Etcdctl
-from tests.etcd_clients.stores import Store
+from tests.etcd_clients.stores import Store, Tremula
+from tests.gateway.etcd.ports import JsonClient
 from tests.waiting import until
 
 PROGRAMS = ("etcd",)
@@ -84,3 +86,36 @@ async def compact(etcdctl: Etcdctl, old: int) -> None:
     for command in ("get", "watch"):
         error = await etcdctl.error(command, "app/a", f"--rev={old}")
         assert "required revision has been compacted" in error
+
+
+@pytest.mark.slow
+async def test_etcdctl_maintains_the_cluster(store: Store, tmp_path: Path) -> None:
+    """An alarm outlasts its leader, and all members have one hash, also after a defragmentation."""
+    etcdctl = Etcdctl(store.urls, tmp_path)
+    revision = (await etcdctl.json("put", "a", "1"))["header"]["revision"]
+    await etcdctl("put", "a", "2")
+    assert (await etcdctl("defrag")).count("Finished defragmenting") == 3
+    hashes = await etcdctl.json("endpoint", "hashkv", f"--rev={revision}")
+    assert len({each["HashKV"]["hash"] for each in hashes}) == 1
+    ids = [each["HashKV"]["header"]["member_id"] for each in hashes]
+    assert len({*ids}) == 3
+
+    alarm = {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": ids[0]}
+    assert JsonClient(store.ports[0])("maintenance/alarm", **alarm)["alarms"]
+    assert "bad leader transferee" in await etcdctl.error("move-leader", "1")
+    target = await store.follower()
+    assert "Leadership transferred" in await etcdctl("move-leader", f"{ids[target]:x}")
+    assert await store.leader() == target
+    for url in store.urls:
+        member = Etcdctl([url], tmp_path)
+        assert await member("alarm", "list") == f"memberID:{ids[0]} alarm:NOSPACE"
+        assert "database space exceeded" in await member.error("put", "a", "3")
+    assert await etcdctl("alarm", "disarm") == f"memberID:{ids[0]} alarm:NOSPACE"
+    assert await etcdctl("alarm", "list") == ""
+    await store.until_healthy()
+    assert await etcdctl("put", "a", "3") == "OK"
+
+    if isinstance(store, Tremula):
+        error = await Etcdctl(store.urls[:1], tmp_path).error("snapshot", "save", "backup.db")
+        assert "cluster backup create" in error
+        assert not [*await trio.Path(tmp_path).glob("backup.db*")]

@@ -1,9 +1,13 @@
-"""The member list, status, alarms and health."""
+"""etcd's Maintenance service, the member list and health."""
 
 from __future__ import annotations
 
-from typing import Final
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
 
+from cluster.errors import Malformed, TremulaError
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import NO_LEADER, Code, EtcdError
@@ -11,9 +15,17 @@ from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.service import Service
 from cluster.protocol import LOCAL
 
-VERSION: Final = {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
+VERSION: Final = {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
 """The etcd whose behavior the port follows. Clients parse these and enable features by them."""
-_GET, _NO_ALARM, _NOSPACE = 0, 0, 1
+HASH_TIMEOUT_MS: Final = 600_000
+POLL_INTERVAL_S: Final = 0.05
+REPORT_WAIT_S: Final = 2.0
+_GET, _ACTIVATE, _DEACTIVATE = range(3)
+_NO_ALARM, _NOSPACE = range(2)
+_ONLY_NOSPACE: Final = (
+    "tremula: the only alarm is NOSPACE, because a corrupt node stops itself;"
+    " to check the nodes, run `cluster doctor --deep`"
+)
 
 
 async def member_list(call: Call, request: pb.Message) -> pb.Message:
@@ -31,7 +43,7 @@ async def status(call: Call, request: pb.Message) -> pb.Message:
     state, view = await call.client.request("etcd.status", [LOCAL]), call.view
     leader = view.members.get(view.leader or "")
     errors = [] if leader else [NO_LEADER[1]]
-    errors += [f"memberID:{member_id} alarm:NOSPACE " for member_id in _out_of_space(view)]
+    errors += [f"memberID:{each} alarm:NOSPACE " for each in _out_of_space(view, view.alarms)]
     roles = {member.id: member.role for member in view.members.values()}
     return pb.StatusResponse(
         header=call.header(state["revision"], state["term"]), version=VERSION["etcdserver"],
@@ -43,28 +55,108 @@ async def status(call: Call, request: pb.Message) -> pb.Message:
 
 
 async def alarm(call: Call, request: pb.Message) -> pb.Message:
-    """List the alarms: NOSPACE, while writes are refused for lack of disk space."""
-    if request.action != _GET:
-        raise EtcdError(
-            Code.UNIMPLEMENTED, "tremula: alarms follow the free disk space, and clear themselves"
-        )
-    state = await call.client.request("etcd.status")
-    response = pb.AlarmResponse(header=call.header(state["revision"], state["term"]))
-    for member_id in _out_of_space(call.view) if request.alarm in (_NO_ALARM, _NOSPACE) else ():
-        response.alarms.add(memberID=member_id, alarm=_NOSPACE)
-    return response
+    """List, set or clear alarms. That of a full disk clears only itself."""
+    member_id, is_space = request.memberID, request.alarm == _NOSPACE
+    if request.action == _GET:
+        is_listed = is_space or request.alarm == _NO_ALARM
+        member_ids = _out_of_space(call.view, await _alarms(call)) * is_listed
+    elif request.action not in (_ACTIVATE, _DEACTIVATE):
+        raise Malformed("an alarm's action is GET, ACTIVATE or DEACTIVATE")
+    elif is_space:
+        is_active = request.action == _ACTIVATE
+        has_changed = await call.client.request("etcd.alarm", [member_id, is_active])
+        member_ids = [member_id] if is_active or has_changed else []
+        await _until_reported(lambda: (member_id in call.view.alarms) == is_active)
+    elif request.action == _ACTIVATE and request.alarm != _NO_ALARM:
+        raise EtcdError(Code.UNIMPLEMENTED, _ONLY_NOSPACE)
+    else:
+        member_ids = []
+    state = await call.client.request("etcd.status", [LOCAL])
+    alarms = [{"memberID": each, "alarm": _NOSPACE} for each in member_ids]
+    return pb.AlarmResponse(header=call.header(state["revision"], state["term"]), alarms=alarms)
+
+
+async def hash_kv(call: Call, request: pb.Message) -> pb.Message:
+    """Hash this member's keys. As in etcd, that needs no quorum."""
+    arguments = [max(request.revision, 0), LOCAL]
+    found = await call.client.request("etcd.hash", arguments, timeout_ms=HASH_TIMEOUT_MS)
+    _require_own_node(call, found["node"])
+    header, floor = call.header(found["revision"]), found["compact_revision"]
+    return pb.HashKVResponse(header=header, hash=found["hash"], compact_revision=floor)
+
+
+async def hash_(call: Call, request: pb.Message) -> pb.Message:
+    found = await hash_kv(call, pb.HashKVRequest())
+    return pb.HashResponse(header=found.header, hash=found.hash)
+
+
+async def defragment(call: Call, request: pb.Message) -> pb.Message:
+    """Defragment this member, which keeps serving, and respond when that is done."""
+
+    async def progress(name: str) -> Any:
+        found = await call.client.request(name)
+        _require_own_node(call, found["node"])
+        return found
+
+    await progress("defrag.status")  # starts nothing on another node
+    run = await progress("defrag.start")
+    while run["state"] == "running":
+        await asyncio.sleep(POLL_INTERVAL_S)
+        run = await progress("defrag.status")
+    if run["state"] != "done":
+        problem = run["error"] or "the node has restarted"
+        raise EtcdError(Code.FAILED_PRECONDITION, f"tremula: defragmentation failed: {problem}")
+    return pb.DefragmentResponse()
+
+
+async def move_leader(call: Call, request: pb.Message) -> pb.Message:
+    """Transfer the leadership. Unlike in etcd, any member accepts this."""
+    view = call.view
+    voters = {each.id: each.name for each in view.members.values() if each.role == "voter"}
+    if (name := voters.get(request.targetID)) is None:
+        raise EtcdError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+    await call.client.request("leader.transfer", [name])
+    await _until_reported(lambda: view.leader == name)
+    return pb.MoveLeaderResponse()
 
 
 async def health_problem(
     service: Service, view: ClusterView, *, needs_leader: bool, needs_space: bool
 ) -> str | None:
     """Return the reason why `/health` fails, or None."""
-    if needs_space and view.full_disks:
+    if needs_space and (view.full_disks or view.alarms):
         return "ALARM NOSPACE"
     if needs_leader and view.leader is None:
         return "RAFT NO LEADER"
     return (view.problem if needs_leader else None) or await service.problem()
 
 
-def _out_of_space(view: ClusterView) -> list[int]:
-    return [member.id for member in view.members.values() if member.name in view.full_disks]
+async def _alarms(call: Call) -> list[int]:
+    """Return the member ids of the alarms that operators have set."""
+    try:
+        return list(await call.client.request("etcd.alarms"))
+    except TremulaError as error:
+        if error.code != "unknown_request":  # a node of a release that has none
+            raise
+        return []
+
+
+def _out_of_space(view: ClusterView, alarms: list[int]) -> list[int]:
+    full = [member.id for member in view.members.values() if member.name in view.full_disks]
+    return sorted({*full, *alarms})
+
+
+async def _until_reported(is_reported: Callable[[], bool]) -> None:
+    """Wait until Status and `/health` show a change, unless a later one has undone it."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REPORT_WAIT_S):
+            while not is_reported():  # noqa: ASYNC110 - another thread updates the view
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _require_own_node(call: Call, name: str) -> None:
+    """Fail if another node has responded, as it does after the port has lost its own."""
+    member = call.view.members.get(name)
+    if member is None or member.id != call.view.member_id:
+        call.service.callers.renew()  # new clients try the port's own node first
+        raise EtcdError(Code.UNAVAILABLE, "tremula: this member did not respond; try again")

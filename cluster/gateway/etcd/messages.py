@@ -79,6 +79,14 @@ _MESSAGES: Final = {
     "StatusRequest": "",
     "StatusResponse": f"{_HEADER} version:string dbSize:int64 leader:uint64 raftIndex:uint64"
     " raftTerm:uint64 raftAppliedIndex:uint64 errors:*string dbSizeInUse:int64 isLearner:bool",
+    "HashRequest": "",
+    "HashResponse": f"{_HEADER} hash:uint32",
+    "HashKVRequest": "revision:int64",
+    "HashKVResponse": f"{_HEADER} hash:uint32 compact_revision:int64",
+    "DefragmentRequest": "",
+    "DefragmentResponse": _HEADER,
+    "MoveLeaderRequest": "targetID:uint64",
+    "MoveLeaderResponse": _HEADER,
     "AuthenticateRequest": "name:string password:string",
     "AuthenticateResponse": f"{_HEADER} token:string",
 }

@@ -1,4 +1,4 @@
-"""The methods of etcd's API that are supported. Every other one is `Unimplemented`."""
+"""The methods of etcd's API that are supported. `unsupported.py` answers the others."""
 
 from __future__ import annotations
 
@@ -50,6 +50,16 @@ METHODS: Final = (
     ),
     Method("Maintenance/Status", pb.StatusRequest, maintenance.status, ("maintenance/status",)),
     Method("Maintenance/Alarm", pb.AlarmRequest, maintenance.alarm, ("maintenance/alarm",)),
+    Method("Maintenance/Hash", pb.HashRequest, maintenance.hash_, ("maintenance/hash",)),
+    Method("Maintenance/HashKV", pb.HashKVRequest, maintenance.hash_kv, ("maintenance/hashkv",)),
+    Method(
+        "Maintenance/Defragment", pb.DefragmentRequest, maintenance.defragment,
+        ("maintenance/defragment",),
+    ),
+    Method(
+        "Maintenance/MoveLeader", pb.MoveLeaderRequest, maintenance.move_leader,
+        ("maintenance/transfer-leadership",),
+    ),
     Method(
         "Cluster/MemberList", pb.MemberListRequest, maintenance.member_list,
         ("cluster/member/list",), is_public=True,

@@ -33,6 +33,7 @@ class Report(NamedTuple):
     problem: str | None  # why the node cannot serve etcd's API now
     members: list[Member]
     full_disks: list[str]  # the names of the nodes that are low on disk space
+    alarms: list[int]  # the member ids for which operators have set NOSPACE
 
 
 @dataclass(slots=True)
@@ -48,6 +49,7 @@ class ClusterView:
     problem: str | None = "the node is starting"
     members: dict[str, Member] = field(default_factory=dict)
     full_disks: list[str] = field(default_factory=list)
+    alarms: list[int] = field(default_factory=list)
 
     def update(self, report: Report) -> None:
         """Adopt a report. The term never decreases."""
@@ -55,7 +57,7 @@ class ClusterView:
         self.term, self.leader = max(self.term, report.term), report.leader
         self.members = {each[0]: Member(*each) for each in report.members}
         self.full_disks, self.problem = report.full_disks, report.problem
-        self.is_leaderless = report.is_leaderless
+        self.alarms, self.is_leaderless = report.alarms, report.is_leaderless
         if report.is_leaderless:
             self.on_leaderless()
 

@@ -85,7 +85,7 @@ def publish_state(metrics: NodeMetrics, replica: Replica, disk_space: DiskSpace)
     sample("tremula_state_free_bytes", lambda: {(): disk_space.reusable_bytes})
     sample("tremula_disk_free_bytes", lambda: {(): disk_space.disk.free_bytes})
     sample("tremula_disk_reserve_bytes", lambda: {(): disk_space.reserve_bytes})
-    sample("tremula_disk_refuses_writes", lambda: {(): bool(disk_space.full)})
+    sample("tremula_disk_refuses_writes", lambda: {(): bool(disk_space.growth_refusal())})
     sample("tremula_event_index_lag_events", lambda: {(): index.lag})
     sample("tremula_event_index_rebuilds_total", lambda: {(): index.rebuilds})
 

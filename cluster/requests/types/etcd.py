@@ -20,6 +20,7 @@ RangeOptions = Annotated[
 ]
 Head = Annotated[int, Doc("The revision of the newest change of a key.")]
 StreamId = Annotated[Count, Doc("The id of the request `etcd.watches`.")]
+MemberId = Annotated[int, Doc("The id of a member on the etcd port.")]
 WatchOptions = list[Literal["prev_kv", "no_put", "no_delete", "resumed"]]
 
 
@@ -70,6 +71,15 @@ class EtcdStatus(TypedDict):
     applied_index: int
     size_bytes: int
     used_bytes: int
+
+
+class EtcdHash(TypedDict):
+    """A hash of the keys, which is equal on all nodes at one revision."""
+
+    node: str
+    revision: Head
+    compact_revision: int
+    hash: Annotated[int, Doc("It has 32 bits.")]
 
 
 class LeaseTtls(NamedTuple):

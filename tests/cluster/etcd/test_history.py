@@ -58,6 +58,20 @@ def test_the_history_is_on_while_a_member_has_the_port() -> None:
     assert driver.do("etcd.declare", "n2", URL).code == "unknown_member"
 
 
+def test_alarms_last_until_they_are_cleared_or_the_last_port_goes(tmp_path: Path) -> None:
+    """Without a port, `etcdctl` could not clear them."""
+    assert with_history(version=10).do("etcd.alarm", 1, True).code == "unknown_operation"
+    driver = with_history(path=tmp_path / "state.db")
+    calls = (2**64 - 1, True), (0, True), (0, True), (0, False), (0, False)
+    assert [driver.do("etcd.alarm", *call) for call in calls] == [True, True, False, True, False]
+    assert [each[1] for each in driver.audit_changes()].count("etcd.alarm") == 3
+    driver.reopen()
+    assert driver.machine.etcd_alarms == [2**64 - 1]
+    driver.do("etcd.declare", "n1", None)
+    assert driver.machine.etcd_alarms == []
+    assert driver.do("etcd.alarm", 1, True).code == "etcd_off"
+
+
 def test_only_changes_of_keys_move_the_head(tmp_path: Path) -> None:
     """Native revisions stay one for each event, also after a restart."""
     driver = with_history(path=tmp_path / "state.db")

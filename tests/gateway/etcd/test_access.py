@@ -97,6 +97,17 @@ async def test_certificates_and_tokens_get_their_own_grants(tmp_path: Path) -> N
             assert json("kv/range", key="YXBwL2s=")["count"] == "1"
             assert json("kv/range", key="YQ==")["code"] == DENIED[0]
 
+            (member,) = app.call("Cluster/MemberList", pb.MemberListRequest()).members
+            for method, request in {
+                "Alarm": pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"),
+                "Hash": b"",
+                "HashKV": b"",
+                "Defragment": b"",
+                "MoveLeader": pb.MoveLeaderRequest(targetID=member.ID),
+            }.items():
+                assert app.error(f"Maintenance/{method}", request) == DENIED, method
+            assert app.error("Maintenance/Alarm", b"") == OK
+
             login = pb.AuthenticateRequest(name="anything", password=token)
             issued = bare.call("Auth/Authenticate", login, token="stale").token
             assert put(bare, b"other/k", authorization=issued) == OK

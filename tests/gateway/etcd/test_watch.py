@@ -91,12 +91,12 @@ def test_only_a_watch_that_asks_for_it_gets_fragments(port: LivePort, call: Watc
 
 @pytest.mark.slow
 def test_a_quiet_watch_is_notified_of_progress(port: LivePort, call: WatchCall) -> None:
-    """Only the watch that asked for it is."""
-    for notify in (False, True):
-        call.create(b"quiet", progress_notify=notify)
+    """Only the watch that asked for it is, and none that starts in the future."""
+    for notify, start in (False, 0), (True, 10**9), (True, 0):
+        call.create(b"quiet", progress_notify=notify, start_revision=start)
     revision = port.client.put("loud", b"")
     notice = call.receive()
-    assert (notice.watch_id, notice.header.revision, list(notice.events)) == (1, revision, [])
+    assert (notice.watch_id, notice.header.revision, list(notice.events)) == (2, revision, [])
 
 
 def test_a_json_watch_outlives_its_input_but_not_its_connection(port: LivePort) -> None:
