@@ -103,6 +103,7 @@ TABLES = (
     "key_shared_revisions",
     "key_history_bounds",
     "etcd_members",
+    "etcd_alarms",
 )
 
 CHANGED = "hooks.audit.changed"

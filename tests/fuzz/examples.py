@@ -73,6 +73,8 @@ EXAMPLES: dict[str, list[Any]] = {
     ],
     "etcd.range": [b"app/", b"app0", {"limit": 2, "descending": True, "min_mod": 1}, "local"],
     "etcd.compact": [1],
+    "etcd.hash": [0, "local"],
+    "etcd.alarm": [1, False],
     "etcd.watches": [1_000],
     "etcd.watch": [b"app/", b"app0", 1, 1, ["prev_kv"]],
     "etcd.progress": [1],

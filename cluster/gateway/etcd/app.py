@@ -29,6 +29,7 @@ from cluster.gateway.etcd.exchanges import (
 )
 from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.methods import METHODS, Method
+from cluster.gateway.etcd.unsupported import unsupported
 from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.headers import ENDS_AT_EOF
 from cluster.gateway.nodes import Nodes
@@ -133,8 +134,7 @@ class Application:
         try:
             exchange.begin(headers)
             if method is None:
-                name = path.decode(errors="replace")
-                raise EtcdError(Code.UNIMPLEMENTED, f"tremula: {name} is not supported")
+                raise unsupported(path.decode(errors="replace"))
             exchange.is_stream = method.is_stream
             return await self._run(method, exchange, self._admit(call, headers))
         except EtcdError as error:

@@ -41,7 +41,7 @@ def _encode(field: Any, value: Any) -> Any:
         return b64encode(value).decode()
     if kind == field.TYPE_ENUM:
         return field.enum_type.values_by_number[value].name
-    return value if kind == field.TYPE_BOOL else str(value)
+    return value if kind in (field.TYPE_BOOL, field.TYPE_UINT32) else str(value)
 
 
 def _decode_fields(descriptor: Any, given: Any, depth: int) -> dict[str, Any]:

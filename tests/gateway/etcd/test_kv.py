@@ -149,7 +149,6 @@ def test_everything_else_is_unimplemented(port: LivePort, grpc: GrpcClient) -> N
     """Nothing pretends to work."""
     for method in ("Maintenance/Snapshot", "KV/RangeStream", "Auth/UserAdd", "Cluster/MemberAdd"):
         assert grpc.error(method, b"")[0] == 12
-    assert grpc.error("Maintenance/Alarm", pb.AlarmRequest(action="ACTIVATE"))[0] == 12
     assert port.etcd("lock/lock")["code"] == 12
     assert port.etcd.exchange("GET", "/v2/keys")[0] == 404
     assert port.etcd.exchange("GET", "/v3/kv/range")[0] == 405
@@ -161,7 +160,7 @@ def test_status_and_member_list_agree(port: LivePort, grpc: GrpcClient) -> None:
     (member,) = grpc.call("Cluster/MemberList", pb.MemberListRequest()).members
     assert status.leader == status.header.member_id == member.ID != 0
     assert [*member.clientURLs] == [f"http://127.0.0.1:{port.etcd.port}"]
-    assert port.etcd.exchange("GET", "/version")[1]["etcdserver"] == status.version == "3.5.21"
+    assert port.etcd.exchange("GET", "/version")[1]["etcdserver"] == status.version == "3.5.24"
     assert port.etcd.exchange("GET", "/health") == (200, {"health": "true", "reason": ""})
     assert not grpc.call("Maintenance/Alarm", pb.AlarmRequest()).alarms
 
