@@ -128,11 +128,6 @@ def hash_keys(context: ReadContext, revision: int | None, connection: apsw.Conne
     }
 
 
-def alarms(context: ReadContext) -> list[int]:
-    """Serve `etcd.alarms`."""
-    return list(context.machine.etcd_alarms)
-
-
 def status(context: ReadContext) -> dict[str, Any]:
     """Serve `etcd.status`. As in etcd it needs no grant, so it has no names or addresses."""
     machine = context.machine
@@ -146,4 +141,5 @@ def status(context: ReadContext) -> dict[str, Any]:
         "applied_index": machine.applied_index,
         "size_bytes": size_bytes,
         "used_bytes": size_bytes - free_bytes,
+        "alarms": len(machine.etcd_alarms),
     }

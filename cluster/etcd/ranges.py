@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from hashlib import blake2b
+from struct import Struct
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -16,7 +17,6 @@ import msgpack
 from cluster.etcd import keys
 from cluster.etcd.deferred import OLD_VALUE, OLD_VALUE_BYTES
 from cluster.etcd.history import KeyValue, shared, since
-from cluster.etcd.orders import POSITION
 from cluster.leases.table import LEASE_OF_KEY
 from cluster.limits import ETCD_SORTED_BYTES_MAX, INTEGER_MAX
 from pubsub.arguments import malformed
@@ -32,6 +32,8 @@ _OLD_COLUMNS: Final = {
     "version": "old_version", "lease": "coalesce(old_lease, 0)",
 }  # fmt: skip
 """The same for the value that a row of the history replaced."""
+_POSITION: Final = Struct(">qq")
+"""The row id and native revision of a key. An order is a string of these."""
 _SORTS: Final = ("key", "version", "create", "mod", "value")
 _LATER: Final = since(":revision + 1")
 _IS_UNCHANGED: Final = f"(mod_revision <= :revision OR {COLUMNS['mod']} <= :revision)"
@@ -191,7 +193,7 @@ def read_ordered(
 ) -> Page:
     """Read a page of keys as they were when their order was read. It has no total."""
     start, end = options.skip, options.positions_needed(rows_max)
-    positions = [*POSITION.iter_unpack(order[start * POSITION.size : end * POSITION.size])]
+    positions = [*_POSITION.iter_unpack(order[start * _POSITION.size : end * _POSITION.size])]
     kvs: list[KeyValue] = []
     cursor = connection.executemany(_AT_POSITION[options.keys_only], positions[: end - start - 1])
     for row in map(KeyValue._make, cursor):

@@ -75,11 +75,6 @@ def etcd_alarm(member_id: t.MemberId, is_active: bool) -> bool:
     that changed it."""
 
 
-@Request("etcd.alarms", READ, "cluster.etcd.queries:alarms", "", BOUNDED)
-def etcd_alarms() -> list[t.MemberId]:
-    """List the NOSPACE alarms that `etcd.alarm` has set."""
-
-
 @Request(
     "etcd.raise_revision",
     MUTATION,

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from cluster.etcd.orders import Orders
 from cluster.machine.machine import Machine
 from cluster.requests import Kind
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
+from cluster.server.range_orders import Orders
 
 
 class Postponed(NamedTuple):

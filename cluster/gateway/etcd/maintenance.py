@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from cluster.errors import Malformed, TremulaError
+from cluster.errors import Malformed
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import NO_LEADER, Code, EtcdError
@@ -43,7 +43,7 @@ async def status(call: Call, request: pb.Message) -> pb.Message:
     state, view = await call.client.request("etcd.status", [LOCAL]), call.view
     leader = view.members.get(view.leader or "")
     errors = [] if leader else [NO_LEADER[1]]
-    errors += [f"memberID:{each} alarm:NOSPACE " for each in _out_of_space(view, view.alarms)]
+    errors += [f"memberID:{each} alarm:NOSPACE " for each in _out_of_space(view)]
     roles = {member.id: member.role for member in view.members.values()}
     return pb.StatusResponse(
         header=call.header(state["revision"], state["term"]), version=VERSION["etcdserver"],
@@ -57,9 +57,10 @@ async def status(call: Call, request: pb.Message) -> pb.Message:
 async def alarm(call: Call, request: pb.Message) -> pb.Message:
     """List, set or clear alarms. That of a full disk clears only itself."""
     member_id, is_space = request.memberID, request.alarm == _NOSPACE
+    state = await call.client.request("etcd.status")
     if request.action == _GET:
-        is_listed = is_space or request.alarm == _NO_ALARM
-        member_ids = _out_of_space(call.view, await _alarms(call)) * is_listed
+        await _until_reported(lambda: len(call.view.alarms) == state.get("alarms", 0))
+        member_ids = _out_of_space(call.view) if is_space or request.alarm == _NO_ALARM else []
     elif request.action not in (_ACTIVATE, _DEACTIVATE):
         raise Malformed("an alarm's action is GET, ACTIVATE or DEACTIVATE")
     elif is_space:
@@ -71,7 +72,6 @@ async def alarm(call: Call, request: pb.Message) -> pb.Message:
         raise EtcdError(Code.UNIMPLEMENTED, _ONLY_NOSPACE)
     else:
         member_ids = []
-    state = await call.client.request("etcd.status", [LOCAL])
     alarms = [{"memberID": each, "alarm": _NOSPACE} for each in member_ids]
     return pb.AlarmResponse(header=call.header(state["revision"], state["term"]), alarms=alarms)
 
@@ -131,23 +131,13 @@ async def health_problem(
     return (view.problem if needs_leader else None) or await service.problem()
 
 
-async def _alarms(call: Call) -> list[int]:
-    """Return the member ids of the alarms that operators have set."""
-    try:
-        return list(await call.client.request("etcd.alarms"))
-    except TremulaError as error:
-        if error.code != "unknown_request":  # a node of a release that has none
-            raise
-        return []
-
-
-def _out_of_space(view: ClusterView, alarms: list[int]) -> list[int]:
+def _out_of_space(view: ClusterView) -> list[int]:
     full = [member.id for member in view.members.values() if member.name in view.full_disks]
-    return sorted({*full, *alarms})
+    return sorted({*full, *view.alarms})
 
 
 async def _until_reported(is_reported: Callable[[], bool]) -> None:
-    """Wait until Status and `/health` show a change, unless a later one has undone it."""
+    """Wait until the node has reported a change here, unless a later one has undone it."""
     with suppress(TimeoutError):
         async with asyncio.timeout(REPORT_WAIT_S):
             while not is_reported():  # noqa: ASYNC110 - another thread updates the view

@@ -71,6 +71,7 @@ class EtcdStatus(TypedDict):
     applied_index: int
     size_bytes: int
     used_bytes: int
+    alarms: Annotated[int, Doc("How many `etcd.alarm` has set.")]
 
 
 class EtcdHash(TypedDict):
