@@ -14,7 +14,6 @@ import apsw
 
 from cluster.access.grants import Grant, Need, first_missing
 from cluster.leases import table
-from cluster.protocol import prefix_range
 
 USE: Final = "leases.use"
 READ: Final = "leases.read"
@@ -38,7 +37,7 @@ def resolve(
     Unless the state `is_current`, an unknown lease counts as another owner's: this node may not
     have applied its grant yet. Otherwise it counts as the caller's, and apply checks the owner.
     """
-    prefixes = sorted(grant.scope for grant in grants if grant.action == "keys.write")
+    prefixes = writable_prefixes(grants)
     for need in dict.fromkeys(needs):
         if not need.lease:
             yield need
@@ -50,18 +49,11 @@ def resolve(
             continue
         yield Need(USE if is_own else MANAGE)
         if lease is not None and lease.key_count:
-            yield from _needs_for_keys(connection, lease.id, prefixes)
+            key = table.first_key_outside(connection, lease.id, prefixes)
+            if key is not None:
+                yield Need("keys.write", key, is_concealed=True)
 
 
-def _needs_for_keys(
-    connection: apsw.Connection, lease_id: int, prefixes: list[str]
-) -> Iterator[Need]:
-    """Yield a need for the first key outside the sorted prefixes. It reads one key per prefix."""
-    query = "SELECT min(key) FROM lease_keys WHERE lease = ? AND key >= ?"
-    key = connection.execute(query, (lease_id, "")).get
-    for prefix in prefixes:
-        if key is not None and key.startswith(prefix):
-            end = prefix_range(prefix)[1]
-            key = connection.execute(query, (lease_id, end)).get if end else None
-    if key is not None:
-        yield Need("keys.write", key, is_concealed=True)
+def writable_prefixes(grants: Iterable[Grant]) -> list[str]:
+    """Return the scopes of the `keys.write` grants, sorted."""
+    return sorted(grant.scope for grant in grants if grant.action == "keys.write")

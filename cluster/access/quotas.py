@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from cluster.access import quota_table
+from cluster.etcd import kept_values
 from cluster.etcd.items import applied_items
 from cluster.growth import added_bytes
 from cluster.machine.entry import Entry
@@ -30,7 +31,7 @@ def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) 
     if operation.changes_access:
         return _access_refusal(payer, name, args) or run()
     # An override runs its operation like any other, which is charged then.
-    size = 0 if apply.is_prepaid or row.nests == "request" else added_bytes(name, args)
+    size = 0 if apply.is_prepaid or row.nests == "request" else _size(apply, name, args)
     account = quota_table.find(apply.connection, payer, apply.wall_ms) if size else None
     if account is None:
         return run()
@@ -40,6 +41,13 @@ def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) 
         return charged()
     # It may turn out to add nothing, like a repeated message id. That takes a savepoint to see.
     return apply.atomically(charged) if row.effect or row.nests in _ATOMIC else refusal
+
+
+def _size(apply: Entry, name: str, args: list[Any]) -> int:
+    """Return the bytes that a request writes, including stored values that it writes again."""
+    is_keeping = name == "etcd.txn" and apply.version >= kept_values.SINCE
+    kept = kept_values.size_bytes(apply.connection, args) if is_keeping else 0
+    return added_bytes(name, args) + kept
 
 
 def _run_and_charge(
@@ -60,7 +68,7 @@ def _run_and_charge(
     if nests == "branches" and not is_rejected:  # only the branch that was taken counts
         size = added_bytes(name, [[], *(args[1:2] if result[0] else args[2:3])])
     elif nests == "etcd" and not is_rejected:
-        size = added_bytes(name, [[], [*applied_items(args, *result[2:])]])
+        size = _size(apply, name, [[], [*applied_items(args, *result[2:])]])
     emitted = sum(map(len, apply.packed_events[first_event:]))
     has_written = emitted or (not is_rejected and connection.total_changes() != changes)
     if not size or not has_written:

@@ -27,21 +27,25 @@ from cluster.access.event_permissions import (
     needs_for_topic,
 )
 from cluster.access.grants import Grant, Need, first_missing
+from cluster.access.lease_permissions import writable_prefixes
 from cluster.access.owner_permissions import READ
 from cluster.access.permissions import needs_for_effects
 from cluster.errors import DefiniteError, Rejected, TremulaError
+from cluster.etcd.permissions import needs_for_stored_data
 from cluster.findings import QuotingDetail
+from cluster.protocol import prefix_range
 from cluster.requests import Request
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import registrations
+from hooks.vetoes.state import VETOED, ActiveRules
 from hooks.webhooks import owners
 from pubsub import log
 from pubsub.consumer_groups.packed_events import PackedEvents
 from pubsub.events import Event
 from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.rejection import split_hint
+from pubsub.rejection import Rejection, split_hint
 
 REDACTED: Final = "[redacted]"
 EFFECTS_CHECKED_BYTES_MAX: Final = 128 * 1024
@@ -106,6 +110,32 @@ def without_foreign_hint(error: TremulaError, grants: Grants | None) -> TremulaE
     if any(first_missing(grants, [need]) is None for need in options):
         return error
     return replace(error, detail=detail)
+
+
+def redact_veto(
+    result: object, name: str, args: list[Any], grants: Grants, active: ActiveRules | None
+) -> object:
+    """Return the result of a request in `SHOWS_STORED_DATA`. If a rule's reason could quote what
+    the caller may not read, replace it with the text that the rule has for all requests."""
+    if not isinstance(result, Rejection) or result.code != VETOED:
+        return result
+    if first_missing(grants, SHOWS_STORED_DATA[name](args, grants)) is None:
+        return result
+    refuser = result.detail.partition(": ")[0]
+    reasons = (
+        rule.fixed_reason for rule in (active.rules if active else ()) if rule.name == refuser
+    )
+    return Rejection(VETOED, f"{refuser}: {next(reasons, '') or REDACTED}")
+
+
+SHOWS_STORED_DATA: Final[dict[str, Callable[[list[Any], Grants], Needs]]] = {
+    "etcd.txn": lambda args, grants: needs_for_stored_data(args),
+    "lease.revoke": lambda args, grants: (
+        Need("keys.read", *prefix_range(prefix)) for prefix in writable_prefixes(grants)
+    ),
+}
+"""The requests that show veto rules keys or values which their caller did not send, each with the
+needs for reading those."""
 
 
 def _event(event: Event, grants: Grants) -> Event:

@@ -15,8 +15,9 @@ import msgpack
 
 from cluster.erasure.table import EVENT, KEY, Erasure
 from hooks.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from hooks.vetoes.rule import Operation, question_header
 from hooks.webhooks.failure_state import FAILED_FOR_LONG
-from pubsub import events
+from pubsub import events, log
 from pubsub.consumer_groups.addressing import REDRIVEN, REPLAYED
 from pubsub.events import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
 
@@ -73,12 +74,20 @@ class Tracer:
     such as the errors of attempts, are erased if that revision is marked.
     """
 
-    def __init__(self, connection: apsw.Connection, erasure: Erasure) -> None:
+    def __init__(
+        self, connection: apsw.Connection, erasure: Erasure, origin: int, *, follows_rules: bool
+    ) -> None:
+        """An event's value is in the writes of its key from `origin` to its last revision. Older
+        entry versions do not follow it to all that veto rules have made of it."""
         self.erasure = erasure
         self._connection = connection
-        self._packed_key: bytes | None = (
-            msgpack.packb(erasure.target) if erasure.kind == KEY else None
-        )
+        self._origin = origin
+        self._follows_rules = follows_rules
+        subject = erasure.subject
+        self._question = question_header(subject) if follows_rules and subject else None
+        self._needles: list[bytes] = [msgpack.packb(subject)] if erasure.kind == KEY else []
+        if self._question is not None:
+            self._needles.append(self._question[1].encode())
 
     def mark(self, revision: int) -> bool:
         """Record that the event or job at a revision has the value. Return whether that is new."""
@@ -98,15 +107,20 @@ class Tracer:
     def is_target(self, revision: int, topic: str, key: object) -> bool:
         """Check whether an event is one whose erasure was requested."""
         erasure = self.erasure
+        is_write = topic == WRITTEN and key == erasure.subject and revision <= erasure.last_revision
         if erasure.kind == EVENT:
-            return revision == erasure.last_revision
-        return topic == WRITTEN and key == erasure.subject and revision <= erasure.last_revision
+            return revision == erasure.last_revision or (is_write and revision >= self._origin)
+        return is_write
 
-    def may_be_in(self, blob: bytes, first_revision: int) -> bool:
+    def may_be_in(self, batch: log.Batch) -> bool:
         """Check whether a batch of the log needs decoding."""
-        if self._packed_key is None:
-            return first_revision <= self.erasure.last_revision or bool(_HAS_TRACED_EVENT(blob))
-        return self._packed_key in blob or bool(_HAS_TRACED_EVENT(blob))
+        erasure, blob = self.erasure, batch.blob
+        has_target = (
+            erasure.kind != KEY
+            and erasure.first_revision - batch.count < batch.first_revision <= erasure.last_revision
+        )
+        has_needle = any(needle in blob for needle in self._needles)
+        return has_target or has_needle or bool(_HAS_TRACED_EVENT(blob))
 
     def reaches(self, event: Event) -> bool:
         """Check whether an event holds, carries or may quote a value that is being erased."""
@@ -126,7 +140,9 @@ class Tracer:
         if topic == SUBMITTED:
             return self.is_marked(event.causation_id)
         if topic in (_REFUSED, _OVERRIDDEN):
-            until = erasure.id if erasure.kind == KEY else erasure.last_revision + 1
+            # A later put that would have kept the value shows it to the rules again.
+            is_put = self._follows_rules and topic == _REFUSED and data[1] == Operation.PUT
+            until = erasure.id if erasure.kind == KEY or is_put else erasure.last_revision + 1
             about = data[2 if topic == _REFUSED else 1]
             return about is not None and about == erasure.subject and (
                 erasure.first_revision <= revision <= until
@@ -136,7 +152,13 @@ class Tracer:
         # A webhook's last error quotes a response, and does not say to which event.
         if topic == _DISABLING or (topic == _DISABLED and is_webhook_error(data[1])):
             return self.is_after_mark(revision)
-        return False
+        # A rule with `ask` publishes each write that it checks.
+        return (
+            self._question is not None
+            and revision < erasure.id
+            and not event.is_system
+            and self._question in event.headers.items()
+        )
 
 
 def is_webhook_error(reason: str | None) -> bool:

@@ -8,8 +8,9 @@ import msgpack
 
 from cluster.erasure import table
 from cluster.erasure.events import WRITTEN, has_content
-from cluster.erasure.scan import Slice
+from cluster.erasure.scan import Slice, position
 from cluster.erasure.table import DELAYED, EVENT, KEY, Erasure
+from cluster.etcd import kept_values
 from cluster.limits import ERASURES_KEPT_MAX, ERASURES_RUNNING_MAX, KEY_BYTES_MAX
 from cluster.machine import kv
 from cluster.machine.entry import Entry
@@ -78,13 +79,24 @@ def _target_event(apply: Entry, erasure: Erasure, revision: Any) -> Rejection | 
     if event is not None and (original := original_revision(event)) is not None:
         revision, event = original, apply.event_at(original)
     erasure.last_revision = revision
+    if apply.version >= kept_values.SINCE:
+        key = event.key if event is not None and event.topic == WRITTEN else None
+        if (run := kept_values.find(apply.connection, revision, key)) is not None:
+            erasure.subject, revision, erasure.last_revision = run
+            event = apply.event_at(revision)
     # The objections of veto rules precede an event in its entry.
     erasure.first_revision = revision if event is None else revision - event.ordinal
     if event is not None and event.topic == WRITTEN and event.key is not None:
         erasure.subject = event.key
-        erasure.keeps_current = _current_revision(apply, event.key) == revision
+    if erasure.subject is not None:
+        erasure.keeps_current = _current_revision(apply, erasure.subject) == erasure.last_revision
     elif event is not None and not event.is_system:
         erasure.subject = event.topic
+    if apply.version >= kept_values.SINCE:
+        at = {**position(erasure), "origin": revision}
+        if apply.vetoes is not None and any(rule.ask for rule in apply.vetoes.rules):
+            at["log"] = 0  # the question of such a rule precedes the event
+        erasure.scan = msgpack.packb(at)
     return None
 
 

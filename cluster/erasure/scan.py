@@ -18,7 +18,7 @@ import msgpack
 
 from cluster.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_error
 from cluster.erasure.table import KEY, Erasure
-from cluster.etcd import history
+from cluster.etcd import history, kept_values
 from cluster.etcd.operations import raise_floor
 from cluster.limits import ERASURE_SLICE_COST_MAX
 from cluster.machine.entry import Entry
@@ -52,9 +52,11 @@ class Slice:
         self._apply = apply
         self._connection = apply.connection
         self._erasure = erasure
-        self._tracer = Tracer(apply.connection, erasure)
         self._budget = ERASURE_SLICE_COST_MAX
         self._at: dict[str, Any] = position(erasure)
+        self._origin: int = self._at.get("origin", erasure.last_revision)
+        is_current = apply.version >= kept_values.SINCE
+        self._tracer = Tracer(apply.connection, erasure, self._origin, follows_rules=is_current)
 
     def run(self) -> bool:
         """Advance the scan, and return whether the erasure is complete."""
@@ -234,10 +236,13 @@ class Slice:
         self._apply.reload_history()
         self._apply.deferred.write()
         window = "SELECT revision FROM key_history WHERE revision > :after ORDER BY 1 LIMIT :rows"
-        is_target = "key = :key AND old_mod <= :last" if erasure.kind == KEY else "old_mod = :last"
+        is_kept = "key = :key AND old_mod BETWEEN :origin AND :last"
+        is_target = "key = :key AND old_mod <= :last"
+        if erasure.kind != KEY:
+            is_target = f"(old_mod = :last OR {is_kept})"
         while self._budget > 0:
             after = self._at["after"] or erasure.first_revision
-            given = {"key": erasure.subject, "last": erasure.last_revision}
+            given = {"key": erasure.subject, "origin": self._origin, "last": erasure.last_revision}
             given |= {"after": after, "rows": _HISTORY_ROWS}
             self._at["after"] = execute(f"SELECT max(revision) FROM ({window})", given).get
             if self._at["after"] is None:
@@ -262,7 +267,8 @@ class Slice:
     def _session_results(self) -> bool:
         """Erase the results that are kept for retries. Transactions return values."""
         erasure = self._erasure
-        in_row = erasure.subject if erasure.kind == KEY else erasure.last_revision
+        has_many = erasure.kind == KEY or self._origin != erasure.last_revision
+        in_row = erasure.subject if has_many else erasure.last_revision
         needles = [VETOED.encode(), msgpack.packb(in_row)]
         # The results of etcd's transactions have keys as bytes, and shared revisions.
         if erasure.subject is not None:
@@ -304,7 +310,7 @@ class Slice:
             if self._budget <= 0 or at["log"] >= at["log_end"]:
                 break
             self._budget -= _ROW_COST + len(batch.blob) // _BYTES_PER_COST
-            if not self._tracer.may_be_in(batch.blob, batch.first_revision):
+            if not self._tracer.may_be_in(batch):
                 at["log"] = batch.first_revision + batch.count - 1
             elif changed := self._erased_events(batch):
                 edits.append((batch, changed))
@@ -349,7 +355,10 @@ def _without_veto_reasons(result: Any) -> Any:
 
 
 def position(erasure: Erasure) -> dict[str, Any]:
-    """Return the position of an erasure's scan. `log` is the last revision that it has read."""
+    """Return the position of an erasure's scan. `log` is the last revision that it has read.
+
+    An event's erasure may also have `origin`: the first write of a value that later puts kept.
+    """
     if erasure.scan:
         return dict(msgpack.unpackb(erasure.scan))
     return {

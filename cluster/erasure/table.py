@@ -8,7 +8,9 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-SCHEMA: Final = """
+from cluster.etcd import kept_values
+
+SCHEMA: Final = f"""{kept_values.SCHEMA}
 CREATE TABLE IF NOT EXISTS erasures(
     id INTEGER PRIMARY KEY,          -- the revision of its audit event
     kind TEXT NOT NULL,              -- key, event or delayed

@@ -46,6 +46,13 @@ def needs_for_txn(args: list[Any]) -> Iterator[Need]:
                 yield Need(lease_permissions.USE, lease=part[3])
 
 
+def needs_for_stored_data(args: list[Any]) -> Iterator[Need]:
+    """Yield the needs for reading the values that `etcd.txn` keeps and the ranges it deletes."""
+    for kind, part in items.parts(args):
+        if (kind == items.PUT and part[2] is None) or (kind == items.DELETE and part[2]):
+            yield need_for_range("keys.read", part[1], part[2])
+
+
 def _valid_start(bound: bytes) -> str:
     """Return the text with which a bound begins."""
     bound = bound[: KEY_BYTES_MAX + 4]

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from cluster.etcd import history, items, keys, ranges
+from cluster.etcd import history, items, kept_values, keys, ranges
 from cluster.etcd.items import DELETE, PUT, RANGE, TXN
 from cluster.leases import table as leases
 from cluster.limits import (
@@ -154,13 +154,13 @@ class _Transaction:
 
     def _put(self, key: bytes, value: Any, lease: int | None, prev_kv: bool) -> list[Any]:
         apply, name = self._apply, key.decode()
-        ttl_ms = previous = None
+        ttl_ms = previous = kept = None
         if prev_kv or value is None or lease is None:
             previous = ranges.get(apply.connection, key)
         if previous is not None:
             if value is None:
                 self._check_entry()
-                value = previous.value
+                value, kept = previous.value, kv.get_revisions(apply, name, 0)
             if lease is None:  # a native TTL is kept like a lease
                 lease = previous.lease
                 expires_ms = apply.execute("SELECT expires_ms FROM kv WHERE key = ?", (name,)).get
@@ -171,6 +171,8 @@ class _Transaction:
         stored = kv.store(apply, name, value, ttl_ms, None, lease or None)
         if stored.__class__ is Rejection:
             raise _Rejected(stored)
+        if kept is not None and apply.version >= kept_values.SINCE:
+            kept_values.record(apply.connection, name, kept[1], cast(int, stored))
         return [self._history.head, returned]
 
     def _delete(self, key: bytes, end: bytes, prev_kv: bool) -> list[Any]:

@@ -12,6 +12,7 @@ import apsw
 
 from cluster.limits import LEASE_BYTES_MAX, LEASE_KEYS_MAX
 from cluster.machine.entry import Entry
+from cluster.protocol import prefix_range
 from pubsub.lease_ids import format_lease_id
 from pubsub.rejection import Rejection
 
@@ -121,6 +122,19 @@ def keys_of(connection: apsw.Connection, lease_id: int) -> list[str]:
     """Return the keys of a lease in order."""
     query = "SELECT key FROM lease_keys WHERE lease = ? ORDER BY key"
     return [key for (key,) in connection.execute(query, (lease_id,))]
+
+
+def first_key_outside(
+    connection: apsw.Connection, lease_id: int, prefixes: list[str]
+) -> str | None:
+    """Return a lease's first key outside the sorted prefixes. It reads one key per prefix."""
+    query = "SELECT min(key) FROM lease_keys WHERE lease = ? AND key >= ?"
+    key: str | None = connection.execute(query, (lease_id, "")).get
+    for prefix in prefixes:
+        if key is not None and key.startswith(prefix):
+            end = prefix_range(prefix)[1]
+            key = connection.execute(query, (lease_id, end)).get if end else None
+    return key
 
 
 def unknown(lease_id: int) -> Rejection:

@@ -31,7 +31,7 @@ from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.config import KEYS, parse_veto
-from hooks.vetoes.rule import DEFINING_FIELDS, Rule
+from hooks.vetoes.rule import DEFINING_FIELDS, Rule, question_header
 from pubsub import exact_json
 from pubsub.rejection import Rejection
 
@@ -211,7 +211,9 @@ class RequestReplyRunner(Runner):
         """Publish the attempt's event as a request, which veto rules do not apply to."""
         timeout_ms = attempt.handler.timeout_ms
         body = exact_json.dumps(attempt.delivery.exact_cloud_event(attempt.cluster_id)).encode()
-        request = [self._topic, None, body, JSON_TYPE, None, None, timeout_ms]
+        event = attempt.delivery.event
+        headers = dict([question_header((event.is_system and event.key) or event.topic)])
+        request = [self._topic, None, body, JSON_TYPE, headers, None, timeout_ms]
         request_id = await self._client.submit(WITH_VERDICT, [None, [], [], "emit", request])
         if isinstance(request_id, Rejection):
             return Failed(FailureKind.ERROR, str(request_id))

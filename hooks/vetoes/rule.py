@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from enum import StrEnum
+from hashlib import sha256
 from typing import Any, Final
 
 from hooks.configuration.definition import INTERNAL_KEY_PREFIX
@@ -83,6 +84,11 @@ class Rule:
     transform: bool = False  # may rewrite the written data; runs before the other rules
     version: int = 1  # a node with an older version cannot restore it
 
+    @property
+    def fixed_reason(self) -> str:
+        """The part of a refusal's reason that does not depend on the request. It may be empty."""
+        return self.reason or (f"{self.require} is not true" if self.require else "")
+
     def as_dict(self) -> dict[str, Any]:
         """Return all fields, for display and APIs."""
         return {each.name: _plain(getattr(self, each.name)) for each in fields(self)}
@@ -94,6 +100,12 @@ class Rule:
             for key, value in self.as_dict().items()
             if key not in _DEFAULTS or value != _DEFAULTS[key]
         }
+
+
+def question_header(about: str) -> tuple[str, str]:
+    """Return the header by which erasure finds what rules with `ask` have published about a key or
+    a topic. It has a hash, because not every key is a valid header."""
+    return "veto-about", sha256(about.encode()).hexdigest()
 
 
 def rule_of(table: Any) -> Rule | str:

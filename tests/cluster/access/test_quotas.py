@@ -206,3 +206,16 @@ def test_a_worker_completes_jobs_until_a_result_does_not_fit(tmp_path: Path) -> 
             with pytest.raises(QuotaExceeded):
                 job.complete(PAYLOAD)
             assert client.request("job.show", ["mail", job.id])["state"] in ("ready", "running")
+
+
+@pytest.mark.parametrize("version", [10, 11])
+def test_a_value_that_a_put_keeps_is_charged(version: int) -> None:
+    """The key history copies it, even if the event has only its hash."""
+    driver = Driver(version=version)
+    driver.do("access.create", "ci", "id", HASH, ["admin"], [], 0, 1_500)
+    driver.do("etcd.declare", "a", "http://127.0.0.1:2379")
+    driver.do("capture.set", "k", "hash")
+    driver.do("put", "k", PAYLOAD)
+    keep = ["put", b"k", None, 0, False]
+    codes = [code(driver.do("etcd.txn", [], [keep], actor=CI)) for _ in range(2)]
+    assert codes == [None, "quota_exceeded" if version == 11 else None]

@@ -267,3 +267,39 @@ def test_the_error_of_a_batch_is_erased_from_the_dead_letters_of_its_other_event
     rows = driver.connection.execute("SELECT failures FROM dead_letter_failures ORDER BY revision")
     errors = [[each[3] for each in msgpack.unpackb(packed)] for (packed,) in rows]
     assert errors == [["[erased]", "own"], ["first", "own"]]
+
+
+KEEP = ["put", b"k", None, 0, False]
+
+
+@pytest.mark.parametrize("target", range(3))
+def test_a_value_goes_with_all_writes_that_kept_it(target: int) -> None:
+    """Any of their revisions will do. Puts that sent a value of their own stay."""
+    driver = with_handler(WRITES)
+    driver.do("etcd.declare", "a", "http://127.0.0.1:2379")
+    session = driver.do("session.open")
+    driver.entry(put("k", b"before"), put("k", VALUE))
+    for seq in (1, 2):
+        driver.do("etcd.txn", [], [["put", b"other", b"between", 0, False], KEEP])
+        driver.do("txn", [], [["get", "k"]], [], client=session, seq=seq)
+    revisions = [event.revision for event in driver.events() if event.key == "k"][1:]
+    fail(driver, "hook.h", revisions[1])
+    assert erase(driver, None, revisions[target]).keeps_current
+    driver.do("put", "k", b"after")
+    driver.do("etcd.txn", [], [KEEP])
+    assert not erase(driver, None, revisions[target]).keeps_current
+    assert not tables_with_secret(driver)
+    kept = [e.value for e in driver.events() if e.topic == WRITES and not e.is_erased]
+    assert kept == [b"before", b"between", b"between", b"after", b"after"]
+
+
+@pytest.mark.parametrize("version", [10, 11])
+def test_a_later_veto_of_a_put_that_keeps_the_value_is_erased(version: int) -> None:
+    """Its reason quotes the stored value."""
+    driver = Driver(version=version)
+    revision = driver.do("put", "k", VALUE)
+    driver.do("veto.define", {"name": "r", "operations": ["put"], "require": "false"})
+    driver.do("veto.refuse", "r", "put", "k", SECRET)
+    driver.do("delete", "k")
+    erase(driver, None, revision)
+    assert tables_with_secret(driver) == ({"event_batches"} if version == 10 else set())
