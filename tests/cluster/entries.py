@@ -99,6 +99,7 @@ TABLES = (
     "erasures",
     "erasure_marks",
     "erasure_purges",
+    "kept_values",
     "key_history",
     "key_shared_revisions",
     "key_history_bounds",
