@@ -10,11 +10,12 @@ What a fingerprint covers is part of the entry format: all nodes must compute th
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
 import apsw
 import msgpack
 
+from cluster.access import preconditions
 from cluster.limits import TOKENS_MAX
 
 FINGERPRINTS_SINCE: Final = 10
@@ -50,6 +51,10 @@ class Fingerprints(dict[str, int]):
             self.clear()
         fingerprint = self[principal] = int.from_bytes(digest)
         return fingerprint
+
+    def hold(self, given: list[Any]) -> bool:
+        """Check the preconditions that an operation carries beside its fingerprint."""
+        return preconditions.hold(self._connection, given)
 
 
 def _digest(rows: object) -> bytes:

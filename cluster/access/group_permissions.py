@@ -14,6 +14,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.access.event_permissions import (
+    ALL_DATA,
     Needs,
     needs_for_job,
     needs_for_pattern,
@@ -31,6 +32,7 @@ from pubsub.consumer_groups.group_tables import Group, load_group
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.jobs.tables import event_of, is_queue
 from pubsub.limits import CHECKPOINT_EFFECTS_MAX, READ_ROWS_MAX
+from pubsub.log import last_revision
 from pubsub.lookup import EventLookup
 from pubsub.topics import compiled
 
@@ -134,12 +136,14 @@ def needs_for_checkpoint(name: str, revisions: list[Any], connection: apsw.Conne
     """Return the needs for the events of a checkpoint's effects, followed by its dead letters.
 
     A member can name any revision of the log. An effect inherits the correlation id of that event,
-    and a dead letter copies it.
+    and a dead letter copies it. One that this node does not have yet could be any event.
     """
     if not revisions or (group := load_group(connection, name)) is None:
         return ()
-    checked = islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX)
-    return _needs_for_revisions(group, sorted(checked), connection)
+    checked = sorted(islice(filter(is_count, revisions), CHECKPOINT_CHECKED_MAX))
+    if checked and checked[-1] > last_revision(connection):
+        return ALL_DATA
+    return _needs_for_revisions(group, checked, connection)
 
 
 def needs_for_handler(handler: str, connection: apsw.Connection) -> Needs:

@@ -421,10 +421,13 @@ def _effects(effects: Any, connection: apsw.Connection) -> Needs:
 
 
 def _deferred_effects(effects: Any, connection: apsw.Connection) -> Needs:
-    """Yield the needs of a schedule's effects. When they run, anyone may own a lease they name."""
+    """Yield the needs of a schedule's effects. When they run, anyone may own a lease they name, and
+    a job they name may be in any queue."""
     for need in _effects(effects, connection):
         if need.lease:
             yield Need(lease_permissions.MANAGE)
+        elif need.action == "jobs.manage":
+            yield Need("jobs.manage", ALL_NAMES)
         yield need
 
 

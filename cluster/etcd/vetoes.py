@@ -18,7 +18,7 @@ from hooks.vetoes.rule import Operation, Rule
 from pubsub.wall_clock import OFFSET
 
 ANY_NEW_KEY: Final = ""
-"""Listed among a verdict's keys, it voids the verdict if a deleted range gets a new key."""
+"""Among a verdict's keys, it voids the verdict if a deleted range or lease gets a new key."""
 
 
 class KeptExpiry(NamedTuple):
@@ -41,7 +41,7 @@ def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str,
                 raise LimitExceeded("etcd_deleted_keys_max", limit - keys_left, limit)
             yield from ((kind, [name], []) for (name,) in found)
         elif kind == items.DELETE and (name := keys.as_text(part[1])):
-            yield kind, [name], []
+            yield kind, [name], part
         elif kind == items.PUT and (name := keys.as_text(part[1])):
             _, key, value, lease, _ = part
             expiry = None

@@ -4,7 +4,8 @@ An operation is the msgpack array `[client_id, request_seq, name, args, actor, m
 means no deduplication, meta is nil or `[correlation_id, causation_id, hops, traceparent]`. An
 operation of a client has the fingerprint of its rights (fingerprints.py) as a fifth item of meta,
 or in the place of a meta that would be nil. The fingerprint's bits are inverted, which makes it
-negative, if the client may use only its own leases.
+negative, if the client may use only its own leases. A sixth item of meta has the preconditions of
+the permission check (cluster/access/preconditions.py), and the fingerprint may then be nil.
 
 A command of the log is one kind byte and a body, a msgpack array that starts with the entry version
 and the two clocks:
@@ -22,8 +23,8 @@ requests of their own, applied or refused for themselves, and only what surround
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
 
 import msgpack
 
@@ -46,6 +47,9 @@ VERSION_MIN: Final = 3
 Version 1 appears in the headers of entries without operations, and in those of `first_entries.py`.
 There is no version 2.
 """
+
+PRECONDITIONS_SINCE: Final = 11
+"""The entry version from which an operation may have preconditions."""
 
 REGULAR: Final = 0
 NO_OP: Final = 1
@@ -94,6 +98,15 @@ class UnsupportedEntry(Exception):
         self.known = known
 
 
+class AccessState(Protocol):
+    """The state against which apply verifies a permission check."""
+
+    def __getitem__(self, principal: str, /) -> int:
+        """Return the fingerprint of a principal's rights."""
+
+    def hold(self, preconditions: list[Any], /) -> bool: ...
+
+
 Operation = tuple[int, int, str, list[Any], Meta | None, bool]
 """A decoded operation: client_id, request_seq, name, args, the meta that its events carry, and
 whether it may use only the actor's own leases."""
@@ -138,8 +151,10 @@ def unwrapped(name: str, args: list[Any]) -> tuple[str, list[Any]]:
     return inner, arguments
 
 
-def unpack(payload: bytes, fingerprints: Mapping[Any, int] | None = None) -> Operation | Rejection:
-    """Decode any `payload`, and verify its fingerprint if it has one. Hot path."""
+def unpack(
+    payload: bytes, fingerprints: AccessState | None = None, version: int = VERSION
+) -> Operation | Rejection:
+    """Decode any `payload`, and verify its fingerprint and preconditions. Hot path."""
     try:
         client_id, request_seq, name, args, actor, meta = _unpack(payload)
     except UNPACK_ERRORS:
@@ -157,6 +172,13 @@ def unpack(payload: bytes, fingerprints: Mapping[Any, int] | None = None) -> Ope
             fingerprint, meta = meta, None
         elif meta.__class__ is list and len(meta) == 5 and meta[4].__class__ is int:
             fingerprint = meta.pop()
+        elif meta.__class__ is list and len(meta) == 6 and version >= PRECONDITIONS_SINCE:
+            *meta, fingerprint, preconditions = meta
+            fingerprint = fingerprint if fingerprint.__class__ is int else None
+            if fingerprints is not None and not fingerprints.hold(preconditions):
+                return Rejection(
+                    RIGHTS_CHANGED, "the request's target changed after it was checked"
+                )
         own_leases_only = False
         if fingerprint is not None and fingerprint < 0:
             own_leases_only, fingerprint = True, ~fingerprint

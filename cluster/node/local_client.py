@@ -9,13 +9,15 @@ again for as long as the state requires them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from functools import partial
 from random import Random
 from typing import Any, Final
 
 import trio
 
 from cluster.callback_result import Done, await_callback
-from cluster.errors import OutcomeUnknown, Rejected, Timeout, TremulaError
+from cluster.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
 from cluster.machine import operations
 from hooks.ports import Unavailable
 from pubsub.rejection import Rejection
@@ -25,6 +27,11 @@ ATTEMPT_TIMEOUT_S: Final = 2.0
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.02, 0.5
 TIMEOUT_S: Final = 30.0  # an election takes about a second
 SESSIONS_MAX: Final = 16
+
+Check = Callable[[], Any]
+"""Returns the meta of an operation, or raises the error with which its caller is refused."""
+check_step: ContextVar[Check | None] = ContextVar("check_step", default=None)
+"""Set in the task of a client's action, which may wait for long before it submits an operation."""
 
 
 class _Session:
@@ -46,7 +53,12 @@ class LocalClient:
         self._sessions: dict[str, _Session] = {}  # by actor: a session has one principal
 
     async def submit(
-        self, name: str, arguments: Sequence[object], *, actor: str | None = None
+        self,
+        name: str,
+        arguments: Sequence[object],
+        *,
+        actor: str | None = None,
+        check: Check | None = None,
     ) -> Any:
         """Apply an operation once, and return its result or a Rejection.
 
@@ -59,8 +71,8 @@ class LocalClient:
             while True:
                 client_id = await self._open(session, actor)
                 session.seq += 1
-                packed = operations.pack(client_id, session.seq, name, list(arguments), actor)
-                result, certain = await self._retry_until_definite(packed)
+                pack = partial(operations.pack, client_id, session.seq, name, [*arguments], actor)
+                result, certain = await self._retry_until_definite(pack, check)
                 if not (isinstance(result, Rejection) and result.code == "session_expired"):
                     return result
                 session.client_id = 0
@@ -69,12 +81,12 @@ class LocalClient:
         raise Unavailable(f"{name}: no answer within {TIMEOUT_S:.0f} s")
 
     async def submit_as(self, principal: str, name: str, arguments: Sequence[object]) -> Any:
-        """Apply an operation on behalf of a client, and return its result.
+        """Apply an operation on behalf of a client that is still allowed to, and return its result.
 
         Raise the error to send to the client if it is rejected or times out.
         """
         try:
-            result = await self.submit(name, arguments, actor=principal)
+            result = await self.submit(name, arguments, actor=principal, check=check_step.get())
         except Unavailable:
             raise Timeout(int(TIMEOUT_S * 1000)) from None
         if isinstance(result, Rejection):
@@ -104,22 +116,32 @@ class LocalClient:
             if not session.client_id:
                 # Opening twice is harmless: the unused session expires.
                 result, _ = await self._retry_until_definite(
-                    operations.pack(0, 0, "session.open", [], actor)
+                    partial(operations.pack, 0, 0, "session.open", [], actor)
                 )
                 if not isinstance(result, int):
                     raise Unavailable(f"no session: {result}")
                 session.client_id, session.seq = result, 0
         return session.client_id
 
-    async def _retry_until_definite(self, operation: bytes) -> tuple[Any, bool]:
+    async def _retry_until_definite(
+        self, pack: Callable[[Any], bytes], check: Check | None = None
+    ) -> tuple[Any, bool]:
         """Retry until the outcome is definite.
 
         Return it, and whether it is certain that no earlier attempt was applied.
         """
-        backoff_s, certain = BACKOFF_MIN_S, True
+        backoff_s, certain, operation = BACKOFF_MIN_S, True, b""
         while True:
+            try:
+                operation = operation or pack(check() if check else None)
+            except TremulaError:
+                if certain:
+                    raise
+                raise Unavailable("the caller lost its rights during the request") from None
             result = await self._attempt(operation)
-            if not isinstance(result, TremulaError):
+            if isinstance(result, Rejection) and result.code == RIGHTS_CHANGED:
+                operation = b""  # its target has changed, so it is checked again
+            elif not isinstance(result, TremulaError):
                 return result, certain
             certain = certain and not isinstance(result, OutcomeUnknown)
             await trio.sleep(backoff_s * (0.5 + self._random.random()))

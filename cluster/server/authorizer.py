@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
+from cluster.access import preconditions
 from cluster.access.event_permissions import needs_for_event
 from cluster.access.fingerprints import FINGERPRINTS_SINCE
-from cluster.access.grants import concealed, first_missing
+from cluster.access.grants import ADMIN, Need, concealed, first_missing
 from cluster.access.lease_permissions import is_limited_to_own
 from cluster.access.redaction import redact, restricted
+from cluster.access.targets import TARGETED, targets_of
 from cluster.errors import Forbidden, Stopping, TremulaError
+from cluster.machine.operations import PRECONDITIONS_SINCE
 from cluster.protocol import EncodedList
 from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
 from cluster.server.admission import Admission, Credentials, Rights
@@ -21,7 +24,8 @@ from pubsub.events import Event
 from pubsub.rejection import Rejection
 
 LoggedMeta = list[Any] | int | None
-"""The meta of an operation: its trace, the fingerprint of the caller's rights, or both."""
+"""The meta of an operation: its trace, and what apply verifies about its permission check."""
+_NO_TRACE: Final = (None,) * 4
 
 
 class Authorizer:
@@ -124,6 +128,31 @@ class Authorizer:
         if self._own_leases_only:
             fingerprint = ~fingerprint
         return fingerprint if trace is None else [*trace, fingerprint]
+
+    def with_preconditions(self, meta: LoggedMeta, name: str, args: list[Any]) -> LoggedMeta:
+        """Add the state on which a request's check has depended. Call it in the same turn of the
+        event loop as the check."""
+        machine, grants = self._node.machine, self.admitted.grants
+        if (
+            grants is None
+            or name not in TARGETED
+            or machine.entry_version < PRECONDITIONS_SINCE
+            or first_missing(grants, [Need(ADMIN)]) is None
+        ):
+            return meta
+        observed = preconditions.observe(machine.connection, targets_of(name, args, grants))
+        if not observed:
+            return meta
+        return [*meta, observed] if isinstance(meta, list) else [*_NO_TRACE, meta, observed]
+
+    def check_step(self, name: str, args: list[Any]) -> LoggedMeta:
+        """Check an action again, and return the meta of the operation that it submits next.
+
+        That has no fingerprint: the retry of a step that changed the caller's own token must get
+        its result.
+        """
+        self.check(name, args)
+        return self.with_preconditions(None, name, args)
 
 
 def _is_local(name: str, args: list[Any]) -> bool:

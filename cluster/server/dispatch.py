@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
 from cluster.errors import Malformed, UnknownRequest
+from cluster.node.local_client import check_step
 from cluster.protocol import Meta
 from cluster.requests import REQUESTS, Growth, Kind, Request
 from cluster.server.arguments import checked, is_linearizable
@@ -127,9 +128,12 @@ class Dispatcher:
 
     async def _serve_in_task(self, call: _Call, args: list[Any]) -> None:
         try:
-            if (call.row.also or call.row.for_owner) and call.row.kind is Kind.ACTION:
-                # Authorize in the turn of the event loop in which the function reads the state.
-                call.caller.authorizer.check(call.row.name, call.args)
+            if call.row.kind is Kind.ACTION:
+                authorizer = call.caller.authorizer
+                check_step.set(partial(authorizer.check_step, call.row.name, call.args))
+                if call.row.also or call.row.for_owner:
+                    # Authorize in the turn of the event loop in which the function reads the state.
+                    authorizer.check(call.row.name, call.args)
             result = await function_of(call.row)(self._node, *args)
             result = await call.caller.encode_in_steps(call.id, result)
         except Exception as error:

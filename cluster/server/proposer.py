@@ -6,11 +6,15 @@ path.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
 import apsw
 
+from cluster.access.grants import Grant
+from cluster.access.redaction import SHOWS_STORED_DATA, redact_veto
+from cluster.access.targets import TARGETED
 from cluster.callback_result import Done
 from cluster.errors import Overloaded, Rejected, TremulaError
 from cluster.machine.operations import pack as pack_operation
@@ -84,10 +88,17 @@ class Proposer:
             span = Span(name, "SERVER", [parent], {"tremula.request": name})
             if span.traceparent != parent:
                 meta = [*meta[:_TRACEPARENT], span.traceparent, *meta[_TRACEPARENT + 1 :]]
+        if name in TARGETED:
+            meta = caller.authorizer.with_preconditions(meta, name, args)
         operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
         size = len(operation)
         caller.pending_bytes += size
         done: Done = partial(caller.respond_to_mutation, request_id, size, name)
+        if (
+            name in SHOWS_STORED_DATA
+            and (grants := caller.authorizer.restricted_grants) is not None
+        ):
+            done = partial(self._redact_veto, name, args, grants, done)
         if span is not None:
             done = partial(_end_span, span, done)
         if row.halve and not (row.nests and caller.splits_outcomes):
@@ -97,6 +108,11 @@ class Proposer:
             self._large.submit(caller, request_id, operation, done, submit)
         else:
             submit(operation, done)
+
+    def _redact_veto(
+        self, name: str, args: list[Any], grants: Iterable[Grant], done: Done, result: object
+    ) -> None:
+        done(redact_veto(result, name, args, grants, self._node.machine.vetoes))
 
     def _propose_part(
         self,

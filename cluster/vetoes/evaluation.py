@@ -38,8 +38,8 @@ class Verdict:
     """
 
     __slots__ = (
-        "actor", "code", "deadline_s", "items", "keys", "notes", "now_ms", "refusal", "seen",
-        "times",
+        "actor", "code", "deadline_s", "is_refused_for_listed_key", "items", "keys", "notes",
+        "now_ms", "refusal", "seen", "times",
     )  # fmt: skip
 
     def __init__(self, items: list[Item], keys: KeyStates, actor: str | None, now_ms: int) -> None:
@@ -48,6 +48,7 @@ class Verdict:
         self.actor = actor  # the caller
         self.now_ms = now_ms
         self.refusal: Objection | None = None
+        self.is_refused_for_listed_key = False  # see `Item.is_listed`
         self.notes: list[tuple[str, ...]] = []  # the mode and the objection
         self.seen: dict[str, int] = {}  # key -> the revision that the rules saw
         self.code: dict[str, list[int]] = {}  # rule with code -> indexes of the items in its scope
@@ -68,7 +69,7 @@ class Verdict:
         """Record an objection, and return whether it ends the request."""
         found = Objection(rule.name, item.operation, item.about, reason)
         if rule.mode is Mode.ENFORCE:
-            self.refusal = found
+            self.refusal, self.is_refused_for_listed_key = found, item.is_listed
             return True
         if len(self.notes) < VETO_NOTES_MAX:
             self.notes.append((str(rule.mode), *found))
@@ -106,12 +107,10 @@ class _Condition:
         if isinstance(found, ConditionFailed):
             problem = f"the rule cannot be evaluated: {found.text}"
             return verdict.record_failure(self.rule, item, problem)
-        reason = self.rule.reason
+        reason = self.rule.fixed_reason
         if isinstance(found, str):  # the location of the schema violation
             reason = f"{reason}: {found}" if reason else found
-        return verdict.record_objection(
-            self.rule, item, reason or f"{self.rule.require} is not true"
-        )
+        return verdict.record_objection(self.rule, item, reason)
 
 
 class Rules:

@@ -39,7 +39,13 @@ from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, REFUSE, WITH_VERDICT, pack
 from cluster.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.vetoes.key_states import KeyStates
-from cluster.vetoes.operations import OPERATIONS, WITH_EFFECTS, may_apply
+from cluster.vetoes.operations import (
+    LEASE_KEYS_SINCE,
+    OPERATIONS,
+    WITH_EFFECTS,
+    lease_digest,
+    may_apply,
+)
 from cluster.vetoes.ordering import Ticket, WriteOrder
 from cluster.vetoes.proposed_changes import KEY_OPERATIONS, Item, RequestNotApplied, items_of
 from hooks.conditions.evaluation import Evaluation, Kind
@@ -231,6 +237,9 @@ class VetoGate:
         for key in etcd_vetoes.inputs(request.args) if request.name == "etcd.txn" else ():
             is_range = key == etcd_vetoes.ANY_NEW_KEY
             verdicts[0].seen[key] = node.machine.revision if is_range else keys.stored(key)[1]
+        if request.name == "lease.revoke" and node.machine.entry_version >= LEASE_KEYS_SINCE:
+            digest = lease_digest(node.machine.connection, active, request.args[0])
+            verdicts[0].seen[etcd_vetoes.ANY_NEW_KEY] = digest
         return _PendingRequest(request, done, self._rules_of(active), verdicts, 0, spent_s)
 
     def _evaluate(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
@@ -420,6 +429,9 @@ def _with_verdict(pending: _PendingRequest) -> bytes:
     for verdict in pending.verdicts:
         if (refusal := verdict.refusal) is not None:
             if request.name not in WITH_EFFECTS:
+                if verdict.is_refused_for_listed_key and not pending.rounds:
+                    # A lagging node may list a key that is gone. By the next round it knows.
+                    version = _NO_VERSION
                 # The rejection holds whatever happens to the request's other keys.
                 key = refusal.about
                 cause = [(key, verdict.seen[key])] if key in verdict.seen else []

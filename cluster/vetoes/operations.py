@@ -5,6 +5,9 @@ notes, name, args]`. This carries the version of the rules, the revisions of the
 read, and the objections of rules in warn or audit mode. A rejection (`veto.refuse`) is wrapped in
 the same way.
 
+Where the state decides which keys a request deletes, `seen` also has the item `ANY_NEW_KEY`: with
+the revision at which a range was listed, or with a digest of a lease's keys.
+
 The entry is rejected if the version or a revision has changed, or if rules apply to a request that
 has no verdict. That rejection changes nothing and is not remembered, and the node evaluates the
 rules again.
@@ -15,10 +18,15 @@ would have to agree on every detail. Pure code, no I/O.
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Any, Final
+
+import apsw
+import msgpack
 
 from cluster.errors import VETO_REEVALUATE_CODES
 from cluster.etcd import vetoes as etcd_vetoes
+from cluster.leases import table as lease_table
 from cluster.machine import kv
 from cluster.machine.entry import Entry
 from cluster.machine.operations import EACH, WITH_VERDICT
@@ -26,12 +34,15 @@ from cluster.requests import REQUESTS
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.limits import VETO_NOTES_MAX
 from hooks.vetoes import state as veto_state
-from hooks.vetoes.rule import Mode
+from hooks.vetoes.rule import Mode, Operation
 from pubsub.arguments import is_count, malformed
 from pubsub.rejection import Rejection
 
 UNEVALUATED, OUTDATED = VETO_REEVALUATE_CODES
 """Rejection codes: the rules were not evaluated, or their inputs have changed since."""
+
+LEASE_KEYS_SINCE: Final = 11
+"""The entry version from which the verdict on a revocation names the lease's keys."""
 
 WITH_EFFECTS: Final = frozenset(name for name, row in REQUESTS.items() if row.nests == "effects")
 """Requests that complete events, each with its effects."""
@@ -68,6 +79,13 @@ def may_apply(active: veto_state.ActiveRules, name: str, args: list[Any]) -> boo
     return name not in WITH_EFFECTS or _has_effects(args)
 
 
+def lease_digest(connection: apsw.Connection, active: veto_state.ActiveRules, lease_id: int) -> int:
+    """Identify those keys of a lease whose deletion a rule may refuse."""
+    guarded = tuple(rule.keys or "" for rule in active.rules if Operation.DELETE in rule.operations)
+    keys = [key for key in lease_table.keys_of(connection, lease_id) if key.startswith(guarded)]
+    return int.from_bytes(blake2b(msgpack.packb(keys), digest_size=7).digest())
+
+
 def _with_verdict(
     apply: Entry, active: veto_state.ActiveRules, args: list[Any]
 ) -> Work | Rejection:
@@ -93,6 +111,9 @@ def _with_verdict(
         if name == "etcd.txn" and item[0] == etcd_vetoes.ANY_NEW_KEY:
             if etcd_vetoes.has_new_key(apply.connection, active.rules, inner, item[1]):
                 return Rejection(OUTDATED, "a deleted range has a new key")
+        elif name == "lease.revoke" and item[0] == etcd_vetoes.ANY_NEW_KEY:
+            if _has_lease_changed(apply, active, inner, item[1]):
+                return Rejection(OUTDATED, "the lease has other keys")
         elif _has_key_changed(apply, *item):
             return Rejection(OUTDATED, f'key "{item[0]}" has changed')
     parsed_notes: list[Note] = []
@@ -111,6 +132,14 @@ def _is_outdated(active: veto_state.ActiveRules, version: Any) -> bool:
 def _has_key_changed(apply: Entry, key: str, revision: int) -> bool:
     found = kv.get_revisions(apply, key, kv.over_ms(apply.steady_ms, apply.version))
     return revision != (0 if found is None else found[1])
+
+
+def _has_lease_changed(
+    apply: Entry, active: veto_state.ActiveRules, args: list[Any], digest: int
+) -> bool:
+    if apply.version < LEASE_KEYS_SINCE or not (args and is_count(args[0])):
+        return digest != 0
+    return digest != lease_digest(apply.connection, active, args[0])
 
 
 def _has_effects(args: list[Any]) -> bool:

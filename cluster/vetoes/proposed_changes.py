@@ -61,10 +61,16 @@ class Item(NamedTuple):
     before: KeyState | None = None  # set if an earlier item of the request changes the key
     unit: int = 0  # in a request with the effects of several events: the event's index
 
+    @property
+    def is_listed(self) -> bool:
+        """Whether it deletes a key that only the state names: one of a lease or of a range."""
+        return self.operation == Operation.DELETE and not self.holder
+
     def rewrite(self, value: bytes) -> None:
         """Replace the value that the request writes."""
         position = _VALUES[self.operation]
-        self.args[position] = self.holder[self.offset + position] = value
+        if value != self.args[position]:  # a put that keeps the stored value stays traceable
+            self.args[position] = self.holder[self.offset + position] = value
 
 
 class RequestNotApplied(Exception):
