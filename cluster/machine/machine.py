@@ -328,7 +328,7 @@ class Machine:
         results: list[Any] = []
         add_result = results.append
         for payload in payloads:
-            operation = unpack(payload, self.fingerprints)
+            operation = unpack(payload, self.fingerprints, apply.version)
             if isinstance(operation, Rejection):
                 add_result(operation)
                 continue
