@@ -50,6 +50,7 @@ from simulation.node.workloads.policies import Policies
 from simulation.node.workloads.publishers import Publishers
 from simulation.node.workloads.queues import Queues
 from simulation.node.workloads.quotas import Quotas
+from simulation.node.workloads.races import Races
 from simulation.node.workloads.redeliveries import Redeliveries
 from simulation.node.workloads.registers import Registers
 from simulation.node.workloads.replays import Replays
@@ -101,6 +102,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "publishers": Publishers,
     "queues": Queues,
     "quotas": Quotas,
+    "races": Races,
     "redeliveries": Redeliveries,
     "requests": Requests,
     "retained": Retention,

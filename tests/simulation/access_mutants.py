@@ -5,14 +5,16 @@ from __future__ import annotations
 import pytest
 
 import cluster.server.admission
-from cluster.access import fingerprints, tickets
+from cluster.access import fingerprints, preconditions, targets, tickets
 from cluster.access import state as access_state
 from cluster.server.admission import Admission
 from cluster.server.authorizer import Authorizer
+from cluster.vetoes import operations as veto_operations
 from tests.simulation.mutant import Mutant, edit
 
 TOKENS = {"workloads": ("tokens",)}
 LAGGING = {"faults": {"slow_link": 1.0}, "fault_rate": 1.0}
+RACES = {"workloads": ("races",), "faults": {}, "membership_rate": 0.0, "clients": 1}
 REVOCATIONS = {"workloads": ("revocations",)}
 
 
@@ -75,7 +77,25 @@ def a_ticket_never_expires(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def a_verdict_ignores_the_keys_of_a_lease(patch: pytest.MonkeyPatch) -> None:
+    """A key that joins a lease after the rules were evaluated is deleted with it."""
+    patch.setattr(veto_operations, "_has_lease_changed", lambda *_: False)
+
+
+def a_revocation_has_no_precondition(patch: pytest.MonkeyPatch) -> None:
+    """The grants for a lease's keys are checked only on arrival."""
+    patch.delitem(targets.TARGETED, "lease.revoke")
+
+
+def apply_does_not_see_that_a_job_moved(patch: pytest.MonkeyPatch) -> None:
+    """The precondition of a cancellation always holds."""
+    patch.setitem(preconditions._VIEWS, "moved jobs", lambda *_: ())
+
+
 ACCESS_MUTANTS = [
+    Mutant(a_verdict_ignores_the_keys_of_a_lease, "a veto rule keeps", pinned=RACES),
+    Mutant(a_revocation_has_no_precondition, "outside the grants", pinned=RACES),
+    Mutant(apply_does_not_see_that_a_job_moved, "of another queue", pinned=RACES),
     Mutant(certificates_are_never_revoked, "revoked certificate", pinned=REVOCATIONS),
     Mutant(revocations_keep_the_fingerprints, "revoked certificate", pinned=LAGGING | REVOCATIONS),
     Mutant(a_new_secret_revives_a_token, "revoked token of .* is valid", pinned=TOKENS, begin=2),

@@ -211,7 +211,7 @@ def _check_event(event: Event, state: State) -> None:
     is_dead = event.topic == "hooks.job.dead" and event.data[0] == QUEUE
     if is_dead and any(f"{name}: {name}" in str(event.data) for name in RULES):
         raise Violation(f"a veto rule refused the job of a node: {event}")
-    if event.topic == "hooks.veto.refused":
+    if event.topic == "hooks.veto.refused" and event.data[0] in RULES:
         name, operation, about, _, mode, _ = event.data
         if not state.enabled.get(name):
             raise Violation(f"a refusal by a veto rule that is not active: {event}")

@@ -1,0 +1,107 @@
+"""Requests whose targets an operator changes between their check and their apply.
+
+A narrow token revokes its lease while the operator attaches a key to it, and cancels a job while
+the operator moves it. Whichever comes first, the token never deletes a key that a veto rule keeps
+or that is outside its grants, and never cancels a job of another queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from pubsub.events import Event
+from simulation.history import Outcome
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
+from simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.environment import Environment
+
+NUMBER: Final = 1_800
+"""Chosen so that no other client has the same host."""
+NAME: Final = "racer"
+"""The name of the token, of its queue, of the veto rule, and the folder of its keys."""
+FOREIGN: Final = "raced"
+KEPT: Final = f"{NAME}/keep/"
+GRANTS: Final = (f"keys.write:{NAME}/", "leases.use", f"jobs.manage:{NAME}")
+RACES: Final = 4  # on one connection
+LEASE_TTL_MS: Final = 2_000
+APART_S: Final = 0.01
+"""The two requests of a race start at most this far apart, which is about one commit."""
+
+
+class Races(ClientsWorkload):
+    """Runs one operator, which also sends the requests of the token."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, Racer, [NUMBER])
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        self.world.site.links.has_certificates = True
+        super().begin(nursery)
+
+    def check(self, events: Sequence[Event]) -> None:
+        """See the module's docstring."""
+        for event in (each for each in events if each.actor == f"token:{NAME}"):
+            key = event.key or ""
+            if event.topic == "hooks.kv.delete_committed" and key.startswith(KEPT):
+                raise Violation(f"a revocation deleted {key}, which a veto rule keeps")
+            if event.topic == "hooks.kv.delete_committed" and not key.startswith(f"{NAME}/"):
+                raise Violation(f"a revocation deleted {key}, outside the grants of its token")
+            if event.topic == "hooks.job.cancelled" and event.data[0] != NAME:
+                raise Violation(f"a token cancelled job {event.data[1]} of another queue")
+
+
+class Racer(LoopingClient[Races]):
+    """Sets the rule, gets a token, and runs the races."""
+
+    _token: str | None = None
+
+    async def operate(self, client: Client) -> None:
+        if self._token is None:
+            self._token = await self._prepare(client)
+            return
+        async with self.world.open_client(NUMBER + 1, self.random, token=self._token) as narrow:
+            with trio.move_on_after(3):
+                for _ in range(RACES):
+                    await self.random.choice((self._revoke, self._cancel))(client, narrow)
+        await trio.sleep(self.random.random())
+
+    async def _prepare(self, client: Client) -> str | None:
+        rule = {"name": NAME, "keys": KEPT, "operations": ["delete"], "require": "false"}
+        if (await self._send(client, "veto.set", rule)).outcome is not Outcome.OK:
+            return None
+        await self._send(client, "queue.define", FOREIGN)
+        await self._send(client, "token.create", NAME, GRANTS)
+        rotated = await self._send(client, "token.rotate", NAME)  # the first secret may be lost
+        return rotated.result and rotated.result["token"]  # type: ignore[no-any-return]
+
+    async def _revoke(self, operator: Client, narrow: Client) -> None:
+        if lease := (await self._send(narrow, "lease.grant", LEASE_TTL_MS)).result:
+            key = self.random.choice((KEPT, f"{FOREIGN}/", f"{NAME}/")) + str(lease)
+            await self._race(
+                lambda: self._send(operator, "put", key, b"", None, None, lease),
+                lambda: self._send(narrow, "lease.revoke", lease),
+            )
+
+    async def _cancel(self, operator: Client, narrow: Client) -> None:
+        if job := (await self._send(operator, "job.submit", NAME, NAME, b"")).result:
+            await self._race(
+                lambda: self._send(operator, "job.move", NAME, job[:1], FOREIGN),
+                lambda: self._send(narrow, "job.cancel", NAME, job[:1]),
+            )
+
+    async def _race(self, *requests: Callable[[], Awaitable[object]]) -> None:
+        async with trio.open_nursery() as nursery:
+            for request in requests:
+                nursery.start_soon(request)
+                await trio.sleep(self.random.random() * APART_S)
+
+    async def _send(self, client: Client, name: str, *args: object) -> RequestResult:
+        request = client.request(name, args, timeout_ms=self.timeout_ms())
+        return await self.call(f"{name} {list(args)}", request)
