@@ -279,6 +279,13 @@ class Sessions:
         owner = found.get
         return None if owner is None else str(owner)
 
+    def transfer(self, owner: str, successor: str) -> None:
+        """Give all sessions of one principal to another."""
+        self._execute("UPDATE session_owners SET owner = ? WHERE owner = ?", (successor, owner))
+        for window in (*self._windows.values(), *self._touched.values()):
+            if window.owner == owner:
+                window.owner = successor
+
     def close(self, client_id: int) -> bool:
         """Delete a session. Returns False if it does not exist."""
         self._windows.pop(client_id, None)
