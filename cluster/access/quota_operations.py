@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.access import quota_table
+from cluster.access import former_tokens, quota_table
 from cluster.access import state as access_state
 from cluster.machine.entry import Entry
 from pubsub.arguments import is_count, malformed
@@ -21,6 +21,8 @@ def create(apply: Entry, name: Any, identity: Any, *rest: Any) -> bool | Rejecti
         return problem
     result = access_state.create(apply, name, identity, *arguments)
     if not isinstance(result, Rejection):
+        if identity is not None:  # a certificate with a new entry is still the same certificate
+            former_tokens.separate(apply, name)
         _store(apply, name, identity, quota_bytes or 0)
     return result
 
@@ -46,18 +48,18 @@ def _problem(apply: Entry, name: Any, identity: Any, quota: tuple[Any, ...]) -> 
         return None
     if not is_count(quota[0]):
         return malformed("quota_bytes: expected a non-negative integer")
-    if quota[0] and identity is None and _is_reserved(name):
+    if quota[0] and identity is None and is_reserved(name):
         return malformed("a certificate with this name cannot have a quota: the cluster uses it")
     return None
 
 
-def _is_reserved(certificate: Any) -> bool:
+def is_reserved(certificate: Any) -> bool:
     """Check whether a certificate's name could be the principal of a node or a token."""
     return certificate == "system" or str(certificate).startswith(_RESERVED)
 
 
 def _store(apply: Entry, name: str, identity: str | None, quota_bytes: int) -> None:
-    if identity is not None or not _is_reserved(name):
+    if identity is not None or not is_reserved(name):
         principal = quota_table.principal_of(name, is_token=identity is not None)
         quota_table.store(apply.connection, principal, quota_bytes)
         apply.quotas = quota_table.principals(apply.connection)

@@ -55,7 +55,7 @@ def forget(connection: apsw.Connection, kind: str, name: str) -> None:
 def listing(connection: apsw.Connection) -> list[Authorship]:
     """Return the known authors of the webhooks without an owner, and of schedules that can fire."""
     rows: Iterable[Any] = connection.execute(
-        "SELECT ?1, s.name, s.actor, wall_ms FROM schedules AS s"
+        "SELECT ?1, s.name, coalesce(a.actor, s.actor), wall_ms FROM schedules AS s"
         " LEFT JOIN authors AS a ON kind = ?1 AND a.name = s.name"
         " WHERE slot_ms IS NOT NULL OR is_paused"
         " UNION ALL SELECT ?2, id, coalesce(a.actor, e.actor), coalesce(wall_ms, created_ms)"
