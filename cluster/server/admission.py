@@ -20,6 +20,7 @@ from cluster.access import lease_permissions, revocations, secrets, tickets
 from cluster.access import state as access_state
 from cluster.access.grants import ADMIN, Grant, Need, first_missing, union
 from cluster.access.permissions import needs_as_owner, needs_of
+from cluster.access.quota_operations import is_reserved
 from cluster.errors import Forbidden, Unauthorized
 from cluster.requests import REQUESTS
 from cluster.security.tls import Subject
@@ -281,9 +282,6 @@ class Admission:
 
 
 def _principal(certificate: str) -> str:
-    """Return the principal of a certificate, which must never look like that of a token."""
-    return (
-        f"certificate:{certificate}"
-        if certificate.startswith((_TOKEN_PREFIX, _JWT_PREFIX))
-        else certificate
-    )
+    """Return the principal of a certificate, which must never look like that of a token or of
+    the cluster itself."""
+    return f"certificate:{certificate}" if is_reserved(certificate) else certificate

@@ -229,7 +229,8 @@ async def test_certificates_keep_their_rights_until_they_have_a_row() -> None:
         assert rights(web) == Rights("web", (Grant("observe"),))
         await apply(cluster, "token.revoke", "web")
         assert rights(web) == Rights("web", ())
-        assert rights(Credentials("token:t")) == Rights("certificate:token:t", None)
+        for name in ("token:t", "hooks@a", "operator@a", "system"):
+            assert rights(Credentials(name)) == Rights(f"certificate:{name}", None)
 
 
 async def test_every_request_declares_a_permission() -> None:
