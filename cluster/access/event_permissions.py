@@ -108,6 +108,12 @@ def _needs_for_refusal(event: Event) -> Needs:
     return (Need("keys.read", key, None),) if action.startswith("keys.") else ()
 
 
+def _needs_for_change(event: Event) -> Needs:
+    """Of the names in `hooks.audit.changed`, only that of an erased key is data."""
+    kind, _, key = (event.data[2] or "").partition(":")
+    return (Need("keys.read", key),) if (event.data[1], kind) == ("erasure.start", "key") else ()
+
+
 class Quote(NamedTuple):
     """The data that events of one type quote from elsewhere."""
 
@@ -125,6 +131,7 @@ QUOTES: Final = {
     "hooks.group.event_redriven": Quote((3, 6), lambda e: needs_for_topic(e.data[2], e.key)),
     "hooks.veto.refused": Quote((2, 3), lambda e: needs_for_objection(*e.data[1:3])),
     "hooks.veto.overridden": Quote((1, 2)),
+    "hooks.audit.changed": Quote((2,), _needs_for_change),
     "hooks.audit.refused": Quote((2,), _needs_for_refusal),
     **dict.fromkeys(
         ("hooks.lock.acquired", "hooks.lock.released", "hooks.lock.lost"),

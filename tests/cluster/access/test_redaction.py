@@ -58,3 +58,14 @@ def test_a_redacted_page_of_large_schedules_ends_early() -> None:
     page = [{"definition": {"effects": effects}, "error": None}] * 2
     (shown,) = redact(REQUESTS["schedule.list"], [], page, OBSERVE, Driver().connection)
     assert shown["definition"]["effects"] == [["put", ["k", b"[redacted]"]]]
+
+
+@pytest.mark.parametrize("prefix", ["people/", "x"])
+def test_an_audit_event_names_a_key_only_to_its_readers(prefix: str) -> None:
+    """Other administrative changes keep their names."""
+    driver = Driver()
+    driver.do("erasure.start", "people/ann")
+    driver.do("queue.define", "key:mail")
+    events = redact_events(driver.log(), (Grant("keys.read", prefix),))
+    name = REDACTED if prefix == "x" else "key:people/ann"
+    assert [event.data[2] for event in events] == [name, "key:mail"]
