@@ -73,6 +73,8 @@ WEBHOOKS_SINCE: Final = 9
 defined by the table `endpoints`, not by a node."""
 WEBHOOK_POLICY_SINCE: Final = 10
 """The first entry version in which a node's report cannot change such a handler's policy."""
+WEBHOOK_NAMES_SINCE: Final = 11
+"""The first entry version in which a handler from a file cannot replace any such handler."""
 WEBHOOK_TYPE: Final = HandlerType.WEBHOOK.value
 """The registered type of cluster-defined handlers. No other handler has ever used it."""
 
@@ -129,6 +131,11 @@ class StoredHandler(NamedTuple):
     disabled_reason: str | None
     removed: int
     revision: int
+
+    @property
+    def is_webhook(self) -> bool:
+        """Whether the active policy is that of a webhook which was created through the API."""
+        return bool(msgpack.unpackb(self.policy)["type"] == WEBHOOK_TYPE)
 
 
 def change_count(connection: apsw.Connection) -> int:
@@ -369,14 +376,15 @@ def _is_on_demand(connection: apsw.Connection, name: str) -> bool:
 def _is_overruled(apply: Apply, item: ReportedHandler) -> bool:
     """Return whether a node reports a webhook with a policy that differs from the cluster's.
 
-    The policy may be that of a deleted webhook of the same name, and have a higher version. A
-    handler from a file may replace a webhook, but not one that has an owner.
+    The policy may be that of a deleted webhook of the same name, and have a higher version.
+    Older entries let a handler from a file replace a webhook that has no owner.
     """
     if apply.version < WEBHOOK_POLICY_SINCE or item.policy is None or item.packed is None:
         return False
-    if item.policy["type"] != WEBHOOK_TYPE:
-        return owners.find(apply.connection, item.name) is not None
     row = find(apply.connection, item.name)
+    if item.policy["type"] != WEBHOOK_TYPE:
+        is_webhook = apply.version >= WEBHOOK_NAMES_SINCE and row is not None and row.is_webhook
+        return is_webhook or owners.find(apply.connection, item.name) is not None
     return row is not None and not _agrees(item.packed, row.policy)
 
 
