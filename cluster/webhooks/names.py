@@ -52,7 +52,9 @@ def resolve_name(
     name = holder[key]
     if not isinstance(name, str) or registrations.find(connection, name) is not None:
         return True
-    if webhook_state.find(connection, WEBHOOK_PREFIX + name) is not None:
+    # An id is never completed: `ep_ep_acme--shop` belongs to another owner than `ep_acme--shop`.
+    is_id = name.startswith(WEBHOOK_PREFIX)
+    if not is_id and webhook_state.find(connection, WEBHOOK_PREFIX + name) is not None:
         holder[key] = WEBHOOK_PREFIX + name
         return True
     if row.has_level:

@@ -57,7 +57,7 @@ HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
 then at most 7 kB per webhook, and a large fan-out does not wait for it."""
 HOST_STARTED_FROM_SHARING: Final = 500
 """It also starts once so many webhooks repeat the pattern of another, and thus wake together."""
-_NAME_TAKEN: Final = "the webhook of an owner has this name: rename the handler in its file"
+_NAME_TAKEN: Final = "this name belongs to a webhook or an owner: rename the handler in its file"
 
 
 class HookService:

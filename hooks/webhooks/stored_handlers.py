@@ -14,6 +14,7 @@ from hooks.configuration.handlers import parse_handler
 from hooks.configuration.terms import Problem
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
+from hooks.replicated import registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
@@ -33,8 +34,7 @@ class StoredWebhookHandlers:
     def __init__(
         self, port: ClusterPort, limits: HookLimits, others: Collection[str], *, is_enabled: bool
     ) -> None:
-        """`others` are the names of the node's own handlers. They take precedence over webhooks
-        without an owner."""
+        """`others` are the names of the node's own handlers. See `taken_names`."""
         self.is_enabled = is_enabled
         self._port = port
         self._limits = limits
@@ -59,16 +59,21 @@ class StoredWebhookHandlers:
 
     def may_run(self, name: str) -> bool:
         """Return whether this node runs a stored webhook of this name, as far as it knows."""
-        is_replaced = name in self._others and not self._has_owner(name)
+        is_replaced = name in self._others and not self._is_taken(name)
         return self.is_enabled and not is_replaced and name not in self._invalid
 
     def taken_names(self) -> list[str]:
-        """Return the names of the node's own handlers that belong to the webhook of an owner."""
-        return sorted(filter(self._has_owner, self._others))
+        """Return the names of the node's own handlers that belong to a webhook or an owner."""
+        return sorted(filter(self._is_taken, self._others))
 
-    def _has_owner(self, name: str) -> bool:
+    def _is_taken(self, name: str) -> bool:
+        """A handler keeps a name that an earlier release has let it register."""
+        if not name.startswith(WEBHOOK_PREFIX):
+            return False
         connection = self._port.connection
-        return name.startswith(WEBHOOK_PREFIX) and owners.find(connection, name) is not None
+        if (known := registrations.find(connection, name)) is None:
+            return owners.namespace_of(name.removeprefix(WEBHOOK_PREFIX)) is not None
+        return known.is_webhook or owners.find(connection, name) is not None
 
     def handler_of(self, webhook: StoredWebhook) -> HandlerDefinition | None:
         """Return a webhook's handler, or None if this node does not run it."""

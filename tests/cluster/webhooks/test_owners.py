@@ -77,6 +77,7 @@ def test_a_foreign_webhook_looks_like_one_that_does_not_exist(connect: Connect) 
         ("webhook.resend", 1), ("webhook.recover", 0), ("hook.disable",), ("dlq.list",),
     ]  # fmt: skip
     names = ("prod", "ep_prod", "c--prod", "ep_c--prod", "ep_b--prod", "hook.ep_c--prod")
+    names += ("b--prod", "ep_ep_b--prod")
 
     def errors(client: BlockingClient) -> Iterator[str]:
         for request, *arguments in requests:
@@ -89,6 +90,7 @@ def test_a_foreign_webhook_looks_like_one_that_does_not_exist(connect: Connect) 
         before = list(errors(b))
         admin.webhooks.create(URL, "b.>", name="prod")
         c.webhooks.create(URL, "c.>", name="prod")
+        admin.webhooks.create(URL, "b.>", name="prod", owner="ep_b")
         assert list(errors(b)) == before
         assert b.webhooks.list() == b.webhooks.list(search="prod") == []
         with pytest.raises(Forbidden):

@@ -215,8 +215,8 @@ def file_policy(**keys: Any) -> dict[str, Any]:
 
 
 def test_a_file_handler_that_replaces_it_misses_no_event() -> None:
-    """The group must not go on sleeping under the webhook's pattern."""
-    driver = Driver()
+    """The group must not go on sleeping under the webhook's pattern. Only older entries do this."""
+    driver = Driver(version=10)
     add(driver)
     policy = file_policy(pattern="refunds.*")
     assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "registered"
@@ -230,7 +230,7 @@ def test_a_file_handler_that_replaces_it_misses_no_event() -> None:
 
 def test_a_file_handler_with_other_partitions_does_not_replace_it() -> None:
     """Neither could run after that, because the group keeps its partitions."""
-    driver = Driver()
+    driver = Driver(version=10)
     add(driver)
     policy = file_policy(partitions=2 * file_policy()["partitions"])
     assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "kept"
@@ -282,10 +282,11 @@ def test_the_migration_leaves_a_file_handler_that_has_replaced_it_resident() -> 
     assert registrations.resident_names(driver.connection) == ["ep_shop"]
 
 
-def test_a_file_handler_does_not_replace_the_webhook_of_an_owner() -> None:
-    """The owner would lose its events, and see the deliveries and dead letters of that handler."""
-    driver = Driver()
-    add(driver, owner="acme")
+@pytest.mark.parametrize(("version", "keys"), [(10, {"owner": "acme"}), (11, {})])
+def test_a_file_handler_does_not_replace_a_webhook(version: int, keys: dict[str, Any]) -> None:
+    """It would lose its events, and show the deliveries and dead letters of that handler."""
+    driver = Driver(version=version)
+    add(driver, **keys)
     policy = file_policy(pattern="salaries.>", version=5)
     assert driver.do("hook.register", "a", [[policy, True, None]])[0][2] == "kept"
     assert registrations.load(driver.connection)["ep_shop"].policy["pattern"] == "orders.>"
