@@ -13,8 +13,9 @@ from cluster.limits import (
     RANGE_BYTES_MAX,
     RANGE_ROWS_MAX,
     REQUEST_BYTES_MAX,
+    TTL_MS_MAX,
 )
-from cluster.protocol import CHUNK_BYTES_MAX, REQUEST_VALUES_PER_OPERATION
+from cluster.protocol import CHUNK_BYTES_MAX, INTEGER_MAX, REQUEST_VALUES_PER_OPERATION
 from hooks.limits import limit
 
 MIB = 1024 * 1024
@@ -48,6 +49,9 @@ class ServerLimits:
     backup_idle_s: float = limit(300.0, "Seconds after which a backup that is not read is dropped.")
     # A batch is applied without a pause. etcd and Consul allow 128; Consul's former 64 was too low.
     batch_operations_max: int = limit(1_000, "Items in a batch, or in a part of a transaction.")
+    # Stripe keeps a key for a day.
+    idempotency_window_ms: int = limit(86_400_000, "How long an `Idempotency-Key` is remembered.")
+    idempotency_bytes_max: int = limit(1024 * MIB, "Size of all such keys. One caller gets half.")
 
     @property
     def request_values_max(self) -> int:
@@ -63,6 +67,8 @@ class ServerLimits:
         assert 1 <= self.page_rows_max <= RANGE_ROWS_MAX
         assert 1 <= self.page_bytes_max <= RANGE_BYTES_MAX
         assert 1 <= self.batch_operations_max <= BATCH_OPERATIONS_MAX
+        assert 1 <= self.idempotency_window_ms <= TTL_MS_MAX
+        assert 1 <= self.idempotency_bytes_max <= INTEGER_MAX
         assert min(self.connections_max, self.pipelined_requests_max) > 0
         assert min(self.subscriptions_max, self.events_per_turn) > 0
         assert min(self.greeting_s, self.bookmark_s, self.backup_idle_s) > 0
