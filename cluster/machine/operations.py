@@ -7,6 +7,8 @@ or in the place of a meta that would be nil. The fingerprint's bits are inverted
 negative, if the client may use only its own leases. A sixth item of meta has the preconditions of
 the permission check (cluster/access/preconditions.py), and the fingerprint may then be nil.
 
+An operation with an idempotency key (idempotency.py) has `[request_seq, key]` as its second item.
+
 A command of the log is one kind byte and a body, a msgpack array that starts with the entry version
 and the two clocks:
 
@@ -107,9 +109,9 @@ class AccessState(Protocol):
     def hold(self, preconditions: list[Any], /) -> bool: ...
 
 
-Operation = tuple[int, int, str, list[Any], Meta | None, bool]
-"""A decoded operation: client_id, request_seq, name, args, the meta that its events carry, and
-whether it may use only the actor's own leases."""
+Operation = tuple[int, int, str, list[Any], Meta | None, bool, Any]
+"""A decoded operation: client_id, request_seq, name, args, the meta that its events carry, whether
+it may use only the actor's own leases, and its idempotency key or None."""
 
 
 def pack(
@@ -159,6 +161,9 @@ def unpack(
         client_id, request_seq, name, args, actor, meta = _unpack(payload)
     except UNPACK_ERRORS:
         return Rejection("malformed", "an operation is a msgpack array of six items")
+    key = None
+    if request_seq.__class__ is list and len(request_seq) == 2 and request_seq[1]:
+        request_seq, key = request_seq
     if (
         client_id.__class__ is int
         and request_seq.__class__ is int
@@ -190,12 +195,12 @@ def unpack(
             return Rejection(RIGHTS_CHANGED, "the caller's rights changed after they were checked")
         if meta is None:  # the usual case, without a call
             if actor is None:
-                return client_id, request_seq, name, args, None, own_leases_only
+                return client_id, request_seq, name, args, None, own_leases_only, key
             if actor.__class__ is str and len(actor) * 4 <= ACTOR_BYTES_MAX:
-                return client_id, request_seq, name, args, [actor], own_leases_only
+                return client_id, request_seq, name, args, [actor], own_leases_only, key
         traced = _expand(actor, meta)
         if traced is not None:
-            return client_id, request_seq, name, args, traced or None, own_leases_only
+            return client_id, request_seq, name, args, traced or None, own_leases_only, key
     return Rejection("malformed", "an item of the operation has a wrong type or value")
 
 

@@ -26,6 +26,7 @@ def test_an_operation_survives_packing() -> None:
         ["key", b"value", None, 5],
         ["alice", "corr", 7, 2, "00-abc-def-01"],
         False,
+        None,
     )
 
 
