@@ -101,6 +101,12 @@ SESSION_RESULT_BYTES_MAX: Final = 16 * KIB
 SESSION_GAPS_MAX: Final = 128  # gaps in request numbers; with more, the oldest are abandoned
 SESSION_WINDOWS_MAX: Final = 10_000  # sessions cached in memory, about 500 bytes each
 
+# Idempotency keys. Their window and their total size are settings of the client port.
+IDEMPOTENCY_KEY_BYTES_MAX: Final = 256  # as for a message id; only a digest is stored
+IDEMPOTENCY_RECORD_BYTES: Final = 128  # what a key counts as, besides its result
+IDEMPOTENCY_EXPIRED_MAX: Final = 500  # keys removed by one idempotency.expire
+IDEMPOTENCY_EXPIRED_BYTES_MAX: Final = 8 * MIB  # their size, before the last
+
 # Access control. Every node keeps all of this state in memory and reloads it after each change.
 TOKENS_MAX: Final = 25_000  # one for each webhook's owner, and those of programs and certificates
 TOKENS_KEPT_MS: Final = 30 * 86_400_000  # an expired or revoked token stays listed, for diagnosis

@@ -46,6 +46,9 @@ RESULTS: Final = 5
 SERIES: Final = "series"
 SERIES_NAMES: Final = tuple(sorted(name for name, row in REQUESTS.items() if row.in_series))
 
+# A mutation that is wrapped with an idempotency key (ADR 0053).
+IDEMPOTENT: Final = "idempotent"
+
 # A request with this id gets no response. A response with it concerns the whole connection.
 NO_REQUEST: Final = 0
 

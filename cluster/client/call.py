@@ -26,6 +26,7 @@ from cluster.errors import (
     Unreachable,
     Vetoed,
 )
+from cluster.protocol import IDEMPOTENT
 from cluster.requests import MUTATIONS, READS
 
 SESSION_OPEN = "session.open"
@@ -98,7 +99,7 @@ class Call:
         self.client_id = self.seq = 0
 
 
-_KINDS = dict.fromkeys(READS, READ) | dict.fromkeys(MUTATIONS, MUTATION)
+_KINDS = dict.fromkeys(READS, READ) | dict.fromkeys((*MUTATIONS, IDEMPOTENT), MUTATION)
 # Opening a session twice only leaves an unused one to expire, and closing is idempotent.
 _KINDS |= {SESSION_OPEN: READ, SESSION_CLOSE: READ}
 

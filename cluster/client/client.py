@@ -62,8 +62,8 @@ from cluster.client.vetoes import Vetoes
 from cluster.client.webhooks import Webhooks
 from cluster.errors import TremulaError, unwrap_single
 from cluster.net.network import Dialer, TcpNetwork
-from cluster.protocol import LINEARIZABLE, REPLY_UNTIL, prefix_range
-from cluster.requests import TRACED
+from cluster.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
+from cluster.requests import PROPOSED, TRACED
 from cluster.version import VERSION
 from hooks import tracing
 from hooks.effects import Effect, items
@@ -87,6 +87,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         self.open_leases: dict[Lease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata
         self._override: str | None = None  # the reason for bypassing veto rules
+        self._key: tuple[str, bytes] | None = None  # an idempotency key and its context
 
     def with_meta(self, **meta: Unpack[Meta]) -> Client:
         """Return a view of this client that adds default trace metadata to its requests."""
@@ -105,6 +106,12 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """
         client = self.with_meta()
         client._override = reason
+        return client
+
+    def _with_key(self, key: str, context: bytes) -> Client:
+        """Return a view of this client for one HTTP request with an idempotency key."""
+        client = self.with_meta()
+        client._key = key, context
         return client
 
     @property
@@ -178,6 +185,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
             trace = with_defaults(trace, [None, None, None, traceparent])
         if self._override is not None:
             name, args = with_veto_override(self._override, name, args)
+        if self._key is not None and name in PROPOSED:
+            name, args = IDEMPOTENT, [*self._key, name, args]
         self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
 
     async def put(

@@ -378,6 +378,9 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
         """Return a view of this client whose writes bypass veto rules; see `Client`."""
         return type(self)(self._lifetime, lambda client: self._find(client).breaking_glass(reason))
 
+    def _with_key(self, key: str, context: bytes) -> Self:
+        return type(self)(self._lifetime, lambda client: self._find(client)._with_key(key, context))
+
     def group(self, name: str) -> G:
         """Return a handle for a consumer group."""
         return self._group(self._lifetime, lambda client: self._find(client).group(name))

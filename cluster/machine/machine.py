@@ -23,8 +23,8 @@ from cluster.access.fingerprints import Fingerprints
 from cluster.access.quotas import run_metered
 from cluster.etcd import operations as etcd_operations
 from cluster.etcd.history import Bounds
-from cluster.limits import DIGESTS_MAX, INTEGER_MAX, KEY_BYTES_MAX, SERIES_CALLS_MAX
-from cluster.machine import cluster_entries, kv, state
+from cluster.limits import DIGESTS_MAX, KEY_BYTES_MAX
+from cluster.machine import cluster_entries, idempotency, kv, state
 from cluster.machine.corruption import storage_error
 from cluster.machine.entry import Entry
 from cluster.machine.operations import (
@@ -41,7 +41,7 @@ from cluster.machine.operations import (
     unseal,
 )
 from cluster.machine.publishing import publish_each
-from cluster.machine.registry import by_version, operations_of
+from cluster.machine.registry import by_version, each_problem, operations_of
 from cluster.machine.replaced import replaced_bytes
 from cluster.machine.results import Applied, Each, without_messages
 from cluster.machine.sessions import NEW, OPERATORS_SHARE_SINCE, OWNED_SINCE, Sessions
@@ -332,8 +332,16 @@ class Machine:
             if isinstance(operation, Rejection):
                 add_result(operation)
                 continue
-            client_id, seq, name, args, apply.meta, apply.own_leases_only = operation
+            client_id, seq, name, args, apply.meta, apply.own_leases_only, key = operation
             apply.operation = apply.revision
+            run = self._run
+            if key is not None:
+                # Before the veto rules, which may refuse now what was applied then.
+                known = idempotency.recall_logged(self.connection, self.entry_version, key, name)
+                if known is not NEW:
+                    add_result(known)
+                    continue
+                run = partial(idempotency.run_and_record, apply, idempotency.Key(*key), run)
             if apply.vetoes is not None:
                 passed = veto_operations.check_verdict(apply, name, args)
                 if isinstance(passed, Rejection):
@@ -355,10 +363,10 @@ class Machine:
                     self.duplicates += 1
                     add_result(known)
                     continue
-                result = self._run(name, args)
+                result = run(name, args)
                 remember(client_id, seq, result)
             else:
-                result = self._run(name, args)
+                result = run(name, args)
             add_result(result)
         apply.meta, apply.own_leases_only = None, False
         return results
@@ -368,7 +376,7 @@ class Machine:
 
         They are numbered, so they have a session. Hot path.
         """
-        problem = self._each_problem(client_id, first_seq, args)
+        problem = each_problem(self._registry, client_id, first_seq, args)
         if problem is not None:
             return malformed(f"{EACH}: {problem}")
         name, calls = args
@@ -390,19 +398,6 @@ class Machine:
                 self.duplicates += 1
             results.append(result)
         return results
-
-    def _each_problem(self, client_id: int, first_seq: int, args: list[Any]) -> str | None:
-        if not client_id or len(args) != 2 or args[1].__class__ is not list:
-            return "expected a session, an operation name and a list of arguments"
-        name, calls = args
-        operation = self._registry.get(name) if name.__class__ is str else None
-        if operation is None or not operation.nestable:
-            return "expected an operation that can be an effect"
-        if not 0 < len(calls) <= min(SERIES_CALLS_MAX, INTEGER_MAX - first_seq):
-            return f"expected 1 to {SERIES_CALLS_MAX} requests"
-        if any(call.__class__ is not list for call in calls):
-            return "the arguments of each request must be a list"
-        return None
 
     def _run(self, name: str, args: Any) -> Any:
         """Apply one operation and return its result. Hot path."""

@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 from typing import Any, Final, NamedTuple
 
 from cluster.leases.table import LEASES_SINCE
+from cluster.limits import INTEGER_MAX, SERIES_CALLS_MAX
 from cluster.machine import first_entries
 from cluster.machine.operations import VERSION, VERSION_MIN
 from cluster.requests import REQUESTS, Request
@@ -61,6 +62,23 @@ def operations_of(machine: object) -> dict[str, Operation]:
         if row.function.startswith(MACHINE_PREFIX)
     }
     return OPERATIONS | own
+
+
+def each_problem(
+    registry: Mapping[str, Operation], client_id: int, first_seq: int, args: list[Any]
+) -> str | None:
+    """Return what is wrong with an `each` operation, if anything."""
+    if not client_id or len(args) != 2 or args[1].__class__ is not list:
+        return "expected a session, an operation name and a list of arguments"
+    name, calls = args
+    operation = registry.get(name) if name.__class__ is str else None
+    if operation is None or not operation.nestable:
+        return "expected an operation that can be an effect"
+    if not 0 < len(calls) <= min(SERIES_CALLS_MAX, INTEGER_MAX - first_seq):
+        return f"expected 1 to {SERIES_CALLS_MAX} requests"
+    if any(call.__class__ is not list for call in calls):
+        return "the arguments of each request must be a list"
+    return None
 
 
 def by_version(operations: Mapping[str, Operation]) -> dict[int, dict[str, Operation]]:

@@ -26,7 +26,7 @@ from cluster.erasure import table as erasure_table
 from cluster.etcd import history as key_history
 from cluster.leases import table as lease_table
 from cluster.locks import queue as lock_queue
-from cluster.machine import kv, session_messages, sessions
+from cluster.machine import idempotency, kv, session_messages, sessions
 from cluster.machine.corruption import (
     CorruptState,
     UnsupportedState,
@@ -117,6 +117,7 @@ _SCHEMAS_ADDED: Final = (
     history.SCHEMA,
     erasure_table.SCHEMA,
     key_history.SCHEMA,
+    idempotency.SCHEMA,
 )
 """Tables that are created when a state without them is opened, because some were added later.
 

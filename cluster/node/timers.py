@@ -18,7 +18,7 @@ from cluster.erasure import table as erasure_table
 from cluster.errors import TremulaError
 from cluster.etcd import operations as etcd_operations
 from cluster.leases import table as lease_table
-from cluster.machine import kv, sessions
+from cluster.machine import idempotency, kv, sessions
 from cluster.machine.machine import Machine
 from cluster.node.clocks import Clocks
 from cluster.node.local_client import LocalClient
@@ -62,6 +62,7 @@ TIMERS: Final = (
     Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
     Timer("access.expire", access_state.next_due, True),
     Timer("etcd.trim", etcd_operations.next_trim, True),
+    Timer("idempotency.expire", idempotency.next_expiry, True),
     Timer("session.expire", sessions.next_expiry, False),
     Timer("message.forget", message_ids.next_due, False),
     Timer("group.expire", membership.next_deadline, False),

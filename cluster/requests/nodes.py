@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from cluster.requests.row import (
     ACTION,
     BOUNDED,
+    GROWS,
     INTERNAL,
     MUTATION,
     NODE_INFO,
@@ -38,6 +39,19 @@ def session_close(client_id: Count) -> bool:
 @Request("session.expire", INTERNAL, "cluster.machine.machine:Machine.expire_sessions", "", BOUNDED)
 def session_expire(elapsed_ms: Count) -> int:
     """Remove expired sessions, and return their number."""
+
+
+@Request("idempotency.attach", MUTATION, "cluster.machine.idempotency:attach", "", GROWS, since=11)
+def idempotency_attach(value: Any) -> list[Any]:
+    """Inside `idempotent`, store a value with the result of an earlier request with that key.
+    Return `[]`, or `[value]` if one is attached already."""
+
+
+@Request(
+    "idempotency.expire", INTERNAL, "cluster.machine.idempotency:expire", "", BOUNDED, since=11
+)
+def idempotency_expire(steady_ms: Count) -> int:
+    """Remove expired idempotency keys, and return their number."""
 
 
 @Request("ping", NODE_INFO, "cluster.server.keys:ping", "", BOUNDED, by_ticket=True)

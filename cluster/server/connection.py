@@ -13,21 +13,33 @@ from typing import Any
 import trio
 
 from cluster import protocol
-from cluster.errors import Malformed, Stopping, TremulaError
-from cluster.protocol import ERROR, NO_REQUEST, SERIES, Meta, ProtocolViolation, Reader, decode_meta
+from cluster.errors import Malformed, Stopping, TremulaError, UnknownRequest
+from cluster.machine.idempotency import KEYS_SINCE, Key, recall
+from cluster.machine.sessions import NEW
+from cluster.protocol import (
+    ERROR,
+    IDEMPOTENT,
+    NO_REQUEST,
+    SERIES,
+    Meta,
+    ProtocolViolation,
+    Reader,
+    decode_meta,
+)
 from cluster.requests import ACTIONS, PROPOSED
 from cluster.server.arguments import SCALARS, check_structure, is_linearizable
 from cluster.server.caller import Caller, Callers, pack
 from cluster.server.cost import check_counts
 from cluster.server.dispatch import Dispatcher, serve_one_way
 from cluster.server.handshake import Handshake, send_and_linger
+from cluster.server.idempotency import unwrap
 from cluster.server.node import ServedNode
 from cluster.server.proposer import Proposer
 from cluster.server.reads import GET, Read, ReadScheduler
 from cluster.server.series import Series
 from cluster.webhooks.names import HANDLER_REQUESTS, resolve_name
 
-Deferred = tuple[int, str, list[Any], Meta]
+Deferred = tuple[int, str, list[Any], Meta, Key | None]
 
 
 class Connection:
@@ -143,19 +155,25 @@ class Connection:
                     pending[request_id] = due
                 if is_stopping:
                     raise Stopping
+                key = None
+                if name == IDEMPOTENT:
+                    key, name, args = unwrap(caller, self._callers.limits, args)
                 is_get = name == GET and args and type(args[0]) is str
                 if not is_get and not SCALARS.issuperset(map(type, args)):
                     check_counts(name, args, self._callers.limits.batch_operations_max)
                     check_structure(args)
-                if (name in HANDLER_REQUESTS and not self._resolve_name(name, args)) or (
-                    is_limited and not authorizer.may_start(name, args)
+                if (
+                    (name in HANDLER_REQUESTS and not self._resolve_name(name, args))
+                    or (is_limited and not authorizer.may_start(name, args))
+                    or (key is not None and self._recall(key, name) is not NEW)
                 ):
-                    self._defer(request_id, name, args, meta)
+                    self._defer(request_id, name, args, meta, key)
                 elif is_get and is_linearizable(args, 1):
                     self._gets.append((request_id, args[0]))
                 elif name in PROPOSED:
                     logged = untraced if trace is None else authorizer.meta_of(trace)
-                    propose(caller, request_id, name, args, client_id, seq, logged, submit)
+                    number: Any = seq if key is None else (seq, key)
+                    propose(caller, request_id, name, args, client_id, number, logged, submit)
                 elif is_get:
                     self._callers.counters.add("reads_local")
                     self._scheduler.start_get(caller, request_id, args[0])
@@ -172,6 +190,16 @@ class Connection:
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
         grants = self._caller.authorizer.admitted.grants
         return resolve_name(self._node.machine.connection, name, args, grants)
+
+    def _recall(self, key: Key, name: str) -> Any:
+        """Return NEW, or the response that this node's state has for an idempotency key.
+
+        A repetition needs no log entry, so veto rules and full disks do not affect it.
+        """
+        machine = self._node.machine
+        if machine.entry_version < KEYS_SINCE:
+            return UnknownRequest(IDEMPOTENT)  # as from a node of an older release
+        return recall(machine.connection, key, name)
 
     def _dispatch(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
         if (read := self._dispatcher.start(self._caller, request_id, name, args, meta)) is not None:
@@ -216,10 +244,12 @@ class Connection:
 
     # --- the read barrier ---
 
-    def _defer(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
+    def _defer(
+        self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None = None
+    ) -> None:
         """Start or refuse a request after a read barrier, by the caller's rights at that time."""
         self._caller.hold(request_id, name, args)
-        self._deferred.append((request_id, name, args, meta))
+        self._deferred.append((request_id, name, args, meta, key))
 
     def _request_barrier(self) -> None:
         reads, gets, deferred = self._reads, self._gets, self._deferred
@@ -250,7 +280,9 @@ class Connection:
         if reads:
             self._scheduler.start_all(caller, reads)
 
-    def _start_deferred(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
+    def _start_deferred(
+        self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None
+    ) -> None:
         caller, proposer = self._caller, self._proposer
         if request_id not in caller.pending:
             return
@@ -260,10 +292,13 @@ class Connection:
             rights = caller.authorizer.check(name, args)
             if self._dispatcher.is_stopping or rights is not caller.rights:
                 raise Stopping  # the connection is about to close, and the client reconnects
-            if name in PROPOSED:
+            if key is not None and (known := self._recall(key, name)) is not NEW:
+                caller.respond(request_id, known, name)
+            elif name in PROPOSED:
                 client_id, seq, _, trace = meta
                 logged, submit = caller.authorizer.meta_of(trace), proposer.submit_for(rights)
-                proposer.propose(caller, request_id, name, args, client_id, seq, logged, submit)
+                number: Any = seq if key is None else (seq, key)
+                proposer.propose(caller, request_id, name, args, client_id, number, logged, submit)
             else:
                 self._dispatch(request_id, name, args, meta)
         except Exception as error:

@@ -25,3 +25,5 @@ class Counters(dict[str, int]):
             self.add(LIMIT + error.queue)
         elif error.code == "limit_exceeded":
             self.add(LIMIT + request)
+        elif error.code == "idempotency_keys_full":
+            self.add(LIMIT + "idempotency_bytes_max")

@@ -106,6 +106,17 @@ def size_of(connection: apsw.Connection, identity: int) -> int | None:
     return None if size is None else int(size)
 
 
+def publisher_and_payload(
+    connection: apsw.Connection, identity: int
+) -> tuple[str | None, bytes] | None:
+    """Describe a pending event, or return None if there is none with this id."""
+    event = connection.execute("SELECT event FROM delayed_events WHERE id = ?", (identity,)).get
+    if event is None:
+        return None
+    data, meta = msgpack.unpackb(event)
+    return meta[0] if meta else None, data[0]
+
+
 def cancel(apply: Apply, delayed_id: Any) -> bool | Rejection:
     """Apply `delayed.cancel`. Return True if the event was pending and is now cancelled."""
     if not is_count(delayed_id):

@@ -105,6 +105,8 @@ TABLES = (
     "key_history_bounds",
     "etcd_members",
     "etcd_alarms",
+    "idempotency_keys",
+    "idempotency_usage",
 )
 
 CHANGED = "hooks.audit.changed"

@@ -111,6 +111,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "reply.wait": [Id.EVENT, 1],
     "reply.forget": [Id.EVENT, True],
     "session.close": [99],
+    "idempotency.attach": ["a reply"],
     "group.define": ["spare", "orders.>", 1, ["time", 1], 1, GROUP_OPTIONS],
     "group.remove": ["spare"],
     "group.join": ["parts", "n", HOUR_MS, "o"],
