@@ -21,6 +21,7 @@ from cluster.erasure.table import KEY, Erasure
 from cluster.etcd import history, kept_values
 from cluster.etcd.operations import raise_floor
 from cluster.limits import ERASURE_SLICE_COST_MAX
+from cluster.machine import idempotency
 from cluster.machine.entry import Entry
 from cluster.machine.sessions import FORGOTTEN
 from hooks.jobs.submission import EVENT_TYPE
@@ -61,15 +62,16 @@ class Slice:
     def run(self) -> bool:
         """Advance the scan, and return whether the erasure is complete."""
         at, erasure = self._at, self._erasure
-        while at["place"] < len(_PLACES) and _PLACES[at["place"]](self):
+        places = _PLACES if self._apply.version >= idempotency.KEYS_SINCE else _PLACES[:-1]
+        while at["place"] < len(places) and places[at["place"]](self):
             at.update(place=at["place"] + 1, after=None, log_end=None)
-            if at["place"] == len(_PLACES) and at["repeat"]:
+            if at["place"] == len(places) and at["repeat"]:
                 at.update(place=0, repeat=False)
                 if self._connection.execute("SELECT 1 FROM consumer_groups LIMIT 1").get:
                     erasure.due_ms = self._apply.elapsed_ms + ERASURE_PAUSE_MS
                 break
         erasure.scan = msgpack.packb(at)
-        if at["place"] < len(_PLACES):
+        if at["place"] < len(places):
             return False
         self._connection.execute(
             "DELETE FROM erasure_marks WHERE revision IN"
@@ -286,6 +288,18 @@ class Slice:
                     self._count_copy()
         return self._budget > 0
 
+    def _idempotent_results(self) -> bool:
+        """Erase the same in the results of idempotency keys, and the replies to erased requests."""
+        tracer = self._tracer
+
+        def is_erased(revision: int) -> bool:
+            return tracer.is_marked(revision) or tracer.is_target(revision, "", None)
+
+        for (record_id,) in self._rows(idempotency.WITH_TEXT, "id", "size_bytes"):
+            if idempotency.erase(self._connection, record_id, self._erased_result, is_erased):
+                self._count_copy()
+        return self._budget > 0
+
     def _erased_result(self, result: Any) -> Any:
         return FORGOTTEN if self._has_row(result) else _without_veto_reasons(result)
 
@@ -381,4 +395,5 @@ _PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._key_history,
     Slice._session_results,
     Slice._log,
+    Slice._idempotent_results,  # last, because older entry versions lack it
 )
