@@ -158,6 +158,9 @@ class Application:
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         if b"origin" in headers:  # any site can make a browser send requests to this machine
             raise EtcdError(Code.PERMISSION_DENIED, "tremula: requests from browsers are refused")
+        if b"idempotency-key" in headers:
+            detail = "tremula: etcd's API does not support Idempotency-Key; remove it"
+            raise EtcdError(Code.INVALID_ARGUMENT, detail)
         if (headers.get(b"hasleader") or headers.get(b"grpc-metadata-hasleader")) == b"true":
             call.requires_leader = True
             if self._view.is_leaderless:

@@ -172,6 +172,13 @@ def test_authenticate_without_tokens_is_not_enabled(grpc: GrpcClient) -> None:
     assert grpc.error("Auth/Authenticate", request) == refusal
 
 
+def test_an_idempotency_key_is_refused(port: LivePort) -> None:
+    """Ignoring it would make a retry look safe."""
+    body, headers = json.dumps({"key": b64("keyed")}), {"Idempotency-Key": "a"}
+    assert port.etcd.exchange("POST", "/v3/kv/put", body, **headers)[0] == 400
+    assert port.client.get("keyed") is None
+
+
 def test_web_pages_cannot_write(port: LivePort) -> None:
     """A browser sends `Origin` with every POST."""
     body = json.dumps({"key": b64("forged")})
