@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from http import HTTPStatus
 
 from starlette.applications import Starlette
@@ -21,6 +22,7 @@ from cluster.gateway.arguments import arguments_of
 from cluster.gateway.call import PREFIX, STREAM_PATH, Call, decode_body, json_response
 from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
+from cluster.gateway.idempotency import respond_once
 from cluster.gateway.middleware import Middleware
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.routes import ROUTES, Route
@@ -130,6 +132,12 @@ async def _respond(route: Route, validator: RouteValidator, call: Call) -> Respo
     if route.body is not bytes and (call.body or validator.required_fields):
         content_type = header(call.request, b"content-type") or ""
         call.fields = await call.decode(validator.decode_fields, call.body, content_type)
+    if route.takes_key and (key := header(call.request, b"idempotency-key")) is not None:
+        return await respond_once(route, call, key, partial(_handle, route, call))
+    return await _handle(route, call)
+
+
+async def _handle(route: Route, call: Call) -> Response:
     if not isinstance(route.handler, str):
         return await route.handler(call)
     texts = {**call.query, **call.path}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
 from starlette.requests import Request
 from starlette.responses import Response
 
+from cluster.errors import TremulaError
 from cluster.gateway.arguments import parse_text
 from cluster.gateway.bodies import JSON, dumps, parsed_bytes, plain
 from cluster.gateway.callers import Caller
@@ -39,6 +41,7 @@ class Call(IncomingRequest):
         self.client = caller.client
         if reason := headers_of(request.scope).get(BREAK_GLASS):
             self.client = caller.client.breaking_glass(_text_of(reason))
+        self.has_key = False  # `client` sends mutations with an idempotency key
         self.path: Mapping[str, str] = request.path_params
         if "%" in request.scope["path"]:
             self.path = {name: unquote(value) for name, value in self.path.items()}
@@ -82,6 +85,14 @@ class Call(IncomingRequest):
     async def send_request(self, name: str, *arguments: Any) -> Any:
         """Send a request to the cluster as the caller."""
         return await self.client.request(name, list(arguments))
+
+    async def keep_for_retries(self, value: Any) -> Any:
+        """Store a part of the response that was read after the mutation. A retry gets the first."""
+        if self.has_key:
+            with suppress(TremulaError):  # the mutation is committed, so this must not refuse it
+                if first := await self.send_request("idempotency.attach", value):
+                    return first[0]
+        return value
 
 
 def json_response(

@@ -15,15 +15,14 @@ from cluster.gateway.bodies import loads
 from cluster.gateway.content import json_text
 from cluster.gateway.headers import BODY_HEADERS, headers_of
 from cluster.gateway.routes import Route
-from cluster.requests import REQUESTS
 from cluster.requests.validation import Validator, check_names
 
-_PRECONDITIONS: Final = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+_OF_WRITES: Final = ("Idempotency-Key", "If-Match", "If-None-Match", "If-Unmodified-Since")
 _SAFEGUARDS: Final = {
     "GET": ("If-Match",),
-    "PUT": _PRECONDITIONS,
-    "DELETE": _PRECONDITIONS,
-    "POST": _PRECONDITIONS,
+    "PUT": _OF_WRITES,
+    "DELETE": _OF_WRITES,
+    "POST": _OF_WRITES,
 }
 """By method, the headers that a client relies on. A route that does not list one refuses it."""
 
@@ -37,10 +36,7 @@ class RouteValidator:
         self._fields = {each.name: Validator(each) for each in route.body_fields}
         self.required_query = [name for name, each in self._query.items() if not each.is_optional]
         self.required_fields = [name for name, each in self._fields.items() if not each.is_optional]
-        unsupported = {*_SAFEGUARDS[route.method]} - {*route.headers.split()}
-        row = REQUESTS.get(route.request_name)
-        if row is not None and row.creates_lease:
-            unsupported.add("Idempotency-Key")  # a retry would create a second lease
+        unsupported = {*_SAFEGUARDS[route.method]} - {*route.header_names}
         self._unsupported = frozenset(name.lower().encode() for name in unsupported)
         self._is_raw = route.body is bytes
 

@@ -42,9 +42,10 @@ async def define_queue(call: Call) -> Response:
         raise Malformed(str(error)) from None
     await call.send_request("queue.define", call.path["queue"], options)
     try:
-        return json_response(await call.send_request("queue.show", call.path["queue"], call.level))
+        queue = await call.send_request("queue.show", call.path["queue"], call.level)
     except TremulaError:  # the change is committed, so the response must not be a refusal
-        return json_response({"queue": call.path["queue"]})
+        queue = {"queue": call.path["queue"]}
+    return json_response(await call.keep_for_retries(queue))
 
 
 async def define_group(call: Call) -> Response:

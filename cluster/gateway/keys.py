@@ -153,7 +153,10 @@ async def _change(
         excluded |= set() if match is None else {ABSENT}
         compares = [[key, "mod_revision", "!=", each] for each in sorted(excluded)]
         change = [name, key, *arguments, None, *last]
-        succeeded, results = await call.send_request("txn", compares, [change])
+        # A failure must be a rejection, like that of a plain write, to leave an idempotency key
+        # unused.
+        otherwise = [[name, key, *arguments, INTEGER_MAX, *last]] if call.has_key else []
+        succeeded, results = await call.send_request("txn", compares, [change], otherwise)
         if not succeeded:
             raise _mismatch(key)
         return results[0]
@@ -164,7 +167,8 @@ async def _change(
         try:
             return await call.send_request(name, key, *arguments, revision, *last)
         except Rejected as error:
-            if error.code != "revision_mismatch":
+            # An idempotency key belongs to the attempt that succeeded, which may be a later one.
+            if error.code not in ("revision_mismatch", "idempotency_key_reused"):
                 raise
     return await call.send_request(name, key, *arguments, oldest, *last)
 

@@ -31,6 +31,7 @@ STATUS_DESCRIPTIONS: Final[dict[int, str]] = {
     413: "The request exceeds [a limit](limits.md).",
     415: "The body has a content coding, or is JSON in an unsupported charset.",
     421: "The API is not served under this host name.",
+    422: "The `Idempotency-Key` was used for a different request. Nothing happened.",
     429: "Too many requests. Nothing happened; retry after `Retry-After`.",
     431: "The headers are too large.",
     503: "The cluster is unavailable. Nothing happened; retry after `Retry-After`.",
@@ -136,7 +137,7 @@ def path_of(route: Route) -> str:
 
 def errors_of(route: Route) -> list[int]:
     """Return all error statuses of a route."""
-    own = [int(status) for status in route.errors.split()]
+    own = [int(status) for status in route.errors.split()] + ([422] if route.takes_key else [])
     return sorted({*COMMON_ERROR_STATUSES, *own, *(() if route.method == "GET" else (507,))})
 
 
@@ -157,7 +158,7 @@ def _operation(route: Route, builder: _Builder) -> dict[str, Any]:
     ]  # fmt: skip
     parameters += [
         {"name": name, "in": "header", "schema": schemas.HEADERS[name]}
-        for name in route.headers.split()
+        for name in route.header_names
     ]
     success = {"description": "Success.", "content": _response(route, builder)}
     errors = {

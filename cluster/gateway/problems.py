@@ -46,6 +46,8 @@ _BY_REASON: Final = {
     "malformed": HTTPStatus.BAD_REQUEST,
     "limit_exceeded": HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     "revision_mismatch": HTTPStatus.PRECONDITION_FAILED,
+    "idempotency_key_reused": HTTPStatus.UNPROCESSABLE_ENTITY,
+    "idempotency_keys_full": HTTPStatus.TOO_MANY_REQUESTS,
     "reserved_topic": HTTPStatus.FORBIDDEN,
     "reserved_group": HTTPStatus.FORBIDDEN,
     "quota_restricted": HTTPStatus.FORBIDDEN,

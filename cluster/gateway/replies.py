@@ -61,4 +61,5 @@ async def _reply(call: Call, request_id: int, timeout_ms: int) -> Response:
         reply = await call.client.reply(request_id, keep=True, timeout_ms=timeout_ms)
     except Timeout:
         return json_response({"id": request_id, "reply": None}, status=202)
-    return json_response({"id": request_id, "reply": None if reply is None else reply.fields()})
+    fields = await call.keep_for_retries(None if reply is None else reply.fields())
+    return json_response({"id": request_id, "reply": fields})

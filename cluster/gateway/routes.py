@@ -32,7 +32,7 @@ from cluster.gateway import schemas as t
 from cluster.gateway.arguments import json_fields
 from cluster.gateway.call import Call
 from cluster.limits import USAGE_TIMEOUT_MS
-from cluster.requests import REQUESTS, Argument, Request
+from cluster.requests import REQUESTS, Argument, Kind, Request
 from cluster.requests.types.jobs import Queue
 from cluster.requests.validation import fields_of
 
@@ -51,7 +51,7 @@ class Route:
     description: str = ""  # the summary, if the description of the request does not fit
     request_name: str = ""  # the request that the function sends
     parameters: Any = None  # the function's query, and path parameters that the request lacks
-    headers: str = ""  # the request headers that it honours
+    headers: str = ""  # the request headers that it honours, besides Idempotency-Key
     body: Any = None  # the function's JSON body, or `bytes`
     result: str = ""  # the field that holds the request's result, if that is a scalar
     response_type: Any = (
@@ -60,6 +60,7 @@ class Route:
     success_statuses: str = "200"  # the statuses of success
     errors: str = ""  # error statuses besides those of every route
     timeout_ms: int | None = None  # of a request that takes longer than the client's default
+    is_atomic: bool = True  # false: the function commits several mutations
 
     @property
     def request(self) -> Request:
@@ -75,6 +76,19 @@ class Route:
     def permission(self) -> str:
         """The permission that the caller needs."""
         return self.request.permission
+
+    @cached_property
+    def takes_key(self) -> bool:
+        """Whether it honours Idempotency-Key, which requires that one operation does the work.
+
+        Every other route that changes state refuses the header.
+        """
+        return self.request.kind is Kind.MUTATION and self.is_atomic
+
+    @property
+    def header_names(self) -> list[str]:
+        """The request headers that it honours."""
+        return self.headers.split() + (["Idempotency-Key"] if self.takes_key else [])
 
     @property
     def path_parameters(self) -> list[Argument]:
@@ -168,7 +182,7 @@ ROUTES: Final = (
           '-d \'{"ttl": "1s", "limit": 3, "wait": 30}\' $api/locks/reports',
           description="Acquire a lock with a new lease, which the holder must renew.",
           request_name="lock.acquire", parameters=t.LockPath, body=t.LockRequest,
-          response_type=t.LockHolder, errors="409"),
+          response_type=t.LockHolder, errors="409", is_atomic=False),
     Route("DELETE", "/locks/{name:path}", locks.release,
           '-X DELETE "$api/locks/reports?lease=LEASE"',
           description="Release a lock, and revoke its lease unless that has other keys.",
@@ -179,9 +193,8 @@ ROUTES: Final = (
     Route("POST", "/topics/{topic}", events.publish,
           '-H \'Idempotency-Key: o7\' -H \'Content-Type: application/json\' -d \'{"id": 7}\' '
           "$api/topics/orders.created",
-          description="Publish the body. A retry with the same `Idempotency-Key` returns the "
-          "original revision.", request_name="publish", parameters=t.PublishQuery,
-          headers="Idempotency-Key", body=bytes, response_type=t.Published,
+          description="Publish the body.", request_name="publish", parameters=t.PublishQuery,
+          body=bytes, response_type=t.Published,
           success_statuses="201 202", errors="409 412"),
     Route("GET", "/events", events.page, '"$api/events?after=0&pattern=orders.*&wait=30"',
           description="Read the events after a revision, waiting up to `wait` seconds for the "
@@ -208,7 +221,7 @@ ROUTES: Final = (
           parameters=t.TraceQuery, response_type=t.Trace),
     Route("POST", "/requests/{topic}", replies.send_request, "-d apples $api/requests/prices.get",
           description="Publish the body and wait for the first reply. After 202, poll with `GET`.",
-          request_name="emit", parameters=t.RequestQuery, headers="Idempotency-Key", body=bytes,
+          request_name="emit", parameters=t.RequestQuery, body=bytes,
           response_type=t.Replied, success_statuses="200 202", errors="409"),
     Route("GET", "/requests/{id}", replies.fetch, "$api/requests/REQUEST",
           description="Wait for the reply to your own request. It is kept for 15 seconds after the "

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, Literal, NotRequired, Required
 from pydantic import BeforeValidator, Field
 from typing_extensions import TypedDict
 
+from cluster.limits import IDEMPOTENCY_KEY_BYTES_MAX
 from cluster.requests.types import groups, handlers, jobs, nodes
 from cluster.requests.types.base import (
     AfterId,
@@ -25,7 +26,6 @@ from cluster.requests.types.base import (
     closed,
 )
 from pubsub.lease_ids import parse_lease_id
-from pubsub.limits import MESSAGE_ID_BYTES_MAX
 
 Encoding = Literal["utf-8", "base64"]
 Payload = Annotated[Any, Doc("A string is stored as it is, and any other value as JSON.")]
@@ -52,7 +52,12 @@ _TAGS: Final = r'^(\*|(W/)?"[0-9]{1,18}"(, ?(W/)?"[0-9]{1,18}"){0,31})$'
 HEADERS: Final[dict[str, dict[str, Any]]] = {
     "If-Match": {"type": "string", "pattern": _TAGS, "description": "A list of ETags, or `*`."},
     "If-None-Match": {"type": "string", "description": "A list of ETags, or `*`."},
-    "Idempotency-Key": {"type": "string", "minLength": 1, "maxLength": MESSAGE_ID_BYTES_MAX},
+    "Idempotency-Key": {
+        "type": "string",
+        "minLength": 1,
+        "maxLength": IDEMPOTENCY_KEY_BYTES_MAX,
+        "description": "A unique value. A retry with the same one repeats the first response.",
+    },
     "Last-Event-ID": {"type": "string", "pattern": "^[0-9]{1,18}$"},
 }
 

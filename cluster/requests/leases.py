@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     "leases.use",
     GROWS,
     since=10,
-    creates_lease=True,
 )
 def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
     """Create a lease, and return its id. By default the cluster generates the id."""

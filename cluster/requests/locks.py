@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     since=10,
     revocable=True,
     vetoed="put",
-    creates_lease=True,
 )
 def lock_acquire(
     key: t.LockKey,

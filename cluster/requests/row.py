@@ -103,7 +103,6 @@ class _Columns(NamedTuple):
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
     gets_caller: bool = False  # a query that gets its connection's Caller
     halve: str = ""  # module:function that splits it if too costly (cluster/server/splitting.py)
-    creates_lease: bool = False  # it may create a lease with a generated id
     by_ticket: bool = False  # a stream ticket allows it, if the ticket covers its `pattern`
 
 

@@ -318,9 +318,6 @@ def test_a_lock_is_acquired_fenced_and_released(api: Api) -> None:
     held = api("POST", "/locks/jobs/report", {"ttl": "1h", "value": "me", "wait": 1}).json
     assert api("POST", "/locks/jobs/report", {}).status == 409
     assert api("POST", "/locks/jobs/report", {"ttl": "0s"}).status == 400
-    for path in "/locks/free", "/leases":
-        refused = api("POST", path, {}, Idempotency_Key="a")
-        assert (refused.status, "Idempotency-Key" in refused.json["detail"]) == (400, True)
     (holder,) = api("GET", "/locks/jobs/report").json["contenders"]
     assert holder.items() >= {**held, "is_holder": True, "value": "me"}.items()
     assert [lock["name"] for lock in api("GET", "/locks?prefix=jobs/").json] == ["jobs/report"]

@@ -41,7 +41,13 @@ def a_replay_is_looked_for_first(patch: pytest.MonkeyPatch) -> None:
     """The check for a duplicate and the publish are separate requests."""
 
     async def publish_in_two_steps(
-        client: Client, path: str, known_by: str, event: Effect, *, timeout_ms: int | None = None
+        client: Client,
+        path: str,
+        known_by: str,
+        event: Effect,
+        *,
+        timeout_ms: int | None = None,
+        **_: object,
     ) -> Published:
         place = f"{incoming_events.RECEIVED_PREFIX}{path}/{known_by}"
         found = await client.get(place, timeout_ms=timeout_ms)

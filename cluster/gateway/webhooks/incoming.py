@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
+from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
 from time import monotonic, time
@@ -25,7 +26,12 @@ from cluster.gateway.call import decode_body, json_response
 from cluster.gateway.callers import ANONYMOUS
 from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
-from cluster.gateway.webhooks.incoming_events import Published, publish_once, remember_reply
+from cluster.gateway.webhooks.incoming_events import (
+    KEY_REUSED,
+    Published,
+    publish_once,
+    remember_reply,
+)
 from cluster.limits import CONTENT_TYPE_BYTES_MAX, PAYLOAD_BYTES_MAX
 from cluster.node.counters import RateLimitedCounters
 from hooks.effects import Effect, emit, publish
@@ -47,6 +53,7 @@ class _Delivery(NamedTuple):
     """A verified request: its event, and how to respond."""
 
     id: str  # the same for each retry
+    key: str | None  # its Idempotency-Key
     body: bytes
     topic: str
     payload: bytes
@@ -94,6 +101,9 @@ class Receiver:
             if problems.status_of(error) == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 self._log_refusal(request, "the request is too large")
                 return problems.error_response(error)
+            if error.code == KEY_REUSED:
+                self._log_refusal(request, "its Idempotency-Key was used with another body")
+                return problems.error_response(error)
             self._log_failure(request.headers, error)
             return _retry_response(error)
         finally:
@@ -138,6 +148,7 @@ class Receiver:
         waits = self._reply_within_ms is not None and sender.wants_reply(body)
         return _Delivery(
             id=sender.dedup_id(headers, body),
+            key=headers.get("idempotency-key"),
             body=body,
             topic=topic_of(incoming.topic, event, nested=incoming.nested_topics),
             payload=payload,
@@ -187,8 +198,11 @@ class Receiver:
             content_type=delivery.content_type,
             headers=delivery.headers,
         )
-        path = self._incoming.path
-        return await publish_once(client, path, delivery.id, made, timeout_ms=timeout_ms)
+        body_digest = sha256(delivery.body).digest() if delivery.key else b""
+        return await publish_once(
+            client, self._incoming.path, delivery.id, made,
+            key=delivery.key, body_digest=body_digest, timeout_ms=timeout_ms,
+        )  # fmt: skip
 
     def _payload(self, headers: Headers, body: bytes) -> tuple[bytes, str]:
         """Return the payload of the event and its content type."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cluster.errors import Rejected
 from hooks.configuration.definition import INTERNAL_KEY_PREFIX
 from hooks.effects import Effect, compare, get, put
 
@@ -21,6 +22,7 @@ RECEIVED_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}received/"
 """The prefix of the keys that record deliveries."""
 DEDUPLICATION_MS: Final = 4 * 86_400_000
 """Standard Webhooks are retried for 76 hours, and GitHub's on demand for three days."""
+KEY_REUSED: Final = "idempotency_key_reused"
 _REPLIED: Final = b"="
 """The prefix of a stored reply."""
 
@@ -39,21 +41,35 @@ async def publish_once(
     delivery_id: str,
     event: Effect,
     *,
+    key: str | None = None,
+    body_digest: bytes = b"",
     timeout_ms: int | None = None,
 ) -> Published:
     """Publish the event, or return the one that an earlier attempt of the delivery published.
 
-    `delivery_id` identifies the delivery among those to the same `path`.
+    `delivery_id` identifies the delivery among those to the same `path`. An idempotency `key` is
+    not signed, so it cannot make a delivery new, but another body with the same key is Rejected.
     """
-    record_key = f"{RECEIVED_PREFIX}{sha256(f'{path} {delivery_id}'.encode()).hexdigest()}"
+    record_key = _record_key(f"{path} {delivery_id}")
     is_new = [compare(record_key, "exists", "=", False)]
-    new = [put(record_key, b"", ttl_ms=DEDUPLICATION_MS), event]
-    found = await client.txn(is_new, new, [get(record_key)], timeout_ms=timeout_ms)
+    new, otherwise = [put(record_key, b"", ttl_ms=DEDUPLICATION_MS), event], [get(record_key)]
+    if key:
+        key_record = _record_key(f"key {path} {key}")
+        is_new.append(compare(key_record, "exists", "=", False))
+        new.append(put(key_record, body_digest, ttl_ms=DEDUPLICATION_MS))
+        otherwise.append(get(key_record))
+    found = await client.txn(is_new, new, otherwise, timeout_ms=timeout_ms)
     if found.succeeded:
         return Published(int(found.results[1]), record_key, None)
-    known = found.results[0]
+    known, *bound = found.results
+    if known is None or any(each and each.value != body_digest for each in bound):
+        raise Rejected(KEY_REUSED, "this idempotency key was used for a different delivery")
     reply = known.value[len(_REPLIED) :] if known.value.startswith(_REPLIED) else None
     return Published(known.create_revision + 1, record_key, reply)  # the event follows the key
+
+
+def _record_key(text: str) -> str:
+    return RECEIVED_PREFIX + sha256(text.encode()).hexdigest()
 
 
 async def remember_reply(
