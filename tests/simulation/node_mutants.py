@@ -26,6 +26,7 @@ import pubsub.consumer_groups.group_tables
 import pubsub.consumer_groups.membership
 import pubsub.retention
 from cluster.machine import kv, transactions
+from cluster.machine.idempotency import run_and_record
 from cluster.machine.registry import OPERATIONS
 from cluster.members.address_book import AddressBook
 from cluster.raft.clock import ClusterClock
@@ -570,6 +571,11 @@ MUTANTS = [
         message_ids_end_with_their_leader,
         "returned .* and then|was acknowledged, but|is in the log . times",
         pinned=LATER,
+    ),
+    Mutant(
+        edit("idempotency_keys_expire_at_once", run_and_record, " + key.window_ms", " - 1_000"),
+        "acknowledged at .* and is in the log at|not in the log as it was submitted",
+        pinned={"workloads": ("publishers",)},
     ),
     Mutant(a_slot_fires_for_every_leader, "fired again", pinned=SCHEDULES),
     Mutant(retention_waits_for_nobody, "the group's floor is", pinned=RETAINED, begin=1),

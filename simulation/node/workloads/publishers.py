@@ -2,6 +2,7 @@
 
 Each acknowledged submission is in the log once, at the reported revision, after everything that was
 acknowledged before it. A batch is complete and contiguous, and a rejected one leaves no trace.
+That also holds for one that is sent several times with an idempotency key.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from cluster.protocol import IDEMPOTENT
 from pubsub.events import Event
 from simulation.history import Outcome
-from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submissions
 
 if TYPE_CHECKING:
@@ -28,6 +30,9 @@ BATCH_MAX = 5
 IMPOSSIBLE_REVISION = 1 << 40
 REFUSED_SHARE = 0.2
 """The share of key batches that end with a change whose expected revision cannot match."""
+REPEATED_SHARE = 0.3
+"""The share of submissions that have an idempotency key, and are sent twice."""
+_PRECEDENCE = (Outcome.OK, Outcome.INFO, Outcome.FAIL)  # of the outcomes of its attempts
 
 
 class Publishers(ClientsWorkload):
@@ -60,9 +65,18 @@ class Publisher(LoopingClient[Publishers]):
         else:
             items = [item[1:] for item in submission.items]
             args = items[0] if verb == "publish" else [items]
-        timeout_ms = self.timeout_ms()
-        request = client.request(verb, args, timeout_ms=timeout_ms, trace=submission.trace)
-        response = await self.call(f"{verb} {submission.name} of {count}", request)
+
+        async def send(name: str, arguments: list[Any]) -> RequestResult:
+            timeout_ms = self.timeout_ms()
+            request = client.request(name, arguments, timeout_ms=timeout_ms, trace=submission.trace)
+            return await self.call(f"{verb} {submission.name} of {count}", request)
+
+        if self.random.random() < REPEATED_SHARE:
+            keyed = [submission.name, b"", verb, args]
+            responses = [await send(IDEMPOTENT, keyed) for _ in range(2)]
+            response = min(responses, key=lambda each: _PRECEDENCE.index(each.outcome))
+        else:
+            response = await send(verb, args)
         revisions: Sequence[int] = ()
         if response.outcome is Outcome.OK:
             first, found = (response.result, 1) if verb == "publish" else response.result
