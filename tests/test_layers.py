@@ -90,6 +90,7 @@ READS_ENVIRONMENT = (
     "cluster/client/environment.py",
     "cluster/node/daemon.py",
     "cluster/gateway/__main__.py",
+    "hooks/handlers/keeper_main.py",
 )
 
 

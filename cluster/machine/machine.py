@@ -337,7 +337,7 @@ class Machine:
             run = self._run
             if key is not None:
                 # Before the veto rules, which may refuse now what was applied then.
-                known = idempotency.recall_logged(self.connection, self.entry_version, key, name)
+                known = idempotency.recall_logged(self.connection, apply.version, key, name)
                 if known is not NEW:
                     add_result(known)
                     continue

@@ -157,7 +157,9 @@ class StrayReaper:
         active = min((n for n, s in running.items() if s.is_active), default=inf)
         for child, orphan in self._orphans.items():
             process = read_process(child.pid)
-            if process is None or process.parent != os.getpid() or process[:2] != child:
+            if process is None or process.start_time != child.start_time:
+                continue
+            if process.parent != os.getpid():
                 continue
             if process.is_dead:
                 if starting > orphan.serial:

@@ -105,11 +105,13 @@ def list_processes() -> tuple[list[int], Callable[[int], Process | None]]:
     """Return all pids, and a function that describes one. Few kernels can list children."""
     if _HAS_PROC:
         return [int(name) for name in os.listdir("/proc") if name.isdigit()], cache(read_process)
-    found = {}
-    with os.popen("/bin/ps -A -o pid= -o ppid= -o pgid= -o stat=") as lines:
-        for *numbers, state in map(str.split, lines):
-            pid, parent, group = map(int, numbers)
-            found[pid] = Process(pid, 0, parent, group, session_of(pid), state[0] == "Z")
+    import subprocess  # not at the top: the keeper starts faster without it
+
+    command = ["/bin/ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat="]
+    lines, found = subprocess.check_output(command, text=True).splitlines(), {}
+    for *numbers, state in map(str.split, lines):
+        pid, parent, group = map(int, numbers)
+        found[pid] = Process(pid, 0, parent, group, session_of(pid), state[0] == "Z")
     return list(found), found.get
 
 
