@@ -16,6 +16,7 @@ Later formats add:
 - 10: a default role for certificates, the authors of schedules and webhooks, a stream ticket,
   a lease with a key, a lock with a holder and a waiter, erased events, a quota, and a revoked
   certificate
+- 11: an idempotency key, the message of a rejection in a session, and an alarm
 """
 
 from __future__ import annotations
@@ -29,14 +30,16 @@ from pathlib import Path
 import trio
 
 from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import Vetoed
+from cluster.errors import Rejected, Vetoed
 from cluster.storage.datadir import LOCK
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
+ALARM_MEMBER_ID = 2**64 - 1
 LATE_S = 3600.0  # how far the node's clock lags at first
 DECADE_MS = 10 * 365 * 86_400_000
+LONG_WINDOW = f"\n[limits.client]\nidempotency_window_ms = {DECADE_MS}\n"
 NAMED_MS = 2_082_758_400_000  # 2036
 HANDLER = """
 [[hooks.handlers]]
@@ -68,7 +71,7 @@ publish = "ticks"
 async def make(target: Path) -> None:
     """Run a node for a moment, stop it cleanly and keep its directory."""
     with tempfile.TemporaryDirectory() as folder:
-        cluster = RealCluster(Path(folder), names=("a",), settings=HANDLER)
+        cluster = RealCluster(Path(folder), names=("a",), settings=HANDLER + LONG_WINDOW)
         node = cluster.nodes["a"]
         # The key history exists only with the etcd port.
         node.settings += f'\n[etcd]\nlisten = "127.0.0.1:{free_ports().client}"\n'
@@ -98,6 +101,7 @@ async def make(target: Path) -> None:
                 await make_webhook(client)
                 await make_leases(client)
                 await make_etcd(client)
+                await make_retries(client)
                 operator = await make_access(client)
             options = ClientOptions(token=operator)
             async with open_client([cluster.endpoint("a")], options=options) as client:
@@ -233,6 +237,16 @@ async def make_etcd(client: Client) -> None:
     await client.webhooks.create("https://acme.example/hook", "acme.>", name="main", owner="acme")
 
 
+async def make_retries(client: Client) -> None:
+    """Format 11: store the result of an idempotency key, and the message of a rejection."""
+    await client.request("idempotent", ["once", b"", "txn", [[], [["get", "key/05"]]]])
+    try:
+        await client.put("key/05", b"stale", expected_revision=1)
+    except Rejected:
+        return
+    raise AssertionError("the revision is not stale")
+
+
 async def make_leases(client: Client) -> None:
     """Format 10: attach a key to a lease, and queue two contenders for a lock."""
     await client.request("lease.grant", [DECADE_MS, 0xA])
@@ -270,6 +284,7 @@ async def make_tokens(client: Client) -> None:
     await client.tokens.rotate("ci", overlap="30d")
     await client.tokens.create("old", ["observe"])
     await client.tokens.revoke("old")
+    await client.request("etcd.alarm", [ALARM_MEMBER_ID, True])  # format 11
     await client.tokens.create("web", roles=["reader"], is_certificate=True)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.access import state as access_state
-from cluster.machine import kv
+from cluster.machine import idempotency, kv
 from cluster.machine.machine import Machine
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir
@@ -26,7 +26,7 @@ from pubsub.jobs import listing
 from pubsub.publishing import delayed, replies
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
-from tests.golden.make import LATE_S, NAMED_MS
+from tests.golden.make import ALARM_MEMBER_ID, LATE_S, NAMED_MS
 
 CLUSTER_IDS = {
     "format-3": "ce5216f19c2345a2a11fd0d8c39fa498",
@@ -37,6 +37,7 @@ CLUSTER_IDS = {
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
     "format-10": "4d150b27468ed0711e099530ea75c55a",
+    "format-11": "73806400365ea5d8d755924e0de0fa57",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -96,6 +97,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert [rule.name for rule in machine.vetoes.rules] == ["totals"]
     check_authors_and_certificates(machine)
     check_leases(machine)
+    check_retries_and_alarms(machine)
     check_erasures_and_limits(machine, events)
     storage.close()
     raft_log.close()
@@ -275,3 +277,17 @@ def test_a_golden_state_supports_later_features(golden: Path, tmp_path: Path) ->
 def test_there_is_a_golden_directory() -> None:
     """The tests above would pass if there were none."""
     assert FORMATS
+
+
+def check_retries_and_alarms(machine: Machine) -> None:
+    """Before format 11 there were no idempotency keys or alarms, and results held their message."""
+    connection = machine.connection
+    keys = connection.execute("SELECT digest, caller, fingerprint FROM idempotency_keys").fetchall()
+    messages = connection.execute("SELECT message FROM session_messages").fetchall()
+    if machine.entry_version < 11:
+        assert (keys, messages, [*machine.etcd_alarms]) == ([], [], [])
+        return
+    (key,) = keys
+    assert "b'second'" in repr(idempotency.recall(connection, idempotency.Key(*key, 0, 0), "txn"))
+    assert messages
+    assert [*machine.etcd_alarms] == [ALARM_MEMBER_ID]
