@@ -67,6 +67,7 @@ def find_lost_quorum(nodes: list[dict[str, Any]]) -> Finding | None:
     return Finding("quorum", "problem", detail, _RECOVERY)
 
 
+_NO_SLOT = "Close idle clients, or raise connections_max in [limits.client] and LimitNOFILE."
 BACKUP_INTERVAL_MS = 86_400_000  # assumed if no node has a schedule
 
 
@@ -74,7 +75,10 @@ def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     """Check that the nodes respond, agree on the leader, and hold the same state."""
     reachable = [node for node in nodes if "unreachable" not in node]
     for node in nodes:
-        if "unreachable" in node:
+        if "overloaded" in node:
+            detail = f"{node['endpoint']}: {node['unreachable']}"
+            yield Finding("connections", "problem", detail, _NO_SLOT)
+        elif "unreachable" in node:
             yield Finding("node", "problem", node["unreachable"], "Start it, or read its log.")
     removed_nodes = find_removed(reachable)
     for node in reachable:

@@ -11,7 +11,7 @@ from cluster.cli.quantities import seconds_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.client import Endpoint
 from cluster.config import Address, parse_address
-from cluster.errors import Malformed, TremulaError
+from cluster.errors import Malformed, Overloaded, TremulaError
 from cluster.findings import PAUSED
 
 VOTERS_SAFE = 3  # fewer voters cannot survive a failure
@@ -82,12 +82,16 @@ async def request_all(
 
 
 async def probe_all(cli: Cli) -> list[dict[str, Any]]:
-    """Return each node's status, or the error under the key `unreachable`."""
+    """Return each node's status, or the error under the key `unreachable`.
+
+    A node that runs but has no room for the request also has the key `overloaded`.
+    """
     responses = await request_all(cli, "status")
     return [
         {
             "endpoint": str(Address(*endpoint)),
             **({"unreachable": a.message()} if isinstance(a, TremulaError) else a),
+            **({"overloaded": True} if isinstance(a, Overloaded) else {}),
         }
         for endpoint, a in zip(cli.endpoints, responses, strict=True)
     ]

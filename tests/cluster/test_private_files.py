@@ -127,4 +127,5 @@ def test_no_code_creates_files_with_the_default_mode() -> None:
         for path in (ROOT / "cluster").rglob("*.py")
         if creates.search(path.read_text())
     }
-    assert found == {"cluster/private_files.py", "cluster/gateway/__main__.py"}  # /proc/self
+    special_files = {"cluster/gateway/__main__.py", "cluster/cli/__init__.py"}  # /proc, /dev/null
+    assert found == {"cluster/private_files.py", *special_files}

@@ -6,7 +6,7 @@ import json
 import resource
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 import pytest
@@ -85,3 +85,14 @@ async def test_every_port_reports_its_limit(tmp_path: Path) -> None:
     for detail, remedy in expected.items():
         assert [remedy in each["remedy"] for each in found if detail in each["detail"]] == [True]
         assert node.log().count(detail) == 1
+
+
+async def test_doctor_names_the_limit_that_keeps_it_out(tmp_path: Path) -> None:
+    """A node whose client port is full is not reported as stopped."""
+    cluster = RealCluster(tmp_path, ["a"], settings="[limits.client]\nconnections_max = 20\n")
+    async with cluster, AsyncExitStack() as stack:
+        for _ in range(20):
+            await (await stack.enter_async_context(cluster.client())).request("ping")
+        report = json.loads((await cluster.cli("doctor", "--json")).stdout)
+    (finding,) = [each for each in report["findings"] if each["check"] == "connections"]
+    assert "connections_max in [limits.client]" in finding["remedy"]
