@@ -50,6 +50,7 @@ TXN_COMPARED_BYTES_MAX: Final = 64 * MIB
 # Locks. One revocation or batch can hand over a thousand, and must not delay a heartbeat.
 LOCK_NAME_BYTES_MAX: Final = 256
 LOCK_VALUE_BYTES_MAX: Final = 1 * KIB  # it is copied into each event of its holder
+LOCK_DELAY_MS: Final = 2_500  # for a holder to stop after a revocation; above the largest margin
 LOCK_HOLDERS_MAX: Final = 256  # of a semaphore; each handover counts them
 LOCK_CONTENDER_BYTES: Final = 128 * KIB  # what its key counts as towards REPLACED_BYTES_MAX
 LOCK_PAGE_ROWS_MAX: Final = 500  # holders and waiters, or names, in one response

@@ -19,7 +19,8 @@ from cluster.cli.stop_signals import until_signal
 from cluster.client import Client
 from cluster.client.locks import Contender, Lock
 from cluster.client.locks.held_lock import HeldLock
-from cluster.errors import LockLost, TremulaError
+from cluster.errors import LockLost, TremulaError, UnknownRequest
+from cluster.limits import LOCK_DELAY_MS
 from pubsub.lease_ids import format_lease_id
 
 _GRACE_SHARE: Final = 0.75  # of the margin, between SIGTERM and SIGKILL after a loss
@@ -143,16 +144,20 @@ async def _hold(cli: Cli, make: Callable[[Client], Lock], command: list[str] | N
         find_program(command[0])
     with dying_from_signals():
         async with cli.client() as client:
-            ending = await _acquire_and_hold(cli, make(client), command)
+            ending = await _acquire_and_hold(cli, client, make(client), command)
         raise ending
 
 
-async def _acquire_and_hold(cli: Cli, lock: Lock, command: list[str] | None) -> typer.Exit:
+async def _acquire_and_hold(
+    cli: Cli, client: Client, lock: Lock, command: list[str] | None
+) -> typer.Exit:
     """Acquire a lock, and hold it while the command runs or until a signal arrives."""
     acquired: list[HeldLock] = []
 
     async def acquire() -> None:
         acquired.append(await lock.acquire())
+        if command:
+            await _wait_for_predecessor(client, acquired[0])
 
     async def announce_and_wait() -> None:
         fields = {"name": held.name, "key": held.key, "token": held.token}
@@ -163,13 +168,24 @@ async def _acquire_and_hold(cli: Cli, lock: Lock, command: list[str] | None) -> 
     ending = typer.Exit() if number is None else Signalled(number)
     for held in acquired:
         try:
-            if command and number is None:
+            if command and number is None and not held.lost:
                 ending = await _run(cli, held, command)
-            elif number is None:
+            elif not command and number is None:
                 await until_signal(announce_and_wait)
         finally:
             await _release(cli, held)
     return ending
+
+
+async def _wait_for_predecessor(client: Client, held: HeldLock) -> None:
+    """Give the command of a holder whose lock was revoked the time to end."""
+    try:
+        delay_ms = await client.request("lock.delay", [held.key])
+    except UnknownRequest:  # a node of release 0.3
+        delay_ms = 0
+    except TremulaError:
+        delay_ms = LOCK_DELAY_MS
+    await trio.sleep(delay_ms / 1000)
 
 
 async def _run(cli: Cli, held: HeldLock, arguments: list[str]) -> typer.Exit:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.leases import table as leases
-from cluster.limits import LOCK_PAGE_ROWS_MAX, LOCK_VALUE_BYTES_MAX
+from cluster.limits import LOCK_DELAY_MS, LOCK_PAGE_ROWS_MAX, LOCK_VALUE_BYTES_MAX
+from cluster.locks.queue import parse_key
 from cluster.protocol import prefix_range
 from cluster.server.context import ReadContext
 
@@ -27,6 +28,17 @@ def get(context: ReadContext, name: str, after: int | None, limit: int | None) -
         if leases.is_alive(machine.connection, lease, machine.elapsed_ms)
     ]
     return [contenders, rows[-1][1] if len(rows) == rows_max else None, machine.revision]
+
+
+def delay(context: ReadContext, key: str) -> int:
+    """`lock.delay` -> the milliseconds that an ousted holder of this lock still has to stop."""
+    machine, parsed = context.machine, parse_key(key)
+    for name, broken_ms in reversed(machine.broken_locks):
+        if (left_ms := broken_ms + LOCK_DELAY_MS - machine.elapsed_ms) <= 0:
+            break
+        if parsed is not None and name == parsed[0]:
+            return left_ms
+    return 0
 
 
 def list_(

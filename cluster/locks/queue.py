@@ -93,6 +93,8 @@ def key_detached(apply: Entry, key: str, reason: str) -> None:
             _emit(apply, LOCK_RELEASED, contender)
         else:
             _emit(apply, LOCK_LOST, contender, reason)
+            if reason != "lease_expired" and contender.kind is not None:  # It may still run.
+                apply.broken_locks.append((contender.name, apply.elapsed_ms))
     _promote(apply, contender.name)
 
 

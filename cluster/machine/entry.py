@@ -37,9 +37,9 @@ class Entry(Apply):
     """
 
     __slots__ = (
-        "alarms", "capture", "changed_contenders", "deferred", "execute", "history", "is_prepaid",
-        "is_result_needed", "operation", "own_leases_only", "payer", "quotas", "rows", "sessions",
-        "term", "vetoes",
+        "alarms", "broken_locks", "capture", "changed_contenders", "deferred", "execute", "history",
+        "is_prepaid", "is_result_needed", "operation", "own_leases_only", "payer", "quotas", "rows",
+        "sessions", "term", "vetoes",
     )  # fmt: skip
 
     def __init__(self, connection: apsw.Connection, run: Run, sessions: Sessions) -> None:
@@ -49,6 +49,8 @@ class Entry(Apply):
         self.rows: dict[str, StoredRow] = {}
         # The tokens of lock contenders whose state has changed. Not replicated; the port drains it.
         self.changed_contenders: deque[int] = deque(maxlen=CHANGED_CONTENDERS_MAX)
+        # The locks last taken from a holder, each with its elapsed time. Not replicated.
+        self.broken_locks: deque[tuple[str, int]] = deque(maxlen=CHANGED_CONTENDERS_MAX)
         self.is_result_needed = True  # the result of the current operation is returned to a client
         self.own_leases_only = False  # the actor of the current operation lacks `leases.manage`
         self.correction = correction_at(connection)

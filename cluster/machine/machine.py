@@ -107,6 +107,7 @@ class Machine:
         self._sessions = Sessions(connection, aliases=self._operators)
         self._apply = Entry(connection, self._run_nested, self._sessions)
         self.changed_contenders = self._apply.changed_contenders
+        self.broken_locks = self._apply.broken_locks
         self.deferred, self.etcd_alarms = self._apply.deferred, self._apply.alarms
         self._apply.job_ended = schedule_state.job_ended
         self._apply.replaced_bytes = partial(replaced_bytes, connection)

@@ -51,6 +51,12 @@ def lock_wait(
     """Wait up to 10 seconds for a contender's state to change. Null means that it has not."""
 
 
+@Request("lock.delay", PAGE, "cluster.locks.queries:delay", "keys.write key", BOUNDED)
+def lock_delay(key: t.LockKey) -> Count:
+    """Return how many milliseconds a new holder should wait, because the lock was revoked from a
+    holder that may still be stopping."""
+
+
 @Request("lock.get", PAGE, "cluster.locks.queries:get", "lock.read()", BOUNDED)
 def lock_get(
     name: str, after: t.AfterToken | None = None, limit: Limit | None = None

@@ -89,6 +89,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "lock.release": ["app/lock/5", True],
     "backup.start": [False],
     "backup.read": [0],
+    "lock.delay": ["app/lock/4"],
     "lock.wait": ["app/lock/4", 1, "waiting", 1],
     "lock.get": ["app/lock", 0, 10],
     "lock.list": ["app/", "app/a", 10],

@@ -67,7 +67,7 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "lease.renew.ids": ([VAULT_LEASE], [2], [2, VAULT_LEASE]),
     **dict.fromkeys(("lease.grant.id", "lease.revoke.id", "lease.get.id"), (VAULT_LEASE, 2)),
     **dict.fromkeys(
-        ("lock.acquire.key", "lock.release.key", "lock.wait.key"),
+        ("lock.acquire.key", "lock.release.key", "lock.wait.key", "lock.delay.key"),
         ("shop/lock/1", "shop/lock/3", "shop/lock/4", "vault/lock/3", "vault/lock/9"),
     ),
     "lock.acquire.ttl_ms": (None, HOUR_MS), "revoke": (True,), "state": ("waiting",),

@@ -118,6 +118,20 @@ def test_a_revoked_lock_ends_descendants_that_resist() -> None:
         Path("server").unlink()
 
 
+@pytest.mark.slow
+def test_the_next_command_starts_after_those_of_a_revoked_holder_have_ended() -> None:
+    """The old script ignores SIGTERM, so it uses its whole grace period."""
+    old = f"{TREE} trap '' TERM; echo $$ >>pids; while :; do sleep 0.05; done"
+    new = "for pid in $(cat pids); do kill -0 $pid 2>/dev/null && echo $pid; done; echo done"
+    with (
+        wrapped(*LOCK, "sh", "-c", old, servers=4),
+        wrapped(*LOCK, "sh", "-c", new, servers=4) as next_,
+    ):
+        until_sync(lambda: len(holders()) == 2)
+        assert run("lease", "revoke", holders()[0]["lease"]).code == 0
+        assert next_.communicate(timeout=TIMEOUT_S)[0] == b"done\n"
+
+
 @pytest.mark.parametrize("victim", ["wrapper", "group", "keeper", "worker"])
 def test_nothing_survives_sigkill(victim: str) -> None:
     """The output ends when all processes have exited."""
