@@ -63,14 +63,19 @@ class ProcessTree:
         """
         members = list(self.members())
         spared: set[int] = set()
+        targets = []
         for process in members:
             if not again and (process[:2] in self._terminated or process.parent in spared):
                 spared.add(process.pid)
                 continue
             self._terminated.add(process[:2])
+            # A stopped process could not react. All continue before any exits, because the kernel
+            # sends SIGHUP to a group that loses its parent while it has a stopped member.
+            send_signal(process.pid, signal.SIGCONT)
             if process.group != reached_group:
-                send_signal(process.pid, signal.SIGTERM)
-            send_signal(process.pid, signal.SIGCONT)  # a stopped process could not react
+                targets.append(process.pid)
+        for pid in targets:
+            send_signal(pid, signal.SIGTERM)
         return bool(members)
 
     def kill(self) -> bool:

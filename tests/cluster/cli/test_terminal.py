@@ -225,7 +225,7 @@ def test_only_listed_modules_bypass_the_filter() -> None:
         "cluster/terminal.py",
         "cluster/cli/output.py",
         "cluster/cli/backup/create.py",  # writes a backup, and refuses a terminal
-        "cluster/cli/foreground.py",  # hands the terminal to a command, and prints nothing to it
+        "cluster/cli/__init__.py",  # replaces only a closed stream, with /dev/null
         "cluster/node/nonblocking_output.py",  # replaces the streams, and puts the filter back
         "cluster/gateway/__main__.py",  # writes to a pipe of its node
     }
