@@ -8,8 +8,9 @@ if they had been written at once. Until then, queries find them through an SQL f
 
 from __future__ import annotations
 
+import weakref
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 import apsw
 
@@ -34,10 +35,11 @@ class DeferredValues:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self.by_revision: dict[int, bytes] = {}  # of their rows, in ascending order
-        connection.create_scalar_function("deferred_value", self._find, 1)
-
-    def _find(self, *arguments: Any) -> bytes | None:
-        return self.by_revision.get(arguments[0])
+        # A cycle through an SQL function is never collected, and would keep the connection open.
+        values = weakref.proxy(self)
+        connection.create_scalar_function(
+            "deferred_value", lambda *arguments: values.by_revision.get(arguments[0]), 1
+        )
 
     def write(self, bytes_max: float = inf) -> None:
         """Add about this many bytes of values to their rows, which must have been flushed."""
