@@ -106,7 +106,7 @@ async def _watch(
     ] = "50ms",  # type: ignore[assignment]
     step_timeout_ms: Annotated[
         int, duration_option("--step-timeout", help="Time limit for a render and for each command.")
-    ] = "5m",  # type: ignore[assignment]
+    ] = "30s",  # type: ignore[assignment]
     failover_ms: Annotated[
         int, duration_option("--failover", help="Switch nodes after this much silence.")
     ] = "500ms",  # type: ignore[assignment]
