@@ -178,7 +178,7 @@ class IncomingWebhooks(ClientsWorkload):
         stored = set()
         for event in events:
             if event.topic == WRITES and str(event.key).startswith("tremula/received/"):
-                stored.add(event.data[0][1:].decode())
+                stored.add(event.data[0][1:].decode(errors="replace"))  # or a body's digest
                 expires_ms = event.data[4]
                 if (
                     expires_ms is None
