@@ -148,7 +148,8 @@ class Receiver:
         waits = self._reply_within_ms is not None and sender.wants_reply(body)
         return _Delivery(
             id=sender.dedup_id(headers, body),
-            key=headers.get("idempotency-key"),
+            # For GitLab it is the delivery's id, and the body of a retry may differ.
+            key=None if incoming.sender == "gitlab" else headers.get("idempotency-key"),
             body=body,
             topic=topic_of(incoming.topic, event, nested=incoming.nested_topics),
             payload=payload,
