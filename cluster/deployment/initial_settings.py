@@ -115,8 +115,6 @@ def initialize(
         return malformed(f"{OPERATION}: expected names, a built-in role, an age and a size")
     token = None
     if token_hash is not None:
-        if apply.version < TOKEN_SINCE:
-            return malformed("admin_token_hash: all initial members must run release 0.4 or newer")
         token = _TOKEN_HASH.fullmatch(token_hash) if isinstance(token_hash, str) else None
         if token is None or TOKEN_NAME in admins:
             return malformed(f"{OPERATION}: expected a token's hash, and no admin {TOKEN_NAME}")

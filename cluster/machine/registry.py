@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Any, Final, NamedTuple
 
+from cluster.deployment.initial_settings import OPERATION as INITIALIZE
+from cluster.deployment.initial_settings import TOKEN_SINCE
 from cluster.leases.table import LEASES_SINCE
 from cluster.limits import INTEGER_MAX, SERIES_CALLS_MAX
 from cluster.machine import first_entries
@@ -92,4 +94,6 @@ def by_version(operations: Mapping[str, Operation]) -> dict[int, dict[str, Opera
         }
         for version in range(VERSION_MIN, VERSION + 1)
     }
+    for version in range(operations[INITIALIZE].since, TOKEN_SINCE):
+        known[version][INITIALIZE] = operations[INITIALIZE]._replace(arguments_max=4)
     return {first_entries.VERSION: first_entries.version_1_operations(before_leases), **known}

@@ -38,7 +38,7 @@ async def initialize_cluster(
             warn_at = float("inf")
             log.warning(
                 "the client port stays closed until this node has the cluster's initial settings:"
-                " it must be a member, and reach a leader",
+                " it must be a member, and reach a leader (of release 0.4, for admin_token_hash)",
                 reason=str(result),
             )
         await trio.sleep(BACKOFF_S)
