@@ -18,51 +18,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from cluster.requests import (
-    access,
-    backups,
-    erasure,
-    etcd,
-    events,
-    groups,
-    handlers,
-    jobs,
-    keys,
-    leases,
-    locks,
-    nodes,
-    schedules,
-    space,
-    vetoes,
-    webhooks,
-)
+from cluster.requests.features import FEATURES
 from cluster.requests.row import Argument, Growth, Kind, Request
 
-__all__ = ["REQUESTS", "Argument", "Growth", "Kind", "Request"]
+__all__ = ["FEATURES", "REQUESTS", "Argument", "Growth", "Kind", "Request"]
 
-FEATURES: Final = {
-    title: [row for row in vars(module).values() if isinstance(row, Request)]
-    for title, module in {
-        "Keys": keys,
-        "Leases": leases,
-        "Locks": locks,
-        "etcd": etcd,
-        "Events": events,
-        "Erasure": erasure,
-        "Consumer groups": groups,
-        "Jobs": jobs,
-        "Schedules": schedules,
-        "Handlers": handlers,
-        "Webhooks": webhooks,
-        "Veto rules": vetoes,
-        "Access control": access,
-        "Disk space": space,
-        "Backups": backups,
-        "Nodes and sessions": nodes,
-    }.items()
-}
-"""The rows, by the title of their feature."""
-REQUESTS: Final = {row.name: row for rows in FEATURES.values() for row in rows}
+REQUESTS: Final = {row.name: row for feature in FEATURES for row in feature.rows}
 _ROWS: Final = REQUESTS.values()
 
 PROPOSED: Final = frozenset(row.name for row in _ROWS if row.kind is Kind.MUTATION)

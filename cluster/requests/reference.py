@@ -59,8 +59,8 @@ _LINK: Final = '<a href="#type-{0}">{0}</a>'
 def render_markdown() -> str:
     """Return a section for each feature with the requests that clients may send, then the types."""
     features = {
-        title: [row for row in rows if row.kind is not Kind.INTERNAL]
-        for title, rows in FEATURES.items()
+        feature.title: [row for row in feature.rows if row.kind is not Kind.INTERNAL]
+        for feature in FEATURES
     }
     hints = [
         hint
