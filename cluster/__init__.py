@@ -2,6 +2,6 @@
 
 from typing import Final
 
-from cluster.version import VERSION
+from tremula.version import VERSION
 
 __version__: Final = VERSION

@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from cluster.cli.quantities import count_of
-from cluster.errors import TremulaError
 from cluster.findings import Finding, Level, format_seconds
 from hooks.configuration.terms import Scope
+from tremula.errors import TremulaError
 
 CLOCK_SKEW_MS_MAX = 2_000
 LAG_ENTRIES_MAX = 10_000

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgpack
 
-from cluster.limits import QUOTA_OVERHEAD_BYTES
 from cluster.nesting import contents
-from cluster.requests import REQUESTS, Growth
+from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
+from tremula.requests import REQUESTS, Growth
 
 SMALL_RESULT_BYTES: Final = 256
 """A job may always complete with a result of this size, which is about that of its own row."""

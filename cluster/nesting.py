@@ -11,8 +11,8 @@ from itertools import starmap
 from typing import Any, Final
 
 from cluster.etcd import items as etcd_items
-from cluster.requests import Request
-from pubsub.consumer_groups.effect_unit import operations_of
+from pubsub.group_state.effect_unit import operations_of
+from tremula.requests import Request
 
 Call = tuple[Any, Any]
 """The name and the arguments of an operation, as the client sent them."""

@@ -1,13 +1,13 @@
 """The limits of the hook service, each with its unit, reason and precedent.
 
-Limits that affect the replicated state are constants, here or in `pubsub.limits`. Limits of one
+Limits that affect the replicated state are constants, here or in `tremula.limits`. Limits of one
 node are configurable fields of `HookLimits`, which checks the relations between them.
 """
 
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from pubsub.limits import (
+from tremula.limits.events import (
     COMPLETIONS_MAX,
     EFFECT_OPERATIONS_MAX,
     ERROR_BYTES_MAX,

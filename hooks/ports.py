@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import apsw
 import trio
 
-from hooks.effects import Effect
-from hooks.system_ports import Log as Log
 from hooks.system_ports import Spawn as Spawn
-from hooks.tracing import Span
-from pubsub.events import Event
+from tremula.effects import Effect
+from tremula.events.event import Event
+from tremula.handlers.context import Log
+from tremula.tasks.tracing import Span
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
@@ -27,29 +27,6 @@ class OnCommand(Protocol):
 
 class Unavailable(Exception):
     """The outcome is unknown: the operation may have been applied, or may still be."""
-
-
-class Origin(NamedTuple):
-    """The cause of a handler's request, which is recorded in the resulting events."""
-
-    handler: str
-    correlation_id: int | str
-    causation_id: int  # the revision of the event being handled
-    hops: int  # the length of the chain of effects and requests that led here
-    traceparent: str | None
-
-
-class Clients(Protocol):
-    """Provides handlers with clients for their own node.
-
-    The `cluster` package defines the types.
-    """
-
-    def of_async(self, origin: Origin) -> Any:
-        """Return an async client for the calling event loop."""
-
-    def of_sync(self, origin: Origin) -> Any:
-        """Return a blocking client for a thread."""
 
 
 class ClientFactory(NamedTuple):

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from hooks.conditions.condition import Condition, ConditionFailed, condition
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import Delivery
-from pubsub.topics import compiled, is_reserved
+from tremula.events.topics import compiled, is_reserved
+from tremula.handlers.delivery import Delivery
 
 
 class Verdict(StrEnum):

@@ -16,12 +16,12 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from pubsub.consumer_groups.event_summaries import SummaryCache
-from pubsub.events import Event, Meta, array_header
+from pubsub.event_summaries import SummaryCache
 from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
-from pubsub.rejection import Rejection
 from pubsub.wall_clock import NO_CORRECTION, Correction
+from tremula.events.event import Event, Meta, array_header
+from tremula.values.rejection import Rejection
 
 Run = Callable[[str, Any], Any]
 JobEnded = Callable[["Apply", int, str | None], None]

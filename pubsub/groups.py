@@ -13,20 +13,7 @@ import apsw
 
 from pubsub import history, log
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import (
-    competing_tables,
-    dead_letter_copies,
-    group_settings,
-    leasing_groups,
-    losses,
-    membership,
-    purging,
-    replays,
-    sleeping,
-)
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.assignment import Partition
+from pubsub.consumer_groups import losses, membership, purging, replays, sleeping
 from pubsub.consumer_groups.checkpoint import checkpoint
 from pubsub.consumer_groups.group_control import (
     hold,
@@ -36,8 +23,6 @@ from pubsub.consumer_groups.group_control import (
     resume,
     skip,
 )
-from pubsub.consumer_groups.group_settings import Settings, protected_floors
-from pubsub.consumer_groups.group_tables import Group, unknown_group
 from pubsub.consumer_groups.membership import (
     expire,
     join,
@@ -47,11 +32,27 @@ from pubsub.consumer_groups.membership import (
     next_rebalance,
     rebalance,
 )
-from pubsub.jobs import tables as job_tables
-from pubsub.limits import DEAD_LETTERS_WRITTEN_MAX, GROUPS_MAX, PARTITIONS_MAX, READ_ROWS_MAX
-from pubsub.rejection import Rejection
+from pubsub.group_state import (
+    competing_tables,
+    dead_letter_copies,
+    group_settings,
+    job_tables,
+    leasing_groups,
+)
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.group_settings import Settings, protected_floors
+from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.retention_rules import compacted
-from pubsub.topics import validate_name, validate_pattern
+from tremula.events.topics import validate_name, validate_pattern
+from tremula.groups.assignment import Partition
+from tremula.limits.events import (
+    DEAD_LETTERS_WRITTEN_MAX,
+    GROUPS_MAX,
+    PARTITIONS_MAX,
+    READ_ROWS_MAX,
+)
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 __all__ = [
     "SCHEMA",

@@ -17,8 +17,8 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import apsw
 import msgpack
 
-from pubsub.events import Event, Meta, array_header, decode, topic_name
-from pubsub.limits import (
+from tremula.events.event import Event, Meta, array_header, decode, topic_name
+from tremula.limits.events import (
     SEGMENT_BYTES_MAX,
     TAIL_BYTES_MAX,
     TAIL_EVENTS_MAX,

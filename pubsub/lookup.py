@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.events import Event, array_header, decode
-from pubsub.limits import LOOKUP_BATCHES_MAX, LOOKUP_BYTES_MAX
+from tremula.events.event import Event, array_header, decode
+from tremula.limits.events import LOOKUP_BATCHES_MAX, LOOKUP_BYTES_MAX
 
 _BATCH_OF: Final = (
     "SELECT first_revision, count, log_index, wall_ms, length(events) FROM event_batches"

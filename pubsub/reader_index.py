@@ -6,9 +6,9 @@ This module must not know what a reader is, or whether an event is published.
 from collections.abc import Hashable, Iterator
 from typing import Generic, TypeVar
 
-from pubsub.limits import TOPIC_MATCHES_CACHED_MAX
 from pubsub.pattern_index import PatternIndex
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
+from tremula.limits.events import TOPIC_MATCHES_CACHED_MAX
 
 R = TypeVar("R", bound=Hashable)
 

@@ -10,7 +10,7 @@ them, and test_released_apply.py those of version 10.
 import re
 from typing import Final
 
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 REWORDED_SINCE: Final = 10
 

@@ -13,17 +13,8 @@ import apsw
 
 from pubsub import log
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups.addressing import ADDRESSED
 from pubsub.consumer_groups.losses import LossCounter
-from pubsub.events import SYSTEM_RETENTION_CAPPED
-from pubsub.limits import (
-    RETENTION_SLICE_BATCHES_MAX,
-    RETENTION_SLICE_BYTES_MAX,
-    RETENTION_SLICE_EVENTS_MAX,
-)
 from pubsub.log import Batch, EventLocation
-from pubsub.rejection import Rejection
 from pubsub.retention_rules import (
     SCHEMA,
     ProtectedGroup,
@@ -43,7 +34,16 @@ from pubsub.retention_rules import (
     store_lagging_groups,
     trimmed_to,
 )
-from pubsub.topics import Pattern
+from tremula.events.addressing import ADDRESSED
+from tremula.events.event import SYSTEM_RETENTION_CAPPED
+from tremula.events.topics import Pattern
+from tremula.limits.events import (
+    RETENTION_SLICE_BATCHES_MAX,
+    RETENTION_SLICE_BYTES_MAX,
+    RETENTION_SLICE_EVENTS_MAX,
+)
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 __all__ = [
     "SCHEMA",

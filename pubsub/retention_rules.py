@@ -16,15 +16,21 @@ import apsw
 import msgpack
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups.addressing import ADDRESSED
-from pubsub.consumer_groups.group_settings import protected_floors
-from pubsub.limits import OVERLAPS_CACHED_MAX, RETENTION_RULES_MAX, RETENTION_TRIMS_MAX
+from pubsub.group_state.group_settings import protected_floors
 from pubsub.log import Compacted
-from pubsub.rejection import Rejection
-from pubsub.topics import compiled, did_you_mean, pattern_covers, patterns_overlap, specificity
-from pubsub.topics import validate_pattern as pattern_problem
 from pubsub.wall_clock import newest_wall_ms
+from tremula.events.addressing import ADDRESSED
+from tremula.events.topics import (
+    compiled,
+    did_you_mean,
+    pattern_covers,
+    patterns_overlap,
+    specificity,
+)
+from tremula.events.topics import validate_pattern as pattern_problem
+from tremula.limits.events import OVERLAPS_CACHED_MAX, RETENTION_RULES_MAX, RETENTION_TRIMS_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 CAP: Final = ""
 """The pattern of the cap on the whole log, which applies to every event."""

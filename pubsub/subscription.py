@@ -9,10 +9,10 @@ revision that it processed.
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from pubsub.events import Event
-from pubsub.limits import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX
 from pubsub.log import Compacted, has_gap
-from pubsub.topics import Pattern
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
+from tremula.limits.events import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX
 
 
 class EventSource(Protocol):

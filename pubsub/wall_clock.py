@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
 
-from pubsub.limits import CLOCK_CORRECTIONS_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import CLOCK_CORRECTIONS_MAX
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS clock_corrections(

@@ -65,8 +65,8 @@ def test_unresolvable_name_clash_is_reported(tmp_path: Path) -> None:
     """If the user's same-named module is imported first, the error names the user's package."""
     (tmp_path / "hooks").mkdir()
     (tmp_path / "hooks" / "__init__.py").touch()
-    (tmp_path / "hooks" / "effects.py").touch()
-    result = run(tmp_path, "import hooks.effects\nfrom tremula import put")
+    (tmp_path / "hooks" / "limits.py").touch()
+    result = run(tmp_path, "import hooks.limits\nfrom tremula.testing import Cluster")
     last = result.stderr.splitlines()[-1]
     assert last.startswith(f"ImportError: {tmp_path}/hooks/__init__.py shadows a Tremula")
 

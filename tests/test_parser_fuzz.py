@@ -23,18 +23,19 @@ from hypothesis import strategies as st
 from cluster.cli import quantities
 from cluster.cli.times import parse_time
 from hooks.configuration.terms import parse_rate
-from hooks.delivery import to_delivery
-from hooks.registry import Refused
+from hooks.crontabs.crontab import read_crontab
+from hooks.crontabs.crontab_handlers import handlers_text, is_handler_of
 from hooks.schedules import timing
-from hooks.schedules.crontab import read_crontab
-from hooks.schedules.crontab_handlers import handlers_text, is_handler_of
 from hooks.schedules.firing import next_times
 from hooks.webhooks import templating
-from pubsub import exact_json, topics
-from pubsub.arguments import is_count
-from pubsub.durations import format_duration, parse_duration, parse_seconds
-from pubsub.limits import INTEGER_MAX
 from tests.hooks.workbench import write_event
+from tremula.events import topics
+from tremula.handlers.delivery import to_delivery
+from tremula.handlers.exceptions import Refused
+from tremula.limits.events import INTEGER_MAX
+from tremula.values import exact_json
+from tremula.values.arguments import is_count
+from tremula.values.durations import format_duration, parse_duration, parse_seconds
 
 EXAMPLES = int(os.environ.get("TREMULA_FUZZ_EXAMPLES", "100"))
 NOW_MS = 1_798_000_000_000

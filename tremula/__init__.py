@@ -11,24 +11,35 @@ from typing import TYPE_CHECKING
 from tremula.shadowing import find
 
 if TYPE_CHECKING:
-    from cluster import errors
-    from cluster.client import Client as TrioClient
-    from cluster.client import ClientOptions, Entry, Event
-    from cluster.client import open_client as open_trio_client
-    from cluster.client.asyncio import AsyncioClient, AsyncioJob
-    from cluster.client.asyncio import open_client as open_asyncio_client
-    from cluster.client.asyncio_coordination import AsyncioHeldLock, AsyncioLease
-    from cluster.client.blocking import BlockingClient as Client
-    from cluster.client.blocking import BlockingJob as Job
-    from cluster.client.blocking import BlockingLease as Lease
-    from cluster.client.blocking import open_client
-    from cluster.client.indexes import Index, Record, UniqueViolation
-    from cluster.client.jobs.handle import Job as TrioJob
-    from cluster.client.leases.lease import Lease as TrioLease
-    from cluster.client.locks.facade import BlockingHeldLock as HeldLock
-    from cluster.client.locks.held_lock import HeldLock as TrioHeldLock
-    from cluster.client.tuples import Subspace, pack, unpack
-    from cluster.errors import (
+    from tremula import effects, errors
+    from tremula.client import Client as TrioClient
+    from tremula.client import ClientOptions, Entry, Event
+    from tremula.client import open_client as open_trio_client
+    from tremula.client.asyncio import AsyncioClient, AsyncioJob
+    from tremula.client.asyncio import open_client as open_asyncio_client
+    from tremula.client.asyncio_coordination import AsyncioHeldLock, AsyncioLease
+    from tremula.client.blocking import BlockingClient as Client
+    from tremula.client.blocking import BlockingJob as Job
+    from tremula.client.blocking import BlockingLease as Lease
+    from tremula.client.blocking import open_client
+    from tremula.client.indexes import Index, Record, UniqueViolation
+    from tremula.client.jobs.handle import Job as TrioJob
+    from tremula.client.leases.lease import Lease as TrioLease
+    from tremula.client.locks.facade import BlockingHeldLock as HeldLock
+    from tremula.client.locks.held_lock import HeldLock as TrioHeldLock
+    from tremula.client.tuples import Subspace, pack, unpack
+    from tremula.effects import (
+        Effect,
+        compare,
+        delete,
+        publish,
+        publish_later,
+        put,
+        respond,
+        submit,
+        txn,
+    )
+    from tremula.errors import (
         ActionFault,
         Closed,
         Compacted,
@@ -66,22 +77,12 @@ if TYPE_CHECKING:
         VersionMismatch,
         Vetoed,
     )
-    from cluster.security.identity import CertificateError
-    from cluster.security.tls import client_context
-    from cluster.version import VERSION as __version__
-    from hooks import effects
-    from hooks.effects import (
-        Effect,
-        compare,
-        delete,
-        publish,
-        publish_later,
-        put,
-        respond,
-        submit,
-        txn,
-    )
-    from hooks.registry import GiveUp, HookContext, Snooze, Veto, hook, job
+    from tremula.handlers.context import HookContext
+    from tremula.handlers.decorators import hook, job
+    from tremula.handlers.exceptions import GiveUp, Snooze, Veto
+    from tremula.net.identity import CertificateError
+    from tremula.net.tls import client_context
+    from tremula.version import VERSION as __version__
 
 __all__ = [
     "ActionFault",
@@ -165,51 +166,51 @@ __all__ = [
     "txn",
     "unpack",
 ]
-_HOMES = {name: f"cluster.errors:{name}" for name in __all__} | {  # errors, unless listed here
-    "AsyncioClient": "cluster.client.asyncio:AsyncioClient",
-    "AsyncioHeldLock": "cluster.client.asyncio_coordination:AsyncioHeldLock",
-    "AsyncioJob": "cluster.client.asyncio:AsyncioJob",
-    "AsyncioLease": "cluster.client.asyncio_coordination:AsyncioLease",
-    "CertificateError": "cluster.security.identity:CertificateError",
-    "Client": "cluster.client.blocking:BlockingClient",
-    "ClientOptions": "cluster.client:ClientOptions",
-    "Effect": "hooks.effects:Effect",
-    "Entry": "cluster.client:Entry",
-    "Event": "cluster.client:Event",
-    "GiveUp": "hooks.registry:GiveUp",
-    "HeldLock": "cluster.client.locks.facade:BlockingHeldLock",
-    "HookContext": "hooks.registry:HookContext",
-    "Index": "cluster.client.indexes:Index",
-    "Job": "cluster.client.blocking:BlockingJob",
-    "Lease": "cluster.client.blocking:BlockingLease",
-    "Record": "cluster.client.indexes:Record",
-    "Snooze": "hooks.registry:Snooze",
-    "Subspace": "cluster.client.tuples:Subspace",
-    "TrioClient": "cluster.client:Client",
-    "UniqueViolation": "cluster.client.indexes:UniqueViolation",
-    "Veto": "hooks.registry:Veto",
-    "TrioHeldLock": "cluster.client.locks.held_lock:HeldLock",
-    "TrioJob": "cluster.client.jobs.handle:Job",
-    "TrioLease": "cluster.client.leases.lease:Lease",
-    "__version__": "cluster.version:VERSION",
-    "client_context": "cluster.security.tls:client_context",
-    "compare": "hooks.effects:compare",
-    "delete": "hooks.effects:delete",
-    "effects": "hooks.effects:",
-    "errors": "cluster.errors:",
-    "hook": "hooks.registry:hook",
-    "job": "hooks.registry:job",
-    "open_asyncio_client": "cluster.client.asyncio:open_client",
-    "open_client": "cluster.client.blocking:open_client",
-    "open_trio_client": "cluster.client:open_client",
-    "pack": "cluster.client.tuples:pack",
-    "publish": "hooks.effects:publish",
-    "publish_later": "hooks.effects:publish_later",
-    "put": "hooks.effects:put",
-    "respond": "hooks.effects:respond",
-    "submit": "hooks.effects:submit",
-    "txn": "hooks.effects:txn",
-    "unpack": "cluster.client.tuples:unpack",
+_HOMES = {name: f"tremula.errors:{name}" for name in __all__} | {  # errors, unless listed here
+    "AsyncioClient": "tremula.client.asyncio:AsyncioClient",
+    "AsyncioHeldLock": "tremula.client.asyncio_coordination:AsyncioHeldLock",
+    "AsyncioJob": "tremula.client.asyncio:AsyncioJob",
+    "AsyncioLease": "tremula.client.asyncio_coordination:AsyncioLease",
+    "CertificateError": "tremula.net.identity:CertificateError",
+    "Client": "tremula.client.blocking:BlockingClient",
+    "ClientOptions": "tremula.client:ClientOptions",
+    "Effect": "tremula.effects:Effect",
+    "Entry": "tremula.client:Entry",
+    "Event": "tremula.client:Event",
+    "GiveUp": "tremula.handlers.exceptions:GiveUp",
+    "HeldLock": "tremula.client.locks.facade:BlockingHeldLock",
+    "HookContext": "tremula.handlers.context:HookContext",
+    "Index": "tremula.client.indexes:Index",
+    "Job": "tremula.client.blocking:BlockingJob",
+    "Lease": "tremula.client.blocking:BlockingLease",
+    "Record": "tremula.client.indexes:Record",
+    "Snooze": "tremula.handlers.exceptions:Snooze",
+    "Subspace": "tremula.client.tuples:Subspace",
+    "TrioClient": "tremula.client:Client",
+    "UniqueViolation": "tremula.client.indexes:UniqueViolation",
+    "Veto": "tremula.handlers.exceptions:Veto",
+    "TrioHeldLock": "tremula.client.locks.held_lock:HeldLock",
+    "TrioJob": "tremula.client.jobs.handle:Job",
+    "TrioLease": "tremula.client.leases.lease:Lease",
+    "__version__": "tremula.version:VERSION",
+    "client_context": "tremula.net.tls:client_context",
+    "compare": "tremula.effects:compare",
+    "delete": "tremula.effects:delete",
+    "effects": "tremula.effects:",
+    "errors": "tremula.errors:",
+    "hook": "tremula.handlers.decorators:hook",
+    "job": "tremula.handlers.decorators:job",
+    "open_asyncio_client": "tremula.client.asyncio:open_client",
+    "open_client": "tremula.client.blocking:open_client",
+    "open_trio_client": "tremula.client:open_client",
+    "pack": "tremula.client.tuples:pack",
+    "publish": "tremula.effects:publish",
+    "publish_later": "tremula.effects:publish_later",
+    "put": "tremula.effects:put",
+    "respond": "tremula.effects:respond",
+    "submit": "tremula.effects:submit",
+    "txn": "tremula.effects:txn",
+    "unpack": "tremula.client.tuples:unpack",
 }
 
 

@@ -1,11 +1,325 @@
-"""Effects that handlers return, for `from tremula.effects import ...`."""
+"""Effects: writes as values, to be committed together.
 
-import sys
-from typing import TYPE_CHECKING
+    return [put("seen/" + event.key, b"1"), publish("orders.seen", b"...")]  # a handler
+    delivery.ack([put("seen/" + event.key, b"1")])                           # a consumer
+    client.txn([compare("lock", "exists", "=", False)], [put("lock", b"me")])
 
-from tremula.shadowing import find
+The effects of a handler or consumer are committed with the event's completion: in order, atomically
+and exactly once. If one is rejected (for a wrong expected revision or a reserved topic, say), none
+is applied and the event becomes a dead letter with the reason.
+"""
 
-if TYPE_CHECKING:
-    from hooks.effects import *  # noqa: F403
-else:
-    sys.modules[__name__] = find("hooks.effects:")
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, SupportsIndex, Unpack
+
+from tremula.groups.steps import operation_steps
+from tremula.limits.events import INTEGER_MAX
+from tremula.values.durations import in_ms
+from tremula.values.lease_ids import parse_lease_id
+
+if TYPE_CHECKING:  # every client imports this module
+    from tremula.events.event import Event
+    from tremula.jobs.options import JobOptions
+
+REPLY_MS: Final = 60_000
+"""The default time within which a request can be answered."""
+Operation = list[object]  # `[name, argument, ...]`, an item of a batch or transaction
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """One replicated operation, with the name and arguments that the state machine expects."""
+
+    name: str
+    arguments: tuple[object, ...]
+
+    def __iter__(self) -> Iterator[Any]:
+        """Iterate over the name and the argument list, like a hand-written effect."""
+        return iter(self.to_wire())
+
+    def to_wire(self) -> Operation:
+        return [self.name, list(self.arguments)]
+
+    @property
+    def steps(self) -> int:
+        """The estimated work of applying it."""
+        return operation_steps(self.name, self.arguments)
+
+    @property
+    def size_bytes(self) -> int:
+        return 16 + _size(self.arguments)
+
+
+def put(
+    key: str,
+    value: bytes | str,
+    *,
+    ttl: str | None = None,
+    ttl_ms: int | None = None,
+    expected_revision: int | None = None,
+    lease: SupportsIndex | str | None = None,
+) -> Effect:
+    """Write a key, optionally with a `ttl` like "1h". A string value is stored as UTF-8.
+
+    `expected_revision=0` requires that the key does not exist. With a `lease` (or its id, as an
+    integer or in hexadecimal) instead of a `ttl`, the key is deleted when the lease ends.
+    """
+    arguments = (
+        _text("key", key),
+        _value(value),
+        _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1),
+        _number("expected_revision", expected_revision, 0),
+    )
+    # Nodes of older releases reject a fifth argument, even if it is null.
+    return Effect("put", arguments if lease is None else (*arguments, lease_id(lease)))
+
+
+def lease_id(lease: SupportsIndex | str) -> int:
+    """Return the id of a lease in any of its forms. Raises TypeError or ValueError."""
+    if isinstance(lease, str):
+        return parse_lease_id(lease)
+    is_object = isinstance(lease, SupportsIndex) and not isinstance(lease, int)
+    number = _number("lease", lease.__index__() if is_object else lease, 1)
+    if number is None:
+        raise TypeError("lease: expected a lease or its id, got None")
+    return number
+
+
+def delete(key: str, *, expected_revision: int | None = None) -> Effect:
+    """Delete a key. A missing key is not an error unless there is an expected revision."""
+    revision = _number("expected_revision", expected_revision, 0)
+    return Effect("delete", (_text("key", key), revision))
+
+
+def publish(
+    topic: str,
+    payload: object,
+    *,
+    key: str | None = None,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+    message_id: str | None = None,
+    expected_last_revision: int | None = None,
+    schema_version: str | None = None,
+) -> Effect:
+    """Publish to a user topic. Events with the same key stay in order.
+
+    A payload of bytes is stored unchanged, a string as UTF-8, and any other as JSON.
+
+    Effects are applied exactly once, so `message_id` is only needed if other publishers send the
+    same message.
+    """
+    arguments = _event(topic, payload, key, content_type, headers)
+    options = _options(message_id, expected_last_revision, schema_version)
+    return Effect("publish", arguments if options is None else (*arguments, options))
+
+
+def publish_later(
+    topic: str,
+    payload: object,
+    *,
+    delay: str | None = None,
+    delay_ms: int | None = None,
+    key: str | None = None,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+    schema_version: str | None = None,
+) -> Effect:
+    """Publish to a user topic when a `delay` like "10m" has passed since the effect was applied."""
+    arguments = _event(topic, payload, key, content_type, headers)
+    wait_ms = _number("delay_ms", in_ms("delay", delay, delay_ms), 0)
+    if wait_ms is None:
+        raise TypeError("publish_later: expected a delay")
+    return Effect("publish_later", (*arguments, _options(None, None, schema_version), wait_ms))
+
+
+def submit(
+    queue: str,
+    name: str,
+    payload: object = None,
+    *,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+    **options: Unpack[JobOptions],
+) -> Effect:
+    """Submit a job: `submit("mail", "send", {"to": "ann"}, delay="10m")`.
+
+    A payload of bytes is stored unchanged, and any other as JSON.
+    """
+    from tremula.jobs import options as job_options
+
+    _text("queue", queue)
+    _text("name", name)
+    data, content_type = job_options.encode_payload(payload, content_type)
+    submit_options = job_options.parse_job_options(options, name, data)
+    return Effect(
+        "job.submit", (queue, name, data, content_type, _headers(headers), submit_options)
+    )
+
+
+def emit(
+    topic: str,
+    payload: object,
+    *,
+    reply_within: str | None = None,
+    reply_within_ms: int | None = None,
+    key: str | None = None,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+    message_id: str | None = None,
+    schema_version: str | None = None,
+) -> Effect:
+    """Publish a request that can be answered within a time like "1h" (default: one minute)."""
+    within_ms = _number("reply_within", in_ms("reply_within", reply_within, reply_within_ms), 1)
+    event = _event(topic, payload, key, content_type, headers)
+    options = _options(message_id, None, schema_version)
+    return Effect("emit", (*event, options, REPLY_MS if within_ms is None else within_ms))
+
+
+def respond(
+    request: int | Event,
+    payload: object,
+    *,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+) -> Effect:
+    """Reply to a request, given as an event or its id: `respond(event, "1.20")`.
+
+    A second or late reply is ignored.
+    """
+    request_id = getattr(request, "revision", request)
+    content = *_content(payload, content_type), _headers(headers)
+    return Effect("respond", (_number("request", request_id, 0), *content))
+
+
+def get(key: str) -> Effect:
+    """Read a key within a transaction. On its own this does nothing."""
+    return Effect("get", (_text("key", key),))
+
+
+def compare(key: str, field: str, operator: str, operand: bytes | str | int | bool) -> Operation:
+    """Build a condition for `txn` on value, version, create_revision, mod_revision or exists.
+
+    `compare(name, "lock", "=", token)` is true while that fencing token holds the lock.
+    """
+    if isinstance(operand, bytes | bytearray | memoryview | str):
+        plain: object = _value(operand)
+    else:
+        plain = operand if isinstance(operand, bool) else _number("operand", operand, 0)
+    return [_text("key", key), _text("field", field), _text("operator", operator), plain]
+
+
+def txn(
+    compares: Iterable[Sequence[object]],
+    then: Iterable[Effect | Sequence[object]] = (),
+    otherwise: Iterable[Effect | Sequence[object]] = (),
+) -> Effect:
+    """Apply `then` if every condition holds, else `otherwise`; either is a success."""
+    return Effect("txn", ([list(each) for each in compares], items(then), items(otherwise)))
+
+
+def items(effects: Iterable[Effect | Sequence[object]]) -> list[Operation]:
+    """Convert effects to the items of a batch or transaction. Hand-written items are kept."""
+    return [
+        [each.name, *each.arguments] if isinstance(each, Effect) else list(each)
+        for each in as_list(effects)
+    ]
+
+
+def as_list(effects: Iterable[Any]) -> Iterable[Any]:
+    """Wrap a single effect in a list. Type checkers accept one as an iterable, so users pass it."""
+    return [effects] if isinstance(effects, Effect) else effects
+
+
+def are_effects(returned: object) -> bool:
+    """Return whether a handler's result is None, an effect, or a list of effects."""
+    some = returned if isinstance(returned, list | tuple) else [returned]
+    return returned is None or all(isinstance(each, Effect) for each in some)
+
+
+def _event(
+    topic: object,
+    payload: object,
+    key: object,
+    content_type: object,
+    headers: dict[str, str] | None,
+) -> tuple[object, ...]:
+    """Validate an event's fields and return them in the order of `publish`."""
+    return (
+        _text("topic", topic),
+        None if key is None else _text("key", key),
+        *_content(payload, content_type),
+        _headers(headers),
+    )
+
+
+def _content(payload: object, content_type: object) -> tuple[bytes, str | None]:
+    """Encode the payload of an event or reply, and return it with its content type."""
+    media_type = None if content_type is None else _text("content_type", content_type)
+    if isinstance(payload, bytes):
+        return payload, media_type
+    if isinstance(payload, str):
+        return payload.encode(), media_type
+    from tremula.jobs.options import encode_payload
+
+    return encode_payload(payload, media_type)
+
+
+def _headers(headers: dict[str, str] | None) -> dict[str, str] | None:
+    if headers is None:
+        return None
+    return {_text("header", name): _text("header", text) for name, text in headers.items()}
+
+
+def _options(
+    message_id: object, expected_last_revision: object, schema_version: object
+) -> dict[str, object] | None:
+    options = {
+        "message_id": None if message_id is None else _text("message_id", message_id),
+        "expected_last_revision": _number("expected_last_revision", expected_last_revision, 0),
+        "schema_version": None
+        if schema_version is None
+        else _text("schema_version", schema_version),
+    }
+    return {name: value for name, value in options.items() if value is not None} or None
+
+
+def _text(name: str, value: object) -> str:
+    if not isinstance(value, str):
+        raise TypeError(f"{name}: expected a string, got {type(value).__name__}")
+    value.encode()  # a lone surrogate raises here, in the handler that produced it
+    return value
+
+
+def _number(name: str, value: object, minimum: int) -> int | None:
+    if value is None:
+        return None
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise TypeError(f"{name}: expected an integer, got {type(value).__name__}")
+    if not minimum <= value <= INTEGER_MAX:
+        raise ValueError(f"{name}: {value} is not between {minimum} and {INTEGER_MAX}")
+    return value
+
+
+def _value(value: object) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    hint = ": encode it with json.dumps" if isinstance(value, dict | list | int | float) else ""
+    raise TypeError(f"expected bytes or a string, got {type(value).__name__}{hint}")
+
+
+def _size(value: object) -> int:
+    if isinstance(value, bytes):
+        return len(value) + 5
+    if isinstance(value, str):
+        return 4 * len(value) + 5
+    if isinstance(value, list | tuple):
+        return 5 + sum(_size(item) for item in value)
+    if isinstance(value, dict):
+        return 5 + sum(_size(name) + _size(item) for name, item in value.items())
+    return 9

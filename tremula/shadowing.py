@@ -5,8 +5,7 @@ Python imports only one module per name. Whichever comes first keeps the name, a
 extended so that the submodules of both are found. The user's module runs only when one of its
 attributes is needed, because it may be a script.
 
-This module must work before any of our other packages is imported, so it imports none of them. It
-is the only part of `tremula` that they may import.
+This module must work before any of our other packages is imported, so it imports none of them.
 """
 
 import sys
@@ -19,8 +18,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-_PACKAGES: Final = ("cluster", "hooks", "pubsub", "simulation")
 _ROOT: Final = Path(__file__).parents[1]
+_PACKAGES: Final = [
+    name for name in ("cluster", "hooks", "pubsub", "simulation") if (_ROOT / name).is_dir()
+]  # `tremula-client` has none of them
 _user_modules: Final[dict[str, ModuleType]] = {}  # by package name; they may not have run yet
 
 

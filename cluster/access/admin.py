@@ -11,11 +11,11 @@ from cluster.access import quota_table, secrets, token_listing
 from cluster.access import state as access_state
 from cluster.access.grants import parse
 from cluster.access.tickets import TICKET_MS_DEFAULT, TICKET_MS_MAX
-from cluster.callback_result import await_callback
-from cluster.errors import Malformed, Rejected, TremulaError
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_pattern
 from pubsub.wall_clock import correction_at
+from tremula.errors import Malformed, Rejected, TremulaError
+from tremula.events.topics import validate_pattern
+from tremula.tasks.callback_result import await_callback
+from tremula.values.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

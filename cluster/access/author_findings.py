@@ -12,8 +12,8 @@ import apsw
 
 from cluster.access import state as access_state
 from cluster.findings import Finding
-from hooks.replicated import authors
-from hooks.replicated.authors import Authorship
+from hooks import authors
+from hooks.authors import Authorship
 
 NAMES_LISTED_MAX: Final = 100
 """The most schedules or webhooks that one finding names."""

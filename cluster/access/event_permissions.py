@@ -13,12 +13,12 @@ from typing import Any, Final, NamedTuple
 
 from cluster.access.grants import ALL_NAMES, ALL_TOPICS, Need
 from hooks.configuration.terms import ExecutionMode
-from hooks.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from hooks.jobs.submission import EVENT_TYPE, delivery_of
 from hooks.vetoes.rule import Operation
 from hooks.webhooks.failure_state import FAILED_FOR_LONG
-from pubsub.events import Event
-from pubsub.topics import pattern_covers, patterns_overlap
+from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import Event
+from tremula.events.topics import pattern_covers, patterns_overlap
 
 Needs = Iterable[Need]
 Keys = tuple[str, str | None]

@@ -16,7 +16,7 @@ import apsw
 import msgpack
 
 from cluster.access import preconditions
-from cluster.limits import TOKENS_MAX
+from tremula.limits.keys import TOKENS_MAX
 
 FINGERPRINTS_SINCE: Final = 10
 """The entry version from which operations carry a fingerprint."""

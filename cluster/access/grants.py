@@ -19,10 +19,10 @@ from functools import cached_property, lru_cache
 from itertools import chain
 from typing import Final, NamedTuple
 
-from cluster.errors import Malformed
-from cluster.protocol import prefix_range
-from hooks.webhooks import owners
-from pubsub.topics import did_you_mean, pattern_covers, validate_pattern
+from hooks.replicated import owners
+from tremula.errors import Malformed
+from tremula.events.topics import did_you_mean, pattern_covers, validate_pattern
+from tremula.protocol import prefix_range
 
 ADMIN: Final = "admin"
 """The grant that allows everything, including token management."""

@@ -22,19 +22,20 @@ from cluster.access.event_permissions import (
 )
 from cluster.access.grants import ALL_NAMES, Need, concealed
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
-from hooks.events.catalogue import TRIGGERED
 from hooks.replicated import handler_groups
-from pubsub.arguments import is_count
-from pubsub.consumer_groups import dead_letter_copies, group_settings, membership
-from pubsub.consumer_groups.addressing import recipient, resolve
-from pubsub.consumer_groups.competing_tables import unpack_events
-from pubsub.consumer_groups.group_tables import Group, load_group
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.jobs.tables import event_of, is_queue
-from pubsub.limits import CHECKPOINT_EFFECTS_MAX, READ_ROWS_MAX
+from pubsub.consumer_groups import membership
+from pubsub.group_state import dead_letter_copies, group_settings
+from pubsub.group_state.competing_tables import unpack_events
+from pubsub.group_state.group_tables import Group, load_group
+from pubsub.group_state.job_tables import event_of, is_queue
 from pubsub.log import last_revision
 from pubsub.lookup import EventLookup
-from pubsub.topics import compiled
+from tremula.events.addressing import recipient, resolve
+from tremula.events.catalogue import TRIGGERED
+from tremula.events.topics import compiled
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, READ_ROWS_MAX
+from tremula.values.arguments import is_count
 
 HTTP_SESSION_MS: Final = 600_000
 """The session TTL of a worker that fetches over HTTP (cluster/gateway/workers.py)."""

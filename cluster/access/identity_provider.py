@@ -19,10 +19,10 @@ from cluster.access.jwt_tokens import (
     UnverifiedToken,
     quote,
 )
-from cluster.errors import Unreachable
 from cluster.findings import Finding, Level, format_seconds
 from cluster.logs import NodeLog
 from cluster.node.counters import RateLimitedCounters
+from tremula.errors import Unreachable
 
 if TYPE_CHECKING:
     from cluster.config.models import JwtSection

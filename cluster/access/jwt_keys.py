@@ -21,9 +21,9 @@ from cryptography.x509 import load_pem_x509_certificate
 from cluster.access.jwt_tokens import JwtRefused, PublicKey, Reason, UnknownKey, quote
 from cluster.blocking import in_thread
 from cluster.logs import NodeLog
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Forbidden, NotSent, Sender
-from pubsub.encoding import decode
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import Forbidden, NotSent, Sender
+from tremula.values.encoding import decode
 
 if TYPE_CHECKING:
     from cluster.config.models import JwtSection

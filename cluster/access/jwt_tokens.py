@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import jwt
 
-from pubsub.encoding import shorten
-from pubsub.limits import INTEGER_MAX
+from tremula.limits.events import INTEGER_MAX
+from tremula.values.encoding import shorten
 
 if TYPE_CHECKING:
     from cluster.config.models import JwtSection

@@ -1,6 +1,6 @@
 """The grants with which an owner (a tenant) may send a request about its own webhooks.
 
-The column `for_owner` of cluster/requests/ names a rule in this file. It applies only to a caller
+The column `for_owner` of tremula/requests/ names a rule in this file. It applies only to a caller
 that lacks the request's usual permission. A request about any other webhook is refused for that
 permission, whether or not the webhook exists.
 """
@@ -15,16 +15,15 @@ import apsw
 from cluster.access.event_permissions import Needs, needs_for_pattern
 from cluster.access.grants import ADMIN, ALL_TOPICS, Grant, Need
 from cluster.access.group_permissions import needs_for_dead_letter, needs_for_handler
-from cluster.errors import Malformed
-from cluster.requests import Request
 from hooks.configuration.definition import GROUP_PREFIX
-from hooks.replicated import registrations
+from hooks.configuration.stored_webhook_settings import FILE
+from hooks.configuration.webhook_settings import TOKEN
+from hooks.replicated import owners, registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
-from hooks.webhooks.settings import TOKEN
-from hooks.webhooks.stored_settings import FILE
-from pubsub.topics import validate_pattern
+from tremula.errors import Malformed
+from tremula.events.topics import validate_pattern
+from tremula.requests import Request
 
 READ: Final = "webhooks.read"
 MANAGE: Final = "webhooks.manage"

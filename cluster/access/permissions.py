@@ -1,6 +1,6 @@
 """The permissions that a request requires, including those of every branch of a transaction.
 
-The `permission` column in cluster/requests/ defines them as an action, an action plus the argument
+The `permission` column in tremula/requests/ defines them as an action, an action plus the argument
 that holds its scope, or a function in this file. The `also` column names a second function for the
 state behind a name: a group's dead letters, a schedule's effects, or the queue that a job was moved
 to.
@@ -25,25 +25,25 @@ from cluster.access.event_permissions import (
     needs_for_submitter,
 )
 from cluster.access.grants import ADMIN, ALL_NAMES, ALL_TOPICS, Grant, Need, concealed
-from cluster.errors import LimitExceeded, Malformed, Overloaded
 from cluster.etcd import permissions as etcd_permissions
-from cluster.limits import LEASE_RENEW_IDS_MAX
 from cluster.locks.queue import parse_key
-from cluster.protocol import REQUEST_TEXT_MAX, prefix_range
-from cluster.requests import REQUESTS, Request
+from hooks.configuration.vetoes import parse_veto
 from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import registrations
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
-from hooks.vetoes.config import parse_veto
 from hooks.vetoes.rule import Operation, Rule
-from pubsub.arguments import is_count
-from pubsub.consumer_groups.effect_unit import operations_of
-from pubsub.events import JOB_CANCELLING, SYSTEM_TOPICS
-from pubsub.jobs import tables
-from pubsub.limits import RENEWED_MEMBERS_MAX
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.effect_unit import operations_of
 from pubsub.log import last_revision
 from pubsub.publishing import replies
+from tremula.errors import LimitExceeded, Malformed, Overloaded
+from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
+from tremula.limits.events import RENEWED_MEMBERS_MAX
+from tremula.limits.keys import LEASE_RENEW_IDS_MAX
+from tremula.protocol import REQUEST_TEXT_MAX, prefix_range
+from tremula.requests import REQUESTS, Request
+from tremula.values.arguments import is_count
 
 Args = list[Any]
 NeedsFunction = Callable[[Args, apsw.Connection], Needs]

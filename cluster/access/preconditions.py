@@ -18,14 +18,13 @@ from typing import Any, Final
 import apsw
 
 from cluster.leases import table as lease_table
-from hooks.replicated import handler_groups
+from hooks.replicated import handler_groups, owners
 from hooks.schedules import state as schedule_state
-from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
 from pubsub.consumer_groups import membership
-from pubsub.consumer_groups.group_tables import Group, load_group
-from pubsub.jobs import tables as job_tables
-from pubsub.topics import compiled
+from pubsub.group_state import job_tables
+from pubsub.group_state.group_tables import Group, load_group
+from tremula.events.topics import compiled
 
 Target = tuple[str, list[Any]]
 """The name and the arguments of a view."""

@@ -7,8 +7,8 @@ from typing import Any, Final
 from cluster.access import former_tokens, quota_table
 from cluster.access import state as access_state
 from cluster.machine.entry import Entry
-from pubsub.arguments import is_count, malformed
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 QUOTAS_SINCE: Final = 10
 _RESERVED: Final = ("token:", "jwt:", "hooks@", "operator@")

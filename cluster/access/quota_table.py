@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from cluster.errors import QuotaExceeded
-from pubsub.rejection import Rejection
+from tremula.errors import QuotaExceeded
+from tremula.values.rejection import Rejection
 
 DAY_MS: Final = 86_400_000
 

@@ -16,8 +16,8 @@ from cluster.etcd.items import applied_items
 from cluster.growth import added_bytes
 from cluster.machine.entry import Entry
 from cluster.machine.registry import Operation
-from cluster.requests import REQUESTS
-from pubsub.rejection import Rejection
+from tremula.requests import REQUESTS
+from tremula.values.rejection import Rejection
 
 _ATOMIC: Final = ("items", "branches", "events", "etcd")
 

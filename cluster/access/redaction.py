@@ -1,6 +1,6 @@
 """Remove from a response the data that the caller's grants do not cover.
 
-The column `redact` of cluster/requests/ names a function of this file. Names, settings and
+The column `redact` of tremula/requests/ names a function of this file. Names, settings and
 counters stay. Keys, values, payloads and error texts are replaced by `REDACTED`.
 """
 
@@ -30,22 +30,21 @@ from cluster.access.grants import Grant, Need, first_missing
 from cluster.access.lease_permissions import writable_prefixes
 from cluster.access.owner_permissions import READ
 from cluster.access.permissions import needs_for_effects
-from cluster.errors import DefiniteError, Rejected, TremulaError
 from cluster.etcd.permissions import needs_for_stored_data
 from cluster.findings import QuotingDetail
-from cluster.protocol import prefix_range
-from cluster.requests import Request
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.jobs.submission import EVENT_TYPE
-from hooks.replicated import registrations
+from hooks.replicated import owners, registrations
 from hooks.vetoes.state import VETOED, ActiveRules
-from hooks.webhooks import owners
 from pubsub import log
-from pubsub.consumer_groups.packed_events import PackedEvents
-from pubsub.events import Event
-from pubsub.jobs import tables
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.rejection import Rejection, split_hint
+from pubsub.group_state import job_tables as tables
+from tremula.errors import DefiniteError, Rejected, TremulaError
+from tremula.events.event import Event
+from tremula.events.packed_events import PackedEvents
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.protocol import prefix_range
+from tremula.requests import Request
+from tremula.values.rejection import Rejection, split_hint
 
 REDACTED: Final = "[redacted]"
 EFFECTS_CHECKED_BYTES_MAX: Final = 128 * 1024

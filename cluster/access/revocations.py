@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.limits import ACTOR_BYTES_MAX, REVOCATIONS_MAX
 from pubsub.apply import Apply
-from pubsub.arguments import malformed
-from pubsub.events import expand_meta
-from pubsub.rejection import Rejection
+from tremula.events.event import expand_meta
+from tremula.limits.keys import ACTOR_BYTES_MAX, REVOCATIONS_MAX
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS access_revocations(

@@ -20,8 +20,11 @@ import apsw
 import msgpack
 
 from cluster.access.grants import ADMIN, Grant, parse, union
-from cluster.errors import Malformed
-from cluster.limits import (
+from pubsub.apply import Apply
+from tremula.errors import Malformed
+from tremula.events.event import expand_meta
+from tremula.events.topics import did_you_mean, validate_name
+from tremula.limits.keys import (
     GRANTS_BYTES_MAX,
     GRANTS_MAX,
     ROLES_MAX,
@@ -30,11 +33,8 @@ from cluster.limits import (
     TOKENS_MAX,
     TTL_MS_MAX,
 )
-from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.events import expand_meta
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean, validate_name
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS access_state(

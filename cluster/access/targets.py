@@ -13,10 +13,10 @@ from cluster.access.grants import Grant
 from cluster.access.lease_permissions import writable_prefixes
 from cluster.access.preconditions import Target
 from cluster.nesting import contents
-from cluster.requests import REQUESTS
-from pubsub.arguments import is_count
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.limits import READ_ROWS_MAX
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import READ_ROWS_MAX
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count
 
 Args = list[Any]
 _Rule = Callable[[Args, Iterable[Grant]], list[Target]]

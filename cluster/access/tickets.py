@@ -13,13 +13,13 @@ import apsw
 
 from cluster.access import secrets
 from cluster.access.grants import Need
-from cluster.errors import Malformed
-from cluster.requests import Request
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.events import expand_meta
-from pubsub.rejection import Rejection
-from pubsub.topics import pattern_covers, validate_pattern
+from tremula.errors import Malformed
+from tremula.events.event import expand_meta
+from tremula.events.topics import pattern_covers, validate_pattern
+from tremula.requests import Request
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 TICKET_MS_DEFAULT: Final = 600_000
 TICKET_MS_MAX: Final = 3_600_000

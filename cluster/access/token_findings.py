@@ -13,11 +13,11 @@ import apsw
 
 from cluster.access import state as access_state
 from cluster.access.author_findings import FINDINGS_MAX, orphan_findings
-from cluster.errors import Overloaded
 from cluster.findings import Finding, format_seconds
 from cluster.machine.machine import Machine
 from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
+from tremula.errors import Overloaded
 
 SOON_MS = 7 * 86_400_000
 SOON_SHARE = 10

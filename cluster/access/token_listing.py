@@ -7,9 +7,9 @@ from typing import Any
 import apsw
 
 from cluster.access.state import Row, find, scan, unknown_token
-from pubsub.limits import READ_BYTES_MAX, READ_ROWS_MAX
-from pubsub.rejection import Rejection
 from pubsub.wall_clock import correction_at
+from tremula.limits.events import READ_BYTES_MAX, READ_ROWS_MAX
+from tremula.values.rejection import Rejection
 
 
 def page(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.backup.capture import catch_up
-from cluster.errors import Malformed
 from cluster.server.caller import Caller
+from tremula.errors import Malformed
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from cluster.private_files import open_private
-from pubsub.encoding import NotText, decode
+from tremula.values.encoding import NotText, decode
 
 if sys.version_info >= (3, 14):
     from compression import zstd

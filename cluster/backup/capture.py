@@ -18,14 +18,14 @@ import trio
 from cluster.backup.archive import CHUNK_BYTES, Manifest, new_compressor
 from cluster.backup.node import BackupNode
 from cluster.backup.throttle import Stopped, Throttle
-from cluster.callback_result import await_callback
-from cluster.errors import Overloaded, Rejected, TremulaError
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState
 from cluster.raft.log import StorageFailed
 from cluster.storage.storage import Snapshot
-from cluster.version import VERSION
-from pubsub.sizes import format_size
+from tremula.errors import Overloaded, Rejected, TremulaError
+from tremula.tasks.callback_result import await_callback
+from tremula.values.sizes import format_size
+from tremula.version import VERSION
 
 WAL_BYTES_THROTTLED_MAX: Final = 256 << 20
 """The write-ahead file and the Raft log grow during the copy. From this size on, finishing the copy

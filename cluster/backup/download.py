@@ -15,8 +15,8 @@ from cluster.backup.archive import Manifest
 from cluster.backup.capture import WATCH_INTERVAL_S, Capture
 from cluster.backup.node import BackupNode
 from cluster.backup.records import BackupRecords
-from cluster.errors import Malformed, TremulaError
 from cluster.server.caller import Caller
+from tremula.errors import Malformed, TremulaError
 
 CHUNKS_AHEAD: Final = 4
 READ_WAIT_S: Final = 0.25

@@ -18,9 +18,9 @@ from cluster.backup.capture import Capture, catch_up
 from cluster.backup.node import BackupNode
 from cluster.backup.records import NEWEST, SCHEDULED, BackupRecords
 from cluster.config.backup import BackupSection
-from cluster.errors import TremulaError
 from cluster.private_files import make_private_directory
 from pubsub import history
+from tremula.errors import TremulaError
 
 POLL_INTERVAL_S: Final = 1.0
 BACKOFF_S_MAX: Final = 900.0  # each failed attempt may have copied the whole state

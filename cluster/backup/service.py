@@ -12,10 +12,10 @@ from cluster.backup.download import Download
 from cluster.backup.node import BackupNode
 from cluster.backup.records import NEWEST, BackupRecords
 from cluster.backup.schedule import BackupSchedule
-from cluster.errors import Overloaded, Rejected
 from cluster.findings import Finding
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.server.caller import Caller
+from tremula.errors import Overloaded, Rejected
 
 BACKUP_DOWNLOADS_MAX: Final = 2
 

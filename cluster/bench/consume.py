@@ -16,8 +16,8 @@ import trio
 
 from cluster.bench.run import OpenClient, Result
 from cluster.bench.workload import CONSUMED, Plan, Requests
-from cluster.client import Client
-from cluster.client.consumer import Consumer
+from tremula.client import Client
+from tremula.client.consumer import Consumer
 
 DELETE_TIMEOUT_S = 5.0
 IN_FLIGHT = 2_000

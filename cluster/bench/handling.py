@@ -29,8 +29,8 @@ from cluster.bench.latency import Latencies
 from cluster.bench.receiver import receive
 from cluster.bench.run import Meter, OpenClient, Result
 from cluster.bench.workload import CONSUMED_KEYS, RATE_DEFAULT, SEND, SENT, Plan, Requests
-from cluster.client import Client
-from cluster.errors import TremulaError
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 IDLE_TIMEOUT_S: Final = 30.0
 """The timeout for the handler to clear its backlog before a run."""

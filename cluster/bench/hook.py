@@ -13,9 +13,10 @@ from time import monotonic
 from typing import Final
 
 from cluster.bench.workload import HANDLED
-from hooks import effects
-from hooks.effects import Effect
-from hooks.registry import HookContext, hook
+from tremula import effects
+from tremula.effects import Effect
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 HANDLER: Final = "bench"
 WEBHOOK: Final = "bench-webhook"

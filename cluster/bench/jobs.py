@@ -18,9 +18,9 @@ import trio
 from cluster.bench.latency import Latencies
 from cluster.bench.run import OpenClient, Result
 from cluster.bench.workload import BOTH, START, START_RATE, SUBMIT, WORK, Plan
-from cluster.client import Client
-from cluster.client.jobs import Details, Queue
-from hooks import effects
+from tremula import effects
+from tremula.client import Client
+from tremula.client.jobs import Details, Queue
 
 JOBS_PER_REQUEST: Final = 500
 """The number of jobs submitted per request."""

@@ -17,8 +17,8 @@ import trio
 
 from cluster.bench.latency import Latencies
 from cluster.bench.workload import MARK_BYTES, PREFIX, RATE_DEFAULT, TOPIC, Plan, Requests
-from cluster.client import Client
-from cluster.errors import TremulaError
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 OpenClient = Callable[[int], AbstractAsyncContextManager[Client]]  # takes the connection number
 RETRY_S = 0.01  # a slot's backoff after an error, to avoid flooding a failed cluster

@@ -6,7 +6,7 @@ from itertools import chain, cycle, repeat
 from random import Random
 from typing import Any, Final
 
-from cluster.protocol import LINEARIZABLE, LOCAL
+from tremula.protocol import LINEARIZABLE, LOCAL
 
 PREFIX: Final = "bench/"
 TOPIC: Final = "bench.events"

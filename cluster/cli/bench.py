@@ -33,10 +33,10 @@ from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
 from cluster.cli.session import Cli, client_command
 from cluster.cli.stop_signals import until_signal
-from cluster.client import Client
-from cluster.client.connector import Endpoint
-from cluster.config import parse_address
-from cluster.errors import NoLeader, Rejected
+from tremula.client import Client
+from tremula.client.connector import Endpoint
+from tremula.errors import NoLeader, Rejected
+from tremula.net.address import parse_address
 
 HANDLER_TIMEOUT_S = 3.0
 _SUITES = {None: SUITE, "hooks": HOOK_SUITE, "jobs": JOB_SUITE, "webhooks": WEBHOOK_SUITE}

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from cluster.client import Client
-from cluster.errors import REPLACED_BYTES, LimitExceeded
+from tremula.client import Client
+from tremula.errors import REPLACED_BYTES, LimitExceeded
 
 
 async def write_all(client: Client, operations: Sequence[Any]) -> int:

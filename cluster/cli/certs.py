@@ -15,9 +15,7 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, client_command, run_command
 from cluster.cli.times import show_time
-from cluster.config import parse_address
 from cluster.deployment.files import read_certificate_role
-from cluster.errors import TremulaError, UnknownRequest
 from cluster.security import rotation
 from cluster.security.ca_directory import CaDirectory, CertificateFile, find_ca
 from cluster.security.certs import (
@@ -29,7 +27,9 @@ from cluster.security.certs import (
     read_info,
     record_path,
 )
-from cluster.security.identity import Kind
+from tremula.errors import TremulaError, UnknownRequest
+from tremula.net.address import parse_address
+from tremula.net.identity import Kind
 
 ID_DIGITS = 8  # of a key id in a table
 

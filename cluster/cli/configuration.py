@@ -15,9 +15,9 @@ from cluster.cli.session import AsJson, run_command
 from cluster.config import ConfigError, NodeConfig, load
 from cluster.config.validate import validate_hooks
 from cluster.security.credentials import credential_problems
-from cluster.security.identity import CertificateError
 from hooks.configuration.discovery import read_directory
 from hooks.handlers.requirements import missing_requirement
+from tremula.net.identity import CertificateError
 
 
 def register(app: typer.Typer) -> None:

@@ -19,15 +19,15 @@ from cluster.cli.output import Brief
 from cluster.cli.own_grants import has_action, has_grant
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import show_time
-from cluster.client import Client
-from cluster.client.results import event_from_wire
-from cluster.errors import Forbidden, Rejected
 from hooks.configuration.definition import GROUP_PREFIX
-from hooks.events.publisher import cloud_event
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from pubsub import exact_json
-from pubsub.events import Event
-from pubsub.jobs.options import QUEUE_PREFIX
+from tremula.client import Client
+from tremula.client.results import event_from_wire
+from tremula.errors import Forbidden, Rejected
+from tremula.events.event import Event
+from tremula.events.publisher import cloud_event
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.values import exact_json
 
 COLUMNS = (
     "revision", "topic", "key", "original", "attempts", "redrives", "died", "error",

@@ -8,7 +8,7 @@ from cluster.cli.outcome import Failure
 from cluster.cli.session import Cli, client_command
 from cluster.cli.times import show_time
 from cluster.cli.topics import LISTED_DEFAULT
-from cluster.client import DelayedEvent
+from tremula.client import DelayedEvent
 
 
 def register(app: typer.Typer) -> None:

@@ -25,10 +25,10 @@ from cluster.cli.events import show_event
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
-from cluster.client import Client, ClientOptions, open_client
 from cluster.diagnosis import named_problem
 from cluster.node.nonblocking_output import NonBlockingStreams
-from cluster.security.tls import client_context
+from tremula.client import Client, ClientOptions, open_client
+from tremula.net.tls import client_context
 
 READY_TIMEOUT_S = 30.0
 GATEWAY_TIMEOUT_S = 10.0  # keep running even if a gateway fails to start

@@ -19,14 +19,15 @@ import trio
 
 from cluster.access import operator_token, secrets
 from cluster.cli.outcome import Exit, Failure
-from cluster.config import Address, NodeConfig, load
+from cluster.config import NodeConfig, load
 from cluster.config.etcd import LISTEN as ETCD_LISTEN
 from cluster.config.etcd import missing_packages
 from cluster.private_files import make_private_directory, open_private, write_private
 from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
-from cluster.security.identity import Kind
-from cluster.security.tls import client_context
-from hooks.connecting import open_stream
+from tremula.net.address import Address
+from tremula.net.connecting import open_stream
+from tremula.net.identity import Kind
+from tremula.net.tls import client_context
 
 NAMES: Final = ("a", "b", "c")
 FIRST_PORT: Final = 7470

@@ -8,7 +8,7 @@ from cluster import manual
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
 
 
 def register(app: typer.Typer) -> None:

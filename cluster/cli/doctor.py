@@ -22,7 +22,6 @@ from cluster.diagnosis import (
     handler_findings,
     handler_list_arguments,
 )
-from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
 from cluster.manual import command_for
 from cluster.node.installation import conflicts
@@ -30,7 +29,8 @@ from cluster.private_files import permission_findings
 from cluster.runbooks import describe_finding, find_runbook
 from cluster.security.certs import read_info
 from cluster.security.credentials import expiry_finding
-from cluster.security.identity import CertificateError
+from tremula.errors import TremulaError, UnknownRequest
+from tremula.net.identity import CertificateError
 
 SCAN_TIMEOUT_MS = 600_000  # a scan takes seconds per gigabyte, and nodes allow no more by default
 

@@ -11,10 +11,10 @@ from cluster.cli.output import Brief
 from cluster.cli.quantities import count_of, seconds_option
 from cluster.cli.session import Cli, client_command
 from cluster.cli.times import show_time
-from cluster.client import Client
-from cluster.client.call import is_permanent
-from cluster.client.erasure import POLL_INTERVAL_S, Erasure, is_advancing
-from cluster.errors import TremulaError
+from tremula.client import Client
+from tremula.client.call import is_permanent
+from tremula.client.erasure import POLL_INTERVAL_S, Erasure, is_advancing
+from tremula.errors import TremulaError
 
 GRACE_S: Final = 3.0  # a node that has just returned or been repaired needs a moment to report
 

@@ -17,15 +17,15 @@ from cluster.cli.patterns import check_pattern
 from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.times import parse_time, show_time
-from cluster.client import Client, EventFilter
-from cluster.protocol import LINEARIZABLE, LOCAL
 from cluster.transfer.events import EventImporter, Imported, Trace, read_events
-from hooks.events.publisher import cloud_event
-from pubsub import exact_json
-from pubsub.events import Identifier
-from pubsub.history import event_id
 from pubsub.index import trace
-from pubsub.limits import MESSAGE_ID_WINDOW_MS
+from tremula.client import Client, EventFilter
+from tremula.events.ancestry import event_id
+from tremula.events.event import Identifier
+from tremula.events.publisher import cloud_event
+from tremula.limits.events import MESSAGE_ID_WINDOW_MS
+from tremula.protocol import LINEARIZABLE, LOCAL
+from tremula.values import exact_json
 
 LISTED_DEFAULT = 20
 

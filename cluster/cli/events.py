@@ -3,11 +3,11 @@
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.session import Cli
 from cluster.cli.times import show_time
-from cluster.client import Client
 from cluster.terminal import escape_line
-from hooks.events.publisher import cloud_event, payload
-from hooks.replicated.capture import FULL
-from pubsub.events import Event
+from hooks.capture import FULL
+from tremula.client import Client
+from tremula.events.event import Event
+from tremula.events.publisher import cloud_event, payload
 
 VALUE_CHARACTERS_MAX = 120  # per field; --json prints the whole value
 # Fields that the line already shows, or that are of little use to a reader.

@@ -14,11 +14,11 @@ import typer
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output, progress_console
 from cluster.cli.session import Cli
-from cluster.errors import LimitExceeded
-from cluster.limits import VALUE_BYTES_MAX
 from cluster.private_files import open_private
-from pubsub.encoding import TooLarge, read_whole
-from pubsub.sizes import format_size
+from tremula.errors import LimitExceeded
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.values.encoding import TooLarge, read_whole
+from tremula.values.sizes import format_size
 
 STDIN: Final = Path("-")
 PROGRESS_LINE_EVERY_S: Final = 5.0

@@ -16,10 +16,10 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
-from cluster.config.address import check_host, parse_address
 from cluster.tracing.export import exporting
 from hooks.configuration.durations import translate, without_unit
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
+from tremula.net.address import check_host, parse_address
 
 if TYPE_CHECKING:
     from cluster.config.gateway import Settings

@@ -12,8 +12,8 @@ from cluster.cli.quantities import duration_option, durations_option, with_durat
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.start_position import START_HELP, parse_start
 from hooks.configuration.definition import handler_of
-from pubsub.limits import PARTITIONS_MAX
-from pubsub.topics import validate_name
+from tremula.events.topics import validate_name
+from tremula.limits.events import PARTITIONS_MAX
 
 COLUMNS = (
     "group", "mode", "pattern", "members", "lag", "in_hand", "completed", "dead_letters", "paused",

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import trio
 import typer
 
-from cluster.config import parse_address
-from hooks.connecting import open_stream
-from hooks.handlers.command import Command, describe_status
+from hooks.processes.command import Command, describe_status
+from tremula.net.address import parse_address
+from tremula.net.connecting import open_stream
 
 Probe = Callable[[], Awaitable[str | None]]
 
@@ -95,7 +95,7 @@ async def _connect(host: str, port: int) -> str | None:
 
 
 async def _get(url: str) -> str | None:
-    from hooks.webhooks.http_client import NotSent, Sender  # slow to load
+    from hooks.outgoing.http_client import NotSent, Sender  # slow to load
 
     try:
         async with aclosing(Sender(ALL_NETWORKS)) as sender:

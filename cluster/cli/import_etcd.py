@@ -17,13 +17,13 @@ from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, client_command, unwrap_error
 from cluster.cli.transfer import entries
-from cluster.client import Client
-from cluster.config.address import Address, parse_address
 from cluster.config.etcd import missing_packages
-from cluster.limits import LEASES_MAX
-from cluster.security.tls import load_files
 from cluster.transfer.exports import EXAMPLES_MAX, quoted
-from pubsub.encoding import NotText, decode_secret
+from tremula.client import Client
+from tremula.limits.keys import LEASES_MAX
+from tremula.net.address import Address, parse_address
+from tremula.net.tls import load_files
+from tremula.values.encoding import NotText, decode_secret
 
 if TYPE_CHECKING:  # they need the extra
     from cluster.transfer.etcd.snapshot import Snapshot

@@ -16,12 +16,12 @@ from cluster.cli.events import cluster_id_of
 from cluster.cli.files import STDIN, open_input, progress_bar
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of
 from cluster.cli.session import Cli, unwrap_error
-from cluster.client import Client
-from cluster.errors import TremulaError
 from cluster.transfer import progress as state
 from cluster.transfer.lines import BadRecord, RefusedFile, decode_chunks
 from cluster.transfer.records import Record
-from pubsub.encoding import Source
+from tremula.client import Client
+from tremula.errors import TremulaError
+from tremula.values.encoding import Source
 
 IMPORT_TIMEOUT_S: Final = 120.0  # long enough for an election, a restart or a short partition
 

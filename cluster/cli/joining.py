@@ -11,8 +11,8 @@ import trio
 
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Output
-from cluster.client import Client
-from cluster.errors import Rejected, TremulaError, UnknownRequest
+from tremula.client import Client
+from tremula.errors import Rejected, TremulaError, UnknownRequest
 
 POLL_INTERVAL_S: Final = 0.1
 _TEMPORARY: Final = (

@@ -1,4 +1,4 @@
-"""Run a command under a lease, through a keeper process (see `hooks.handlers.keeper_main`)."""
+"""Run a command under a lease, through a keeper process (see `hooks.processes.keeper_main`)."""
 
 import errno
 import os
@@ -16,9 +16,9 @@ from typing import Any, Final
 import trio
 
 from cluster.cli.outcome import Exit, Failure
-from hooks.handlers import keeper_main
-from hooks.handlers.command import Command
-from hooks.handlers.process_tree import KILL_WAIT_S, POLL_S, Process, read_strings
+from hooks.processes import keeper_main
+from hooks.processes.command import Command
+from hooks.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_strings
 
 # The keeper starts quickly without site-packages, and ignores the user's PYTHON* variables.
 _KEEPER: Final = (

@@ -11,8 +11,8 @@ from cluster.cli.kv import Local, entry_fields
 from cluster.cli.output import Brief
 from cluster.cli.session import Cli, client_command
 from cluster.cli.start_position import START_HELP, parse_start
-from cluster.client import Client, Entry
-from cluster.protocol import LINEARIZABLE, LOCAL, prefix_range
+from tremula.client import Client, Entry
+from tremula.protocol import LINEARIZABLE, LOCAL, prefix_range
 
 LIST_KEYS_DEFAULT = 1_000
 

@@ -13,12 +13,12 @@ from cluster.cli.output import value_fields
 from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
-from cluster.client import Client, Entry
-from cluster.client.effects import delete, put
-from cluster.errors import LockLost
-from cluster.protocol import LINEARIZABLE, LOCAL
-from hooks.effects import Effect, compare
-from pubsub.lease_ids import format_lease_id, parse_lease_id
+from tremula.client import Client, Entry
+from tremula.client.effects import delete, put
+from tremula.effects import Effect, compare
+from tremula.errors import LockLost
+from tremula.protocol import LINEARIZABLE, LOCAL
+from tremula.values.lease_ids import format_lease_id, parse_lease_id
 
 Key = Annotated[str, typer.Argument(help="The key.")]
 ExpectedRevision = Annotated[

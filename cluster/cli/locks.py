@@ -16,12 +16,12 @@ from cluster.cli.output import Brief, cell, value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, client_command
 from cluster.cli.stop_signals import until_signal
-from cluster.client import Client
-from cluster.client.locks import Contender, Lock
-from cluster.client.locks.held_lock import HeldLock
-from cluster.errors import LockLost, TremulaError, UnknownRequest
-from cluster.limits import LOCK_DELAY_MS
-from pubsub.lease_ids import format_lease_id
+from tremula.client import Client
+from tremula.client.locks import Contender, Lock
+from tremula.client.locks.held_lock import HeldLock
+from tremula.errors import LockLost, TremulaError, UnknownRequest
+from tremula.limits.keys import LOCK_DELAY_MS
+from tremula.values.lease_ids import format_lease_id
 
 _GRACE_SHARE: Final = 0.75  # of the margin, between SIGTERM and SIGKILL after a loss
 

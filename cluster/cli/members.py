@@ -9,10 +9,10 @@ import typer
 from cluster.cli.joining import Joining, request_health
 from cluster.cli.quantities import seconds_option
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.client import Endpoint
-from cluster.config import Address, parse_address
-from cluster.errors import Malformed, Overloaded, TremulaError
 from cluster.findings import PAUSED
+from tremula.client import Endpoint
+from tremula.errors import Malformed, Overloaded, TremulaError
+from tremula.net.address import Address, parse_address
 
 VOTERS_SAFE = 3  # fewer voters cannot survive a failure
 PROBE_TIMEOUT_S = 2.0  # a node that does not respond in this time is shown as unreachable

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from pubsub.topics import validate_name
+from tremula.events.topics import validate_name
 
 
 def _checked(name: str) -> str:

@@ -25,13 +25,13 @@ from cluster.node.installation import conflicts
 from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.node.startup_errors import UnusableResource
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
-from cluster.security.identity import CertificateError
 from cluster.storage.datadir import IDENTITY, LOCK, DataDirError, WrongDirectory
 from cluster.storage.divergence import Diverged
 from cluster.storage.scan import scan_stopped
 from hooks.configuration.terms import Problem
 from hooks.execution.runtime import HooksRefused
 from hooks.handlers.host import HostNotStarted
+from tremula.net.identity import CertificateError
 
 # Errors that are not bugs. Their message says what to do, and a traceback would hide it.
 _EXPECTED_ERRORS = (

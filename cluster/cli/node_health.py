@@ -13,7 +13,7 @@ from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
 from cluster.config import NodeConfig, load
-from cluster.security.tls import client_context
+from tremula.net.tls import client_context
 
 TIMEOUT_S: Final = 5.0
 BODY_BYTES_MAX: Final = 8192
@@ -41,7 +41,7 @@ def health(
 
 async def _probe(config: NodeConfig, path: str) -> str | None:
     """Return the problem, or None if the node responds with success."""
-    from hooks.webhooks.http_client import NotSent, Sender  # slow to load
+    from hooks.outgoing.http_client import NotSent, Sender  # slow to load
 
     address, tls = config.listen.http, None
     if config.tls.ca and not address.is_loopback:

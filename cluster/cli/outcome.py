@@ -9,7 +9,7 @@ from enum import IntEnum
 
 from cluster.cli.output import Output
 from cluster.config import ConfigError
-from cluster.errors import (
+from tremula.errors import (
     DiskFull,
     Forbidden,
     LimitExceeded,
@@ -27,7 +27,7 @@ from cluster.errors import (
     UnknownRequest,
     Unreachable,
 )
-from cluster.security.identity import CertificateError
+from tremula.net.identity import CertificateError
 
 
 class Exit(IntEnum):

@@ -21,7 +21,7 @@ import typer
 
 from cluster.cli.table import aligned, columns_that_fit
 from cluster.terminal import escape, escape_line, unfiltered
-from pubsub import exact_json
+from tremula.values import exact_json
 
 if TYPE_CHECKING:
     from rich.console import Console

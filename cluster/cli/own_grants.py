@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.access.grants import ADMIN, Grant, Need
-from cluster.client import Client
+from tremula.client import Client
 
 OBSERVE = Need("observe")
 

@@ -6,11 +6,11 @@ import typer
 
 from cluster.cli.output import Output
 from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.client import Client
-from cluster.errors import UnknownRequest
-from hooks.events.catalogue import CATALOGUE, pattern_problem
 from hooks.routing import is_published
-from pubsub.topics import Pattern, did_you_mean, is_reserved
+from tremula.client import Client
+from tremula.errors import UnknownRequest
+from tremula.events.catalogue import CATALOGUE, pattern_problem
+from tremula.events.topics import Pattern, did_you_mean, is_reserved
 
 TOPICS_CHECKED_MAX = 10_000  # with more topics than this, no warning is given
 

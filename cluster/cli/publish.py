@@ -11,9 +11,9 @@ from cluster.cli.files import value_bytes
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
-from pubsub import exact_json
-from pubsub.topics import validate_topic
-from pubsub.traceparent import validate_traceparent
+from tremula.events.topics import validate_topic
+from tremula.values import exact_json
+from tremula.values.traceparent import validate_traceparent
 
 
 def register(app: typer.Typer) -> None:

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import typer
 
-from pubsub.durations import format_duration, in_largest_unit, parse_duration, parse_seconds
-from pubsub.limits import INTEGER_MAX
+from tremula.limits.events import INTEGER_MAX
+from tremula.values.durations import format_duration, in_largest_unit, parse_duration, parse_seconds
 
 _OLD_OPTIONS: Final = ("--ttl-ms", "--delay-ms", "--lease-ms", "--cooldown-ms", "--backoff-ms")
 _SIZE: Final = re.compile(r"([0-9]{1,19})([A-Za-z]{0,3})")

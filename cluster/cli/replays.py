@@ -13,9 +13,9 @@ from cluster.cli.outcome import Failure
 from cluster.cli.quantities import count_of
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import parse_time
-from cluster.client import Client
-from cluster.errors import HistoryChanged, UnknownRequest
-from pubsub.topics import validate_pattern
+from tremula.client import Client
+from tremula.errors import HistoryChanged, UnknownRequest
+from tremula.events.topics import validate_pattern
 
 COLUMNS = (
     "id", "group", "state", "from", "to", "next", "emitted", "pattern", "key", "rate", "by",

@@ -13,9 +13,9 @@ from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.start_position import START_HELP, parse_start
-from cluster.client.results import Reply
-from cluster.errors import Timeout
-from pubsub.topics import validate_topic
+from tremula.client.results import Reply
+from tremula.errors import Timeout
+from tremula.events.topics import validate_topic
 
 Payload = Annotated[
     str | None, typer.Argument(help="The payload, or - to read it from standard input.")

@@ -23,9 +23,9 @@ from cluster.cli.dev_file import dev_file_path, read_dev_file
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
-from cluster.client import Client, ClientOptions, Endpoint, environment, open_client
-from hooks import tracing
-from pubsub.traceparent import normalized
+from tremula.client import Client, ClientOptions, Endpoint, environment, open_client
+from tremula.tasks import tracing
+from tremula.values.traceparent import normalized
 
 Endpoints = Annotated[
     str | None,

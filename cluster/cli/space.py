@@ -13,12 +13,12 @@ from cluster.cli.outcome import Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.patterns import check_pattern
 from cluster.cli.session import Cli, client_command
-from cluster.client import Client, Endpoint
-from cluster.config import parse_address
-from cluster.errors import Forbidden, TremulaError
-from cluster.limits import USAGE_ROWS_MAX, USAGE_TIMEOUT_MS
-from pubsub.sizes import format_size
-from pubsub.topics import did_you_mean
+from tremula.client import Client, Endpoint
+from tremula.errors import Forbidden, TremulaError
+from tremula.events.topics import did_you_mean
+from tremula.limits.keys import USAGE_ROWS_MAX, USAGE_TIMEOUT_MS
+from tremula.net.address import parse_address
+from tremula.values.sizes import format_size
 
 POLL_INTERVAL_S: Final = 0.1
 _TITLES: Final = {"keys": ("prefix", "keys"), "topics": ("topic", "events")}

@@ -21,14 +21,14 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.quantities import count_of
 from cluster.cli.session import Cli, client_command
 from cluster.config import ConfigError, load
-from cluster.config.address import Address, parse_address
 from cluster.diagnosis import cluster_findings, find_lost_quorum
-from cluster.errors import TremulaError
 from cluster.findings import Finding
 from cluster.private_files import open_private
 from cluster.runbooks import describe_finding
 from cluster.support.allow_list import safe_finding, safe_setting
-from cluster.version import VERSION
+from tremula.errors import TremulaError
+from tremula.net.address import Address, parse_address
+from tremula.version import VERSION
 
 
 @dataclass

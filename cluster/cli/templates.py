@@ -16,10 +16,8 @@ from cluster.cli.outcome import Exit, Failure, failure_of, report
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, client_command
-from cluster.client import Client
-from cluster.client.template_store import ClusterStore, ReadForbidden
+from cluster.cli.template_store import ClusterStore, ReadForbidden
 from cluster.config.validate import read_handlers
-from cluster.errors import TremulaError, Unauthorized
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.handlers import parse_handler
@@ -33,6 +31,8 @@ from hooks.handlers.file_updater import (
 from hooks.limits import DEFAULT_LIMITS, TEMPLATE_BYTES_MAX
 from hooks.templates import sandbox
 from hooks.templates.store import RenderError, Store
+from tremula.client import Client
+from tremula.errors import TremulaError, Unauthorized
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_S_MAX: Final = 10.0

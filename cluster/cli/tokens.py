@@ -16,11 +16,11 @@ from cluster.cli.output import Brief
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.quantities import duration_option, parse_size
 from cluster.cli.session import Cli, Wide, client_command
-from cluster.client import Client
-from cluster.client.tokens import NEVER
-from cluster.errors import Malformed, UnknownRequest
-from pubsub.durations import parse_duration
-from pubsub.sizes import format_size
+from tremula.client import Client
+from tremula.client.tokens import NEVER
+from tremula.errors import Malformed, UnknownRequest
+from tremula.values.durations import parse_duration
+from tremula.values.sizes import format_size
 
 COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created", "quota", "used")
 NO_QUOTA = "none"

@@ -8,7 +8,7 @@ from cluster.cli.events import cluster_id_of, show_event
 from cluster.cli.patterns import check_pattern, warn_if_unmatched, warn_if_unpublished
 from cluster.cli.session import Cli, client_command
 from cluster.cli.start_position import START_HELP, parse_start
-from pubsub.topics import Pattern, validate_pattern
+from tremula.events.topics import Pattern, validate_pattern
 
 LISTED_DEFAULT = 1_000
 

@@ -18,12 +18,12 @@ from cluster.cli.importing import Encoding, Import, ImportContext, Restart, spoo
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.client import Client, Entry
-from cluster.protocol import LINEARIZABLE, prefix_range
 from cluster.transfer.exports import CONSUL, ETCD, ExportReader, detect
 from cluster.transfer.importer import Imported, Importer
 from cluster.transfer.records import EVERY_COLUMN, Record, read_json, read_json_or_table, read_table
-from pubsub.lease_ids import format_lease_id
+from tremula.client import Client, Entry
+from tremula.protocol import LINEARIZABLE, prefix_range
+from tremula.values.lease_ids import format_lease_id
 
 FORMATS: Final = {
     **dict.fromkeys((".ndjson", ".jsonl", ".json"), "ndjson"),

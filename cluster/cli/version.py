@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from cluster.version import VERSION
+from tremula.version import VERSION
 
 INSTALL_ROOT: Final = Path(__file__).parents[2]
 COMMIT_DIGITS: Final = 7

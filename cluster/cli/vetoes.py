@@ -11,7 +11,7 @@ import typer
 from cluster.cli.outcome import Failure
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import show_time
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
 
 COLUMNS = ("rule", "about", "asks", "mode", "refused", "passed", "nodes", "note")
 FIRST_COLUMNS = ("rule", "about", "mode", "refused", "passed", "note")

@@ -9,8 +9,8 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
-from cluster.client import Client
-from cluster.errors import Timeout
+from tremula.client import Client
+from tremula.errors import Timeout
 
 ENABLED = "enabled"
 

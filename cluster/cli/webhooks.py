@@ -22,9 +22,9 @@ from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.start_position import START_HELP, parse_start
 from cluster.cli.times import parse_time, show_time
-from cluster.webhooks.changes import TABLES
-from hooks.webhooks.stored_settings import content_keys
-from pubsub.encoding import NotText, decode_secret
+from hooks.configuration.stored_webhook_settings import content_keys
+from tremula.client.webhook_changes import TABLES
+from tremula.values.encoding import NotText, decode_secret
 
 COLUMNS: Final = (
     "webhook",

@@ -1,13 +1,10 @@
 """A node's configuration: read at startup, validated as a whole, and then immutable.
 
-Clients and Raft need only `cluster.config.address`. The other modules import much of the node, so
-they are loaded on first use.
+The models import much of the node, so they are loaded on first use.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING
-
-from cluster.config.address import Address, parse_address
 
 if TYPE_CHECKING:
     from cluster.config.file import load, located
@@ -22,4 +19,4 @@ else:
         return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
 
 
-__all__ = ["Address", "ConfigError", "NodeConfig", "load", "located", "parse_address"]
+__all__ = ["ConfigError", "NodeConfig", "load", "located"]

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Final
 
 from cluster.config import gateway
-from cluster.config.address import Address, parse_address
 from cluster.config.tls import TlsSection
 from cluster.config.values import address, file_path
 from cluster.gateway.limits import MIB, GatewayLimits
-from cluster.limits import HISTORY_AGE_MS_DEFAULT, HISTORY_BYTES_DEFAULT, TTL_MS_MAX
 from hooks.configuration.parsers import any_string, boolean, integer
 from hooks.configuration.tables import setting
+from tremula.limits.keys import HISTORY_AGE_MS_DEFAULT, HISTORY_BYTES_DEFAULT, TTL_MS_MAX
+from tremula.net.address import Address, parse_address
 
 LISTEN: Final = Address("127.0.0.1", 2379)
 BUFFERED_BYTES_MIN: Final = 256 * MIB

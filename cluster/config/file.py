@@ -26,8 +26,8 @@ from hooks.configuration.durations import without_unit
 from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.configuration.toml_lines import describe_syntax_error, key_lines, line_of
-from pubsub.encoding import NotText, TooLarge, decode_lines, read_whole
-from pubsub.topics import closest
+from tremula.events.topics import closest
+from tremula.values.encoding import NotText, TooLarge, decode_lines, read_whole
 
 ENVIRONMENT_PREFIX = "TREMULA__"
 NOTHING: Mapping[str, Any] = {}

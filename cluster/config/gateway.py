@@ -9,13 +9,13 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Final
 
-from cluster.config.address import Address, ip_address
 from cluster.config.tls import TlsSection
 from cluster.config.values import address, file_path
 from cluster.gateway.limits import GatewayLimits
 from cluster.webhooks.incoming_config import Incoming as Incoming
 from hooks.configuration.parsers import any_string, array, boolean
 from hooks.configuration.tables import keys_of, setting
+from tremula.net.address import Address, ip_address
 
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 LISTEN: Final = Address("127.0.0.1", 7473)

@@ -12,7 +12,6 @@ from types import MappingProxyType
 from typing import Final, get_args
 
 from cluster.config import values
-from cluster.config.address import Address
 from cluster.config.backup import BackupSection
 from cluster.config.bounds import NodeLimits
 from cluster.config.etcd import EtcdSection, EtcdSettings, etcd_settings
@@ -33,6 +32,7 @@ from hooks.configuration.parsers import (
 )
 from hooks.configuration.sections import WebhookRules
 from hooks.configuration.tables import TableReader, keys_of, parser, required, setting, table
+from tremula.net.address import Address
 
 _NETWORKS: Final = keys_of(WebhookRules)["open_networks"].parser
 _JWT_ALGORITHMS: Final = (

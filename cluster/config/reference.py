@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
 from typing import Any, Final
 
-from cluster.config.address import Address
 from cluster.config.models import NODE_SECTIONS
 from hooks.configuration.config import SECTION_KEYS
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
 from hooks.configuration.keys import KEYS
 from hooks.configuration.tables import Key, describe_range, keys_of, table
-from pubsub.durations import format_duration
-from pubsub.limits import INTEGER_MAX
+from tremula.limits.events import INTEGER_MAX
+from tremula.net.address import Address
+from tremula.values.durations import format_duration
 
 _INTRODUCTION: Final = """\
 A node reads one TOML file. `cluster config check FILE` reports all of its problems at once.

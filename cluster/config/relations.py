@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations
 from typing import Any
 
-from cluster.config.address import Address, ip_address
 from cluster.config.etcd import EtcdSection, etcd_settings
 from cluster.config.etcd import problems as etcd_problems
 from cluster.config.gateway import GatewaySection, origin_warnings, problems, settings_of
@@ -20,6 +19,7 @@ from cluster.config.tls import TlsSection
 from cluster.gateway.limits import GatewayLimits
 from cluster.webhooks.incoming_config import CHAT_MS_MAX, CHATS, WebhooksSection
 from hooks.configuration.terms import Path, Problem
+from tremula.net.address import Address, ip_address
 
 HEARTBEATS_IN_TIMEOUT_MIN = 3  # two lost heartbeats must not cause an election
 

@@ -28,7 +28,7 @@ from hooks.configuration.terms import Problem
 from hooks.handlers import frames
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.schedules.cron_syntax import step_warning
-from pubsub.encoding import decode_lines, read_whole
+from tremula.values.encoding import decode_lines, read_whole
 
 
 class _ImportResult(NamedTuple):

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Final
 
-from cluster.config.address import Address, parse_address
 from hooks.configuration.parsers import any_string, expected
 from hooks.configuration.tables import TableReader, parser
+from tremula.net.address import Address, parse_address
 
 NAME_CHARACTERS_MAX: Final = 63  # one DNS label, because a node's name is also in its certificate
 

@@ -17,14 +17,14 @@ from typing import Final
 
 from cluster.access.secrets import generate_token, parse_token
 from cluster.access.state import NO_ROLE
-from cluster.client import environment
 from cluster.config import ConfigError, load
 from cluster.deployment.initial_settings import format_token_hash
 from cluster.deployment.layout import ADMIN, CA, NodeAddress, render_configuration
 from cluster.members.peering import own_address
 from cluster.private_files import make_private_directory, write_private
 from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
-from cluster.security.identity import Kind
+from tremula.client import environment
+from tremula.net.identity import Kind
 
 CONFIGURATION: Final = "node.toml"
 UNIT: Final = "tremula.service"

@@ -21,11 +21,11 @@ from hooks.configuration.parsers import array, choice, integer, resource_name, s
 from hooks.configuration.tables import setting
 from pubsub import log, retention
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.events import AUDIT_CHANGED, SYSTEM_NODE_STARTED, SYSTEM_TOPICS
-from pubsub.limits import READ_BYTES_MAX
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_name
+from tremula.events.event import AUDIT_CHANGED, SYSTEM_NODE_STARTED, SYSTEM_TOPICS
+from tremula.events.topics import validate_name
+from tremula.limits.events import READ_BYTES_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 OPERATION: Final = "cluster.initialize"
 TOKEN_SINCE: Final = 11  # entry version

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from cluster.config import values
-from cluster.config.address import PORT_MAX, Address, checked_address, ip_address, parse_address
+from tremula.net.address import PORT_MAX, Address, checked_address, ip_address, parse_address
 
 CA: Final = "ca"
 ADMIN: Final = "admin"

@@ -14,12 +14,13 @@ import apsw
 import msgpack
 
 from cluster.erasure.table import EVENT, KEY, Erasure
-from hooks.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from hooks.vetoes.rule import Operation, question_header
 from hooks.webhooks.failure_state import FAILED_FOR_LONG
-from pubsub import events, log
-from pubsub.consumer_groups.addressing import REDRIVEN, REPLAYED
-from pubsub.events import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
+from pubsub import log
+from tremula.events import event as events
+from tremula.events.addressing import REDRIVEN, REPLAYED
+from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
 
 Data = tuple[Any, ...]
 

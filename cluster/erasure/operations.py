@@ -11,16 +11,16 @@ from cluster.erasure.events import WRITTEN, has_content
 from cluster.erasure.scan import Slice, position
 from cluster.erasure.table import DELAYED, EVENT, KEY, Erasure
 from cluster.etcd import kept_values
-from cluster.limits import ERASURES_KEPT_MAX, ERASURES_RUNNING_MAX, KEY_BYTES_MAX
 from cluster.machine import kv
 from cluster.machine.entry import Entry
 from cluster.machine.operations import is_text
 from pubsub import log
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups.addressing import original_revision
-from pubsub.events import AUDIT_CHANGED
 from pubsub.publishing import delayed
-from pubsub.rejection import Rejection
+from tremula.events.addressing import original_revision
+from tremula.events.event import AUDIT_CHANGED
+from tremula.limits.keys import ERASURES_KEPT_MAX, ERASURES_RUNNING_MAX, KEY_BYTES_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 
 def start(

@@ -14,13 +14,13 @@ import trio
 
 from cluster.erasure import queries, table
 from cluster.erasure.table import Purge
-from cluster.errors import TremulaError
 from cluster.findings import Finding
-from cluster.limits import ERASURE_LEFTOVERS_MAX
 from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from cluster.storage.datadir import INCOMING, LOG, STATE
 from cluster.storage.housekeeping import Housekeeping
+from tremula.errors import TremulaError
+from tremula.limits.keys import ERASURE_LEFTOVERS_MAX
 
 POLL_INTERVAL_S: Final = 1.0  # for deleted copies, and for erasures that a snapshot brings
 TEMPORARY_POLL_INTERVAL_S: Final = 0.25

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from cluster.erasure import scan, table
 from cluster.erasure.table import Erasure
-from cluster.errors import Rejected
 from cluster.findings import Finding
 from cluster.machine.machine import Machine
 from cluster.server.context import ReadContext
 from hooks.replicated import reports
+from tremula.errors import Rejected
 
 LISTED_DEFAULT: Final = 100
 DONE: Final = "done"

@@ -20,7 +20,6 @@ from cluster.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_erro
 from cluster.erasure.table import KEY, Erasure
 from cluster.etcd import history, kept_values
 from cluster.etcd.operations import raise_floor
-from cluster.limits import ERASURE_SLICE_COST_MAX
 from cluster.machine import idempotency
 from cluster.machine.entry import Entry
 from cluster.machine.sessions import FORGOTTEN
@@ -29,11 +28,11 @@ from hooks.limits import ERASURE_PAUSE_MS
 from hooks.replicated.registrations import record_change
 from hooks.vetoes.state import VETOED
 from pubsub import log, retention
-from pubsub.consumer_groups import dead_letter_copies
-from pubsub.events import ERASED_TEXT, ERASED_TYPE, Event
-from pubsub.jobs import tables as job_tables
-from pubsub.jobs.unique_keys import has_derived_form
-from pubsub.rejection import Rejection
+from pubsub.group_state import dead_letter_copies, job_tables
+from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event
+from tremula.jobs.unique_keys import has_derived_form
+from tremula.limits.keys import ERASURE_SLICE_COST_MAX
+from tremula.values.rejection import Rejection
 
 # Costs are roughly microseconds.
 _ROW_COST: Final = 5

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from cluster.etcd import history
 from cluster.machine.entry import Entry
-from pubsub.arguments import malformed
-from pubsub.rejection import Rejection
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 ALARMS_MAX: Final = 64
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from cluster.etcd.operations import declaration_of
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.config import NodeConfig

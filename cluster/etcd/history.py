@@ -20,9 +20,9 @@ import apsw
 
 from cluster.etcd import keys
 from cluster.etcd.deferred import OLD_VALUE, SLICE_BYTES, DeferredValues
-from cluster.limits import HISTORY_ROW_BYTES
-from pubsub.limits import REPLACED_BYTES_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import REPLACED_BYTES_MAX
+from tremula.limits.keys import HISTORY_ROW_BYTES
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS key_history(

@@ -16,15 +16,15 @@ from operator import eq, gt, lt, ne
 from typing import Any, Final
 
 from cluster.etcd.keys import as_text
-from cluster.limits import (
+from tremula.limits.keys import (
     ETCD_TXN_LIST_MAX,
     ETCD_TXN_PARTS_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from pubsub.arguments import malformed
-from pubsub.rejection import Rejection
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 PUT, DELETE, RANGE, TXN, COMPARE = "put", "delete", "range", "txn", "compare"
 OPERATORS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}

@@ -12,7 +12,7 @@ import apsw
 
 from cluster.etcd import items, ranges
 from pubsub import retention
-from pubsub.events import KV_WRITE_COMMITTED, SYSTEM_TOPICS
+from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
 
 SINCE: Final = 11
 """The entry version from which a kept value counts toward quotas, and erasure finds it."""

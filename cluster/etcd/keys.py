@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cluster.limits import KEY_BYTES_MAX
+from tremula.limits.keys import KEY_BYTES_MAX
 
 NO_END: Final = b"\0"
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from cluster.errors import LimitExceeded
 from cluster.etcd.watches import bounds_of
 from cluster.leases import table
-from cluster.limits import LEASE_RENEW_IDS_MAX
 from cluster.server.context import ReadContext
+from tremula.errors import LimitExceeded
+from tremula.limits.keys import LEASE_RENEW_IDS_MAX
 
 
 def read(context: ReadContext, ids: list[int]) -> tuple[int, list[int]]:

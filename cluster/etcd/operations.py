@@ -7,7 +7,12 @@ from typing import Any
 import apsw
 
 from cluster.etcd import history
-from cluster.limits import (
+from cluster.machine.entry import Entry
+from cluster.machine.operations import is_text
+from pubsub import history as ancestry
+from tremula.events.ancestry import Ancestor
+from tremula.events.event import AUDIT_CHANGED
+from tremula.limits.keys import (
     ETCD_URL_BYTES_MAX,
     HISTORY_AGE_MS_DEFAULT,
     HISTORY_BYTES_DEFAULT,
@@ -16,12 +21,8 @@ from cluster.limits import (
     REVISION_RAISED_MAX,
     TTL_MS_MAX,
 )
-from cluster.machine.entry import Entry
-from cluster.machine.operations import is_text
-from pubsub import history as ancestry
-from pubsub.arguments import is_count, malformed
-from pubsub.events import AUDIT_CHANGED
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 
 def declaration_of(connection: apsw.Connection, node: str) -> tuple[str, int, int] | None:
@@ -106,7 +107,7 @@ def raise_revision(apply: Entry, revision: Any) -> list[int] | Rejection:
         if apply.packed_events:  # an entry's events are consecutive; see `operations.is_exclusive`
             return Rejection("try_again", "other writes were in the same log entry: try again")
         cluster_id = apply.execute("SELECT cluster_id FROM meta").get or ""
-        gap = ancestry.Ancestor(cluster_id, apply.revision, revision + 1)
+        gap = Ancestor(cluster_id, apply.revision, revision + 1)
         ancestry.add(apply.connection, gap, is_paused=False)
         apply.revision = apply.base_revision = revision
     head = apply.emit(AUDIT_CHANGED, None, (None, "etcd.raise_revision", str(revision)), apply.meta)

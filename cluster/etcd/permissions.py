@@ -9,8 +9,8 @@ from cluster.access import lease_permissions
 from cluster.access.grants import Need
 from cluster.etcd import items
 from cluster.etcd.keys import NO_END
-from cluster.limits import INTEGER_MAX, KEY_BYTES_MAX
-from cluster.protocol import prefix_range
+from tremula.limits.keys import INTEGER_MAX, KEY_BYTES_MAX
+from tremula.protocol import prefix_range
 
 
 def need_for_range(action: str, key: bytes, end: bytes | None) -> Need:

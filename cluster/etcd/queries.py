@@ -8,12 +8,12 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.errors import Rejected
 from cluster.etcd import history, items, ranges
 from cluster.machine import state
-from cluster.requests import Kind
 from cluster.server.context import Postponed, ReadContext
-from pubsub.rejection import Rejection
+from tremula.errors import Rejected
+from tremula.requests import Kind
+from tremula.values.rejection import Rejection
 
 PASSED_ROWS_MAX: Final = 5_000
 COUNTED_KEYS_MAX: Final = 50_000

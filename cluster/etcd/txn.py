@@ -13,7 +13,10 @@ from typing import Any, Final, cast
 from cluster.etcd import history, items, kept_values, keys, ranges
 from cluster.etcd.items import DELETE, PUT, RANGE, TXN
 from cluster.leases import table as leases
-from cluster.limits import (
+from cluster.locks import queue as locks
+from cluster.machine import kv
+from cluster.machine.entry import Entry
+from tremula.limits.keys import (
     ETCD_DELETED_KEYS_MAX,
     ETCD_ENTRY_EVENT_BYTES_MAX,
     ETCD_TXN_BYTES_MAX,
@@ -21,10 +24,7 @@ from cluster.limits import (
     TXN_RESULT_BYTES_MAX,
     TXN_ROWS_MAX,
 )
-from cluster.locks import queue as locks
-from cluster.machine import kv
-from cluster.machine.entry import Entry
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 # A step is about a microsecond.
 _PASSED_STEPS: Final = 3  # a row that a compare or a range scans

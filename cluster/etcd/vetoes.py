@@ -11,11 +11,11 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from cluster.errors import LimitExceeded
 from cluster.etcd import items, keys, ranges
-from cluster.limits import ETCD_DELETED_KEYS_MAX, ETCD_TXN_BYTES_MAX
 from hooks.vetoes.rule import Operation, Rule
 from pubsub.wall_clock import OFFSET
+from tremula.errors import LimitExceeded
+from tremula.limits.keys import ETCD_DELETED_KEYS_MAX, ETCD_TXN_BYTES_MAX
 
 ANY_NEW_KEY: Final = ""
 """Among a verdict's keys, it voids the verdict if a deleted range or lease gets a new key."""

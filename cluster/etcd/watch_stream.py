@@ -10,13 +10,13 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from cluster.errors import Compacted, Malformed, TremulaError
 from cluster.etcd import history
 from cluster.etcd.watches import Watch, bounds_of
-from cluster.protocol import BOOKMARK, ERROR, EVENTS, OK
 from cluster.server.caller import Caller
 from cluster.server.node import ServedNode
 from cluster.server.streams import Stream, Streams
+from tremula.errors import Compacted, Malformed, TremulaError
+from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
 
 CREDIT_BYTES_MAX: Final = 1 << 20
 """Also the size at which a message is cut, so that a large operation takes many turns."""

@@ -12,12 +12,12 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
 
-from cluster.errors import Compacted, HistoryChanged, LimitExceeded, Rejected
 from cluster.etcd import history
 from cluster.etcd.range_index import Range, RangeIndex
-from cluster.limits import KEY_BYTES_MAX
 from cluster.machine.machine import Machine
-from pubsub.history import lost_with
+from tremula.errors import Compacted, HistoryChanged, LimitExceeded, Rejected
+from tremula.events.ancestry import lost_with
+from tremula.limits.keys import KEY_BYTES_MAX
 
 ETCD_WATCHES_MAX: Final = 24_576
 """Watches plus their streams on one connection: one of each for every connection that the etcd port

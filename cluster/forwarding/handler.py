@@ -16,20 +16,21 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from cluster.client import Client, ClientOptions
-from cluster.client.client import make_client
-from cluster.client.connector import parse_endpoints
-from cluster.errors import TremulaError
 from cluster.forwarding import plan
 from cluster.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
 from cluster.net.network import TcpNetwork
-from cluster.security.identity import CertificateError
-from cluster.security.reloading import ReloadingContext
-from cluster.security.tls import client_context
-from hooks.effects import compare, put
-from hooks.registry import HookContext, TryAgain
-from pubsub.encoding import decode_secret
-from pubsub.history import ancestors_of
+from tremula.client import Client, ClientOptions
+from tremula.client.client import make_client
+from tremula.client.connector import parse_endpoints
+from tremula.effects import compare, put
+from tremula.errors import TremulaError
+from tremula.events.ancestry import ancestors_of
+from tremula.handlers.context import HookContext
+from tremula.handlers.exceptions import TryAgain
+from tremula.net.identity import CertificateError
+from tremula.net.reloading import ReloadingContext
+from tremula.net.tls import client_context
+from tremula.values.encoding import decode_secret
 
 FACTORY: Final = "cluster.forwarding.handler:open_forwards"
 ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]

@@ -15,22 +15,26 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
-from cluster.limits import HEADERS_MAX, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX
-from cluster.protocol import REPLY_UNTIL
-from hooks.configuration.definition import INTERNAL_KEY_PREFIX
-from hooks.delivery import Delivery
-from hooks.effects import Effect, delete, publish, put
-from hooks.events import publisher
-from hooks.registry import TryAgain
-from hooks.replicated.capture import NONE
-from pubsub.events import (
+from hooks.capture import NONE
+from tremula.effects import Effect, delete, publish, put
+from tremula.events import publisher
+from tremula.events.ancestry import all_ids, event_id
+from tremula.events.event import (
     KV_DELETE_COMMITTED,
     KV_TTL_EXPIRED,
     KV_WRITE_COMMITTED,
     SYSTEM_TOPICS,
     Event,
 )
-from pubsub.history import all_ids, event_id
+from tremula.handlers.delivery import Delivery
+from tremula.handlers.exceptions import TryAgain
+from tremula.limits.keys import (
+    HEADERS_MAX,
+    INTERNAL_KEY_PREFIX,
+    PAYLOAD_BYTES_MAX,
+    REQUEST_BYTES_MAX,
+)
+from tremula.protocol import REPLY_UNTIL
 
 POSITION_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""

@@ -27,16 +27,16 @@ from typing import Any, Final
 
 import trio
 
-from cluster.config.address import Address, parse_address
 from cluster.config.etcd import EtcdSettings, missing_packages
 from cluster.config.gateway import Incoming, Settings
 from cluster.findings import Finding
 from cluster.gateway.etcd.view import ClusterView, Report
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.nodes import Names, Nodes
-from cluster.security.identity import CertificateError
-from cluster.security.reloading import ReloadingContext
 from cluster.tracing.export import exporting
+from tremula.net.address import Address, parse_address
+from tremula.net.identity import CertificateError
+from tremula.net.reloading import ReloadingContext
 
 NICENESS: Final = 5
 OOM_SCORE_ADJUSTMENT: Final = "500"

@@ -15,8 +15,6 @@ from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
-from cluster.client.requesting import join_pages
-from cluster.errors import TremulaError
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
 from cluster.gateway.call import PREFIX, STREAM_PATH, Call, decode_body, json_response
@@ -30,7 +28,9 @@ from cluster.gateway.service import Service
 from cluster.gateway.serving import hosting_clients
 from cluster.gateway.sockets import Socket
 from cluster.gateway.webhooks.incoming import Receiver
-from pubsub.topics import did_you_mean
+from tremula.client.requesting import join_pages
+from tremula.errors import TremulaError
+from tremula.events.topics import did_you_mean
 
 _ROW_BYTES = 256  # an estimate, by which a long list is encoded in a thread
 

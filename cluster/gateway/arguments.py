@@ -10,16 +10,16 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Annotated, Any, Final, get_args, get_origin
 
-from cluster.client.effects import lease_id
-from cluster.errors import Malformed
+from cluster.api.validation import check_names, without_null
 from cluster.gateway import schemas
 from cluster.gateway.bodies import bytes_of, dumps_field
-from cluster.protocol import INTEGER_MAX, LINEARIZABLE
-from cluster.requests import REQUESTS, Argument
-from cluster.requests.types.base import Effects, Level
-from cluster.requests.validation import check_names, without_null
-from pubsub.exact_json import loads_in_steps
-from pubsub.topics import did_you_mean
+from tremula.client.effects import lease_id
+from tremula.errors import Malformed
+from tremula.events.topics import did_you_mean
+from tremula.protocol import INTEGER_MAX, LINEARIZABLE
+from tremula.requests import REQUESTS, Argument
+from tremula.requests.types.base import Effects, Level
+from tremula.values.exact_json import loads_in_steps
 
 EFFECTS: Final = tuple(name for name, row in REQUESTS.items() if row.effect)
 _BOOLEANS: Final = {"": True, "true": True, "1": True, "false": False, "0": False}

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
-from cluster.containers import containers_by_depth
-from cluster.errors import LimitExceeded, Malformed
-from hooks.events.catalogue import TRIGGERED
-from hooks.events.publisher import as_text, exact_payload
-from pubsub import exact_json
-from pubsub.events import Event
+from tremula.errors import LimitExceeded, Malformed
+from tremula.events.catalogue import TRIGGERED
+from tremula.events.event import Event
+from tremula.events.publisher import as_text, exact_payload
+from tremula.values import exact_json
+from tremula.values.containers import containers_by_depth
 
 JSON: Final = "application/json"
 PROBLEM: Final = "application/problem+json"

@@ -12,15 +12,15 @@ from urllib.parse import unquote
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.errors import TremulaError
 from cluster.gateway.arguments import parse_text
 from cluster.gateway.bodies import JSON, dumps, parsed_bytes, plain
 from cluster.gateway.callers import Caller
 from cluster.gateway.headers import headers_of, parse_query
 from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
-from cluster.protocol import LINEARIZABLE
-from pubsub.events import Event
+from tremula.errors import TremulaError
+from tremula.events.event import Event
+from tremula.protocol import LINEARIZABLE
 
 T = TypeVar("T")
 

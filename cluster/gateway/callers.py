@@ -17,8 +17,10 @@ from typing import Any, Final, TypeAlias
 from starlette.requests import HTTPConnection
 
 from cluster.access.secrets import PREFIXES, TICKET_PREFIX
-from cluster.client.asyncio import AsyncioClient
-from cluster.errors import (
+from cluster.gateway.fetching import FetchSessions
+from cluster.gateway.headers import header, parse_query
+from tremula.client.asyncio import AsyncioClient
+from tremula.errors import (
     Forbidden,
     HistoryChanged,
     LimitExceeded,
@@ -27,8 +29,6 @@ from cluster.errors import (
     TremulaError,
     Unauthorized,
 )
-from cluster.gateway.fetching import FetchSessions
-from cluster.gateway.headers import header, parse_query
 
 Certificate: TypeAlias = tuple[str, str] | None
 """The name and the key id of a caller's certificate, which the gateway has verified."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from cluster.security.reloading import Reloader, ReloadingContext
+from tremula.net.reloading import Reloader, ReloadingContext
 
 
 class ReloadingCertificate:

@@ -9,13 +9,13 @@ from typing import Any, Final
 from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
-from cluster.errors import Malformed
+from cluster.api.validation import Validator, check_names
 from cluster.gateway.arguments import parse_text, scalar_type
 from cluster.gateway.bodies import loads
 from cluster.gateway.content import json_text
 from cluster.gateway.headers import BODY_HEADERS, headers_of
 from cluster.gateway.routes import Route
-from cluster.requests.validation import Validator, check_names
+from tremula.errors import Malformed
 
 _OF_WRITES: Final = ("Idempotency-Key", "If-Match", "If-None-Match", "If-Unmodified-Since")
 _SAFEGUARDS: Final = {

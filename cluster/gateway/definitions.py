@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.errors import Malformed, TremulaError
 from cluster.gateway.bodies import JSON, bytes_of
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.schemas import JobContent
-from hooks.jobs import options as job_options
+from tremula.errors import Malformed, TremulaError
+from tremula.jobs import options as job_options
 
 _CONTENT: Final = JobContent.__annotations__.keys()
 

@@ -7,12 +7,12 @@ from http import HTTPStatus
 
 from starlette.responses import Response
 
-from cluster.client.asyncio import AsyncioSubscription
-from cluster.client.results import event_from_wire
 from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.problems import problem
 from cluster.gateway.schemas import SearchFilter
+from tremula.client.asyncio import AsyncioSubscription
+from tremula.client.results import event_from_wire
 
 
 async def publish(call: Call) -> Response:

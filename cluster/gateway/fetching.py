@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.client.asyncio import AsyncioClient
-from cluster.errors import Rejected
+from tremula.client.asyncio import AsyncioClient
+from tremula.errors import Rejected
 
 
 class FetchSessions:

@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 from starlette.requests import HTTPConnection
 from starlette.types import Scope
 
-from cluster.errors import Malformed
+from tremula.errors import Malformed
 
 COMPLETE: Final = "tremula.complete"
 """The scope key that marks a request whose body has arrived completely."""

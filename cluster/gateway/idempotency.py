@@ -13,14 +13,14 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cluster.client.call import RESULT_FORGOTTEN
-from cluster.errors import Malformed, RetryRefused, UnknownRequest
 from cluster.gateway.call import Call
 from cluster.gateway.headers import header
 from cluster.gateway.problems import problem
 from cluster.gateway.routes import Route
-from cluster.limits import IDEMPOTENCY_KEY_BYTES_MAX
-from cluster.protocol import IDEMPOTENT, encode
+from tremula.client.call import RESULT_FORGOTTEN
+from tremula.errors import Malformed, RetryRefused, UnknownRequest
+from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
+from tremula.protocol import IDEMPOTENT, encode
 
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 _ESCAPE: Final = re.compile(r"\\(.)")

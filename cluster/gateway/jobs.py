@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from cluster.gateway.call import Call, json_response
-from cluster.requests.types.jobs import JobFilter
+from tremula.requests.types.jobs import JobFilter
 
 
 async def page(call: Call) -> Response:

@@ -9,16 +9,16 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.client.effects import lease_id
-from cluster.errors import Malformed, Rejected, TremulaError
 from cluster.gateway.arguments import effects_of
 from cluster.gateway.bodies import JSON, bytes_of, text_of
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.headers import header
 from cluster.gateway.preconditions import Preconditions, Tags, conditional, read_status
 from cluster.gateway.problems import problem
-from cluster.protocol import INTEGER_MAX, prefix_range
-from pubsub.lease_ids import format_lease_id
+from tremula.client.effects import lease_id
+from tremula.errors import Malformed, Rejected, TremulaError
+from tremula.protocol import INTEGER_MAX, prefix_range
+from tremula.values.lease_ids import format_lease_id
 
 BYTES: Final = "application/octet-stream"
 KEY_PARAMETER: Final = "key"

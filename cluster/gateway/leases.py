@@ -7,11 +7,11 @@ from typing import Any
 
 from starlette.responses import Response
 
-from cluster.client.effects import lease_id
-from cluster.client.leases.lease import unknown_lease
-from cluster.client.leases.requests import ttl_of
 from cluster.gateway.call import PREFIX, Call, json_response
-from pubsub.lease_ids import format_lease_id
+from tremula.client.effects import lease_id
+from tremula.client.leases.lease import unknown_lease
+from tremula.client.leases.requests import ttl_of
+from tremula.values.lease_ids import format_lease_id
 
 
 async def grant(call: Call) -> Response:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.limits import REQUEST_BYTES_MAX
 from hooks.limits import limit
+from tremula.limits.keys import REQUEST_BYTES_MAX
 
 MIB = 1024 * 1024
 

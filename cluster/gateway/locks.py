@@ -12,14 +12,14 @@ from typing import Any
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
-from cluster.client.asyncio_coordination import AsyncioHeldLock, AsyncioLock
-from cluster.client.effects import lease_id
-from cluster.client.locks import Contender, LockOptions
-from cluster.errors import Malformed, Stopping
 from cluster.gateway.bodies import bytes_of, text_of
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.headers import ENDS_AT_EOF
-from pubsub.lease_ids import format_lease_id
+from tremula.client.asyncio_coordination import AsyncioHeldLock, AsyncioLock
+from tremula.client.effects import lease_id
+from tremula.client.locks import Contender, LockOptions
+from tremula.errors import Malformed, Stopping
+from tremula.values.lease_ids import format_lease_id
 
 
 async def acquire(call: Call) -> Response:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from cluster.errors import Rejected
 from cluster.gateway.call import Call, json_response
+from tremula.errors import Rejected
 
 
 async def health(call: Call) -> Response:

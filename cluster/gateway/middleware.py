@@ -23,13 +23,13 @@ from starlette.routing import Match, Route
 from starlette.types import Message, Receive, Scope, Send
 
 from cluster.config.gateway import browser_origin
-from cluster.errors import Malformed, Overloaded
 from cluster.gateway import problems
 from cluster.gateway.call import STREAM_PATH
 from cluster.gateway.callers import known_caller
 from cluster.gateway.headers import header, headers_of, routing_path
 from cluster.gateway.service import Service, address_of
 from cluster.gateway.spans import TRACEPARENT, serve_traced
+from tremula.errors import Malformed, Overloaded
 
 log: Final = logging.getLogger("tremula.http")
 SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")

@@ -14,24 +14,25 @@ from typing import Any, Final
 import trio
 from starlette.responses import Response
 
-from cluster.client import ClientOptions, Endpoint, open_client
-from cluster.client.asyncio import AsyncioClient
-from cluster.client.lifetime import Lifetime
-from cluster.client.portal import Host, Portal, own_thread
-from cluster.config.address import Address, parse_address
 from cluster.diagnosis import (
     cluster_findings,
     find_lost_quorum,
     handler_findings,
     handler_list_arguments,
 )
-from cluster.errors import Rejected, TremulaError
 from cluster.findings import Finding
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
-from cluster.net.network import Dialer, Session, TcpNetwork
+from cluster.net.network import TcpNetwork
 from cluster.runbooks import describe_finding
 from hooks.control.stage import merge
+from tremula.client import ClientOptions, Endpoint, open_client
+from tremula.client.asyncio import AsyncioClient
+from tremula.client.lifetime import Lifetime
+from tremula.client.portal import Host, Portal, own_thread
+from tremula.errors import Rejected, TremulaError
+from tremula.net.address import Address, parse_address
+from tremula.net.dialer import Dialer, Session
 
 NODE_TIMEOUT_MS: Final = 2_000
 ATTEMPTS_MAX: Final = 100

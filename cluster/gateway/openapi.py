@@ -7,17 +7,17 @@ from functools import cache
 from http import HTTPStatus
 from typing import Any, Final, get_type_hints
 
+from cluster.api.schema import REFERENCE, NativeSchema, Schema, schemas_of
+from cluster.api.validation import without_null
 from cluster.gateway import schemas
 from cluster.gateway.arguments import EFFECTS, json_fields
 from cluster.gateway.bodies import JSON, PROBLEM
 from cluster.gateway.call import PREFIX
 from cluster.gateway.routes import PLACEHOLDER, ROUTES, STREAM, Route
 from cluster.gateway.streams import NDJSON, SSE
-from cluster.requests import Argument
-from cluster.requests.schema import REFERENCE, NativeSchema, Schema, schemas_of
-from cluster.requests.types.base import TraceId
-from cluster.requests.validation import without_null
-from cluster.version import VERSION
+from tremula.requests import Argument
+from tremula.requests.types.base import TraceId
+from tremula.version import VERSION
 
 STATUS_DESCRIPTIONS: Final[dict[int, str]] = {
     304: "The value still has the ETag in `If-None-Match`.",

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
-from cluster.errors import Malformed
 from cluster.gateway.headers import header
 from cluster.gateway.problems import problem
+from tremula.errors import Malformed
 
 ANY: Final = "*"
 _TAG: Final = r'(W/)?"([\x21\x23-\x7e\x80-\xff]*)"'

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.errors import OutcomeUnknown, QuotaExceeded, TremulaError, field_names
 from cluster.gateway.bodies import PROBLEM, dumps, plain
+from tremula.errors import OutcomeUnknown, QuotaExceeded, TremulaError, field_names
 
 RETRY_AFTER: Final = {"Retry-After": "1"}
 _HEADERS: Final = {

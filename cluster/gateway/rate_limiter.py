@@ -7,8 +7,8 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from cluster.errors import Overloaded
 from cluster.gateway.limits import GatewayLimits
+from tremula.errors import Overloaded
 
 BUCKETS_MAX: Final = 10_000
 """Callers whose rate is tracked. The others start with a full bucket."""

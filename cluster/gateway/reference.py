@@ -18,14 +18,14 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
+from cluster.api import reference
+from cluster.api.schema import REFERENCE, Schema, description_of, type_name
 from cluster.gateway import openapi, pages
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
 from cluster.gateway.pages import HEADERS, TYPES
 from cluster.gateway.preconditions import conditional
 from cluster.gateway.routes import ROUTES, STREAM, Route
-from cluster.requests import reference
-from cluster.requests.schema import REFERENCE, Schema, description_of, type_name
 
 REFERENCE_PATH: Final = f"{PREFIX}/docs"
 TITLES: Final = {

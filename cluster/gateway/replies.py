@@ -11,10 +11,10 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cluster.client.request_reply import REPLY_MARGIN_MS
-from cluster.errors import Malformed, Timeout, TremulaError
 from cluster.gateway.call import Call, json_response
-from hooks.effects import REPLY_MS
+from tremula.client.request_reply import REPLY_MARGIN_MS
+from tremula.effects import REPLY_MS
+from tremula.errors import Malformed, Timeout, TremulaError
 
 WAIT_MS_MIN: Final = 250  # the wait of a request without `wait`
 

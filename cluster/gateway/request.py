@@ -8,10 +8,10 @@ from http import HTTPStatus
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 
-from cluster.errors import LimitExceeded
 from cluster.gateway import content
 from cluster.gateway.headers import BODY_HEADERS, COMPLETE, TRAILERS, headers_of
 from cluster.gateway.service import Service
+from tremula.errors import LimitExceeded
 
 
 class IncomingRequest:

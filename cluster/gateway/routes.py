@@ -14,6 +14,7 @@ from typing import Any, Final, get_args, get_origin
 
 from starlette.responses import Response
 
+from cluster.api.validation import fields_of
 from cluster.gateway import (
     definitions,
     events,
@@ -31,10 +32,9 @@ from cluster.gateway import (
 from cluster.gateway import schemas as t
 from cluster.gateway.arguments import json_fields
 from cluster.gateway.call import Call
-from cluster.limits import USAGE_TIMEOUT_MS
-from cluster.requests import REQUESTS, Argument, Kind, Request
-from cluster.requests.types.jobs import Queue
-from cluster.requests.validation import fields_of
+from tremula.limits.keys import USAGE_TIMEOUT_MS
+from tremula.requests import REQUESTS, Argument, Kind, Request
+from tremula.requests.types.jobs import Queue
 
 STREAM: Final = "stream"
 PLACEHOLDER: Final = re.compile(r"{(\w+)(:path)?}")

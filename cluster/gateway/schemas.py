@@ -7,9 +7,9 @@ from typing import Annotated, Any, Final, Literal, NotRequired, Required
 from pydantic import BeforeValidator, Field
 from typing_extensions import TypedDict
 
-from cluster.limits import IDEMPOTENCY_KEY_BYTES_MAX
-from cluster.requests.types import groups, handlers, jobs, nodes
-from cluster.requests.types.base import (
+from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
+from tremula.requests.types import groups, handlers, jobs, nodes
+from tremula.requests.types.base import (
     AfterId,
     AfterName,
     Check,
@@ -25,7 +25,7 @@ from cluster.requests.types.base import (
     TraceId,
     closed,
 )
-from pubsub.lease_ids import parse_lease_id
+from tremula.values.lease_ids import parse_lease_id
 
 Encoding = Literal["utf-8", "base64"]
 Payload = Annotated[Any, Doc("A string is stored as it is, and any other value as JSON.")]

@@ -15,7 +15,7 @@ from cluster.gateway.connections import ConnectionSlots, protocols
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import Heartbeat, run_server
-from cluster.security.reloading import Reloader
+from tremula.net.reloading import Reloader
 
 
 async def serve(

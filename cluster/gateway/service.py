@@ -13,7 +13,6 @@ from starlette.requests import HTTPConnection
 from starlette.types import Scope
 
 from cluster.config.gateway import Settings
-from cluster.errors import Overloaded, TremulaError, Unauthorized
 from cluster.gateway.callers import (
     ANONYMOUS,
     TOKEN_CHARACTERS_MAX,
@@ -25,6 +24,7 @@ from cluster.gateway.callers import (
 from cluster.gateway.rate_limiter import RateLimiter
 from cluster.node.counters import RateLimitedCounters
 from cluster.node.refusals import Limit, Refusals
+from tremula.errors import Overloaded, TremulaError, Unauthorized
 
 log: Final = logging.getLogger("tremula.http")
 PROBE_S: Final = 0.8

@@ -15,11 +15,11 @@ from typing import Any, Final
 from starlette.status import WS_1011_INTERNAL_ERROR
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from cluster.errors import Malformed, TremulaError
 from cluster.gateway.bodies import dumps, loads
 from cluster.gateway.callers import SUBPROTOCOL, Caller
 from cluster.gateway.service import Service
 from cluster.gateway.streams import error_fields, messages, subscribe
+from tremula.errors import Malformed, TremulaError
 
 SUBSCRIPTIONS_MAX: Final = 32
 _FIELDS: Final = ("id", "pattern", "after")

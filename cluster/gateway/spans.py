@@ -5,8 +5,8 @@ from __future__ import annotations
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cluster.gateway.headers import headers_of
-from hooks.tracing import Span
-from pubsub.traceparent import normalized
+from tremula.tasks.tracing import Span
+from tremula.values.traceparent import normalized
 
 TRACEPARENT = b"traceparent"
 

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 from starlette.responses import Response, StreamingResponse
 
-from cluster.client.asyncio import AsyncioClient, AsyncioSubscription
-from cluster.client.results import Event
-from cluster.errors import Compacted, HistoryChanged, Malformed, TremulaError, field_names
 from cluster.gateway.arguments import number
 from cluster.gateway.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.call import Call, decode_body
 from cluster.gateway.service import Service
-from cluster.protocol import INTEGER_MAX, LOCAL
+from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
+from tremula.client.results import Event
+from tremula.errors import Compacted, HistoryChanged, Malformed, TremulaError, field_names
+from tremula.protocol import INTEGER_MAX, LOCAL
 
 Messages = AsyncIterator[tuple[str, int | None, object]]
 

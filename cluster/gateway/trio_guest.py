@@ -16,14 +16,14 @@ from typing import Any
 import outcome
 import trio
 
-from cluster.client.asyncio import AsyncioClient
-from cluster.client.dispatcher import Dispatcher
-from cluster.client.link import Link
-from cluster.client.portal import Host
-from cluster.client.requesting import in_ms
-from cluster.errors import TremulaError
-from cluster.net.byte_session import TcpSession, TlsSession
-from cluster.net.network import Session
+from tremula.client.asyncio import AsyncioClient
+from tremula.client.dispatcher import Dispatcher
+from tremula.client.link import Link
+from tremula.client.portal import Host
+from tremula.client.requesting import in_ms
+from tremula.errors import TremulaError
+from tremula.net.byte_session import TcpSession, TlsSession
+from tremula.net.dialer import Session
 
 
 class SameThreadClient(AsyncioClient):
@@ -46,7 +46,7 @@ class SameThreadClient(AsyncioClient):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """See `cluster.client.Client.request`. Hot path."""
+        """See `tremula.client.Client.request`. Hot path."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
 

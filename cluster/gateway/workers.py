@@ -13,13 +13,13 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.client.results import Event, event_from_wire
-from cluster.errors import Malformed, Rejected
 from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps_field, event_of, parsed_bytes
 from cluster.gateway.call import Call, decode_body, json_response
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.topics import validate_name
+from tremula.client.results import Event, event_from_wire
+from tremula.errors import Malformed, Rejected
+from tremula.events.topics import validate_name
+from tremula.jobs.validation import QUEUE_PREFIX
 
 SESSION_MS: Final = 600_000
 """Longer than a worker is silent. Its events are released earlier, when their leases expire."""

@@ -13,9 +13,10 @@ from cluster.findings import Finding
 from cluster.machine.machine import Machine
 from hooks.replicated import registrations
 from pubsub import groups
-from pubsub.jobs import queues, tables
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.topics import compiled
+from pubsub.group_state import job_tables as tables
+from pubsub.jobs import queues
+from tremula.events.topics import compiled
+from tremula.jobs.validation import QUEUE_PREFIX
 
 NAMES_LISTED_MAX = 5
 

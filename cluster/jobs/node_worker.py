@@ -13,21 +13,21 @@ from typing import Any, Final
 
 import trio
 
-from cluster.callback_result import await_callback
-from cluster.client.jobs.consumer import Jobs
-from cluster.client.jobs.handle import Job
-from cluster.client.requesting import Requesting
-from cluster.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
 from cluster.node.local_client import TIMEOUT_S, LocalClient
 from cluster.node.replica import Replica
 from cluster.server import consumption
 from cluster.server.fetching import Fetches
-from hooks.effects import Effect
 from hooks.ports import JobLost, JobRefused, Unavailable
-from hooks.tracing import Span
-from pubsub.consumer_groups.effect_unit import TRACED_SINCE
-from pubsub.events import Event
-from pubsub.rejection import Rejection
+from pubsub.group_state.effect_unit import TRACED_SINCE
+from tremula.client.jobs.consumer import Jobs
+from tremula.client.jobs.handle import Job
+from tremula.client.requesting import Requesting
+from tremula.effects import Effect
+from tremula.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
+from tremula.events.event import Event
+from tremula.tasks.callback_result import await_callback
+from tremula.tasks.tracing import Span
+from tremula.values.rejection import Rejection
 
 FETCH: Final = "group.fetch"
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.limits import PAYLOAD_BYTES_MAX
 from cluster.machine.entry import Entry
 from cluster.machine.publishing import publish_problem
 from hooks.jobs.submission import EVENT_TYPE
 from pubsub.jobs import submitting
-from pubsub.rejection import Rejection
+from tremula.limits.keys import PAYLOAD_BYTES_MAX
+from tremula.values.rejection import Rejection
 
 EVENT_BYTES_MAX: Final = 2 * PAYLOAD_BYTES_MAX
 

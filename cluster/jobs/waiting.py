@@ -9,10 +9,10 @@ from typing import Final
 
 import trio
 
-from cluster.errors import Rejected
 from cluster.server.node import ServedNode
 from pubsub.jobs import listing
-from pubsub.rejection import Rejection
+from tremula.errors import Rejected
+from tremula.values.rejection import Rejection
 
 WAIT_MS: Final = 10_000
 POLL_MIN_S: Final = 0.005

@@ -10,7 +10,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from cluster.leases import table
-from cluster.limits import (
+from cluster.machine import kv
+from cluster.machine.entry import Entry
+from tremula.limits.keys import (
     EXPIRED_KEYS_MAX,
     LEASE_BYTES_MAX,
     LEASE_RENEW_IDS_MAX,
@@ -18,11 +20,9 @@ from cluster.limits import (
     LEASES_MAX,
     TTL_MS_MAX,
 )
-from cluster.machine import kv
-from cluster.machine.entry import Entry
-from pubsub.arguments import is_count, malformed
-from pubsub.lease_ids import format_lease_id
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.lease_ids import format_lease_id
+from tremula.values.rejection import Rejection
 
 _ID_TIME_MS_MAX: Final = 1 << 42
 _ID_COUNTER_BITS: Final = 20

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from cluster.limits import LEASE_BYTES_MAX, LEASE_KEYS_MAX
 from cluster.machine.entry import Entry
-from cluster.protocol import prefix_range
-from pubsub.lease_ids import format_lease_id
-from pubsub.rejection import Rejection
+from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX
+from tremula.protocol import prefix_range
+from tremula.values.lease_ids import format_lease_id
+from tremula.values.rejection import Rejection
 
 LEASES_SINCE: Final = 10
 """The entry version that introduced leases."""

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 from cluster.leases import operations as lease_operations
 from cluster.leases import table as leases
-from cluster.limits import LOCK_HOLDERS_MAX, LOCK_NAME_BYTES_MAX, LOCK_VALUE_BYTES_MAX
 from cluster.locks import queue
 from cluster.machine import kv
 from cluster.machine.entry import Entry
-from pubsub.arguments import is_count, malformed
-from pubsub.rejection import Rejection
+from tremula.limits.keys import LOCK_HOLDERS_MAX, LOCK_NAME_BYTES_MAX, LOCK_VALUE_BYTES_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 _DEFAULTS: Final[dict[str, Any]] = {"kind": "lock", "limit": 1, "wait": True}
 _KINDS: Final = ("lock", "semaphore", "election")

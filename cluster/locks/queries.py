@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.leases import table as leases
-from cluster.limits import LOCK_DELAY_MS, LOCK_PAGE_ROWS_MAX, LOCK_VALUE_BYTES_MAX
 from cluster.locks.queue import parse_key
-from cluster.protocol import prefix_range
 from cluster.server.context import ReadContext
+from tremula.limits.keys import LOCK_DELAY_MS, LOCK_PAGE_ROWS_MAX, LOCK_VALUE_BYTES_MAX
+from tremula.protocol import prefix_range
 
 
 def get(context: ReadContext, name: str, after: int | None, limit: int | None) -> list[Any]:

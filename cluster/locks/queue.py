@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 import apsw
 
 from cluster.leases import table as leases
-from cluster.limits import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
 from cluster.machine.entry import Entry
-from pubsub.events import LOCK_ACQUIRED, LOCK_LOST, LOCK_RELEASED
+from tremula.events.event import LOCK_ACQUIRED, LOCK_LOST, LOCK_RELEASED
+from tremula.limits.keys import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS lock_contenders(

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 
 import trio
 
-from cluster.errors import NoLeader
 from cluster.locks import queue
 from cluster.server.caller import Caller
 from cluster.server.node import ServedNode
 from cluster.server.replies import LEADERLESS_MS
+from tremula.errors import NoLeader
 
 WAIT_MS: Final = 10_000
 

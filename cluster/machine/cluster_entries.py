@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cluster.machine.operations import is_text
-from pubsub.arguments import malformed
-from pubsub.limits import NAME_BYTES_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 _CHANGES: Final = ("added_learner", "added_voter", "promoted", "removed", "moved")
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from cluster.machine.entry import Entry
 from cluster.machine.publishing import publish_problem
 from pubsub.consumer_groups import dead_letters
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 _ANY_TOPIC: Final = "t"  # an edit changes neither topic nor key
 

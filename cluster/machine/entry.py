@@ -11,14 +11,14 @@ import apsw
 from cluster.access import quota_table
 from cluster.etcd.deferred import DeferredValues
 from cluster.etcd.history import Recorder
-from cluster.limits import QUOTA_OVERHEAD_BYTES
 from cluster.machine.sessions import Sessions
-from hooks.replicated import capture
+from hooks import capture
 from hooks.vetoes import state as veto_state
 from pubsub.apply import Apply, Run
 from pubsub.consumer_groups import sleeping
-from pubsub.rejection import Rejection
 from pubsub.wall_clock import correction_at
+from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
+from tremula.values.rejection import Rejection
 
 ROWS_MAX: Final = 16_384
 ROW_VALUE_BYTES_MAX: Final = 1024

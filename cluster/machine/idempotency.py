@@ -16,19 +16,19 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from cluster.limits import (
+from cluster.machine.entry import Entry
+from cluster.machine.operations import unwrapped
+from cluster.machine.publishing import MESSAGE_ID
+from cluster.machine.sessions import FORGOTTEN, NEW
+from pubsub.publishing import delayed, message_ids
+from tremula.limits.keys import (
     IDEMPOTENCY_EXPIRED_BYTES_MAX,
     IDEMPOTENCY_EXPIRED_MAX,
     IDEMPOTENCY_RECORD_BYTES,
     TTL_MS_MAX,
 )
-from cluster.machine.entry import Entry
-from cluster.machine.operations import unwrapped
-from cluster.machine.publishing import MESSAGE_ID
-from cluster.machine.sessions import FORGOTTEN, NEW
-from pubsub.arguments import is_count, malformed
-from pubsub.publishing import delayed, message_ids
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS idempotency_keys(

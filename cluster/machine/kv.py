@@ -22,7 +22,13 @@ import apsw
 
 from cluster.leases import table as leases
 from cluster.leases.table import LEASE_OF_KEY
-from cluster.limits import (
+from cluster.locks import queue as locks
+from cluster.machine.corruption import storage_error
+from cluster.machine.entry import Entry
+from cluster.machine.operations import is_text
+from pubsub.wall_clock import OFFSET
+from tremula.events.event import KV_DELETE_COMMITTED, KV_TTL_EXPIRED, KV_WRITE_COMMITTED, Meta
+from tremula.limits.keys import (
     EXPIRED_BYTES_MAX,
     EXPIRED_KEYS_MAX,
     KEY_BYTES_MAX,
@@ -32,14 +38,8 @@ from cluster.limits import (
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
-from cluster.locks import queue as locks
-from cluster.machine.corruption import storage_error
-from cluster.machine.entry import Entry
-from cluster.machine.operations import is_text
-from pubsub.arguments import is_count
-from pubsub.events import KV_DELETE_COMMITTED, KV_TTL_EXPIRED, KV_WRITE_COMMITTED, Meta
-from pubsub.rejection import Rejection
-from pubsub.wall_clock import OFFSET
+from tremula.values.arguments import is_count
+from tremula.values.rejection import Rejection
 
 # A rowid table with an index on the key. WITHOUT ROWID moves any row above a quarter of a page to
 # an overflow page, which made puts of 1000 bytes three times as slow.

@@ -23,7 +23,6 @@ from cluster.access.fingerprints import Fingerprints
 from cluster.access.quotas import run_metered
 from cluster.etcd import operations as etcd_operations
 from cluster.etcd.history import Bounds
-from cluster.limits import DIGESTS_MAX, KEY_BYTES_MAX
 from cluster.machine import cluster_entries, idempotency, kv, state
 from cluster.machine.corruption import storage_error
 from cluster.machine.entry import Entry
@@ -45,7 +44,6 @@ from cluster.machine.registry import by_version, each_problem, operations_of
 from cluster.machine.replaced import replaced_bytes
 from cluster.machine.results import Applied, Each, without_messages
 from cluster.machine.sessions import NEW, OPERATORS_SHARE_SINCE, OWNED_SINCE, Sessions
-from cluster.requests import REQUESTS
 from cluster.vetoes import operations as veto_operations
 from hooks import routing
 from hooks.replicated import registrations, reports, settings, waking
@@ -56,8 +54,10 @@ from hooks.vetoes import state as veto_rules
 from hooks.vetoes.rule import NO_REASON
 from hooks.webhooks import state as webhook_state
 from pubsub import history, log
-from pubsub.arguments import is_count, malformed
-from pubsub.events import (
+from pubsub.publishing import topic_tails
+from pubsub.released_wording import rejection_for_entry
+from tremula.events import ancestry
+from tremula.events.event import (
     AUDIT_CHANGED,
     CLUSTER_LEADER_ELECTED,
     CLUSTER_MEMBERSHIP_CHANGED,
@@ -65,10 +65,11 @@ from pubsub.events import (
     CLUSTER_NODE_REMOVED,
     VETO_OVERRIDDEN,
 )
-from pubsub.limits import NAME_BYTES_MAX
-from pubsub.publishing import topic_tails
-from pubsub.rejection import Rejection
-from pubsub.released_wording import rejection_for_entry
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.limits.keys import DIGESTS_MAX, KEY_BYTES_MAX
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 DIGEST_BYTES: Final = 32
 UNCOMMITTED_ENTRIES_MAX: Final = 64
@@ -88,7 +89,7 @@ class Machine:
         self.digest = meta.digest  # of the applied state
         self.steady_ms = meta.steady_ms
         self.elapsed_ms = meta.elapsed_ms
-        self.cluster_id = history.ClusterId.of(meta.cluster_id or "", history.load(connection))
+        self.cluster_id = ancestry.ClusterId.of(meta.cluster_id or "", history.load(connection))
         self.members = meta.members
         self.entry_version = state.entry_version(connection)
         # Which system topics reach subscribers; None means all.
@@ -252,7 +253,7 @@ class Machine:
         if apply.history is not None:
             apply.history.flush()
         if apply.base_revision != self.revision:  # `etcd.raise_revision` has left a gap
-            self.cluster_id = history.ClusterId.of(self.cluster_id, history.load(self.connection))
+            self.cluster_id = ancestry.ClusterId.of(self.cluster_id, history.load(self.connection))
         batch, count = None, apply.revision - apply.base_revision
         if count:
             batch = log.Batch.from_packed(

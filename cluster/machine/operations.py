@@ -30,12 +30,12 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
-from cluster.errors import RIGHTS_CHANGED
 from cluster.etcd.items import is_costly
-from cluster.limits import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
-from pubsub.arguments import is_count
-from pubsub.events import Meta, compress_meta
-from pubsub.rejection import Rejection
+from tremula.errors import RIGHTS_CHANGED
+from tremula.events.event import Meta, compress_meta
+from tremula.limits.keys import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
+from tremula.values.arguments import is_count
+from tremula.values.rejection import Rejection
 
 VERSION: Final = 11
 """The newest entry version that this release supports.

@@ -6,7 +6,19 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, Final
 
-from cluster.limits import (
+from cluster.machine.entry import Entry
+from cluster.machine.operations import is_text
+from pubsub.publishing import delayed, message_ids
+from pubsub.publishing.topic_tails import last_revision
+from tremula.events.topics import is_reserved, validate_topic
+from tremula.limits.events import (
+    DELAY_MS_MAX,
+    MESSAGE_ID_BYTES_MAX,
+    SCHEMA_VERSION_BYTES_MAX,
+    SEGMENT_BYTES_MAX,
+    TOPIC_SEGMENTS_MAX,
+)
+from tremula.limits.keys import (
     CONTENT_TYPE_BYTES_MAX,
     HEADER_NAME_BYTES_MAX,
     HEADER_VALUE_BYTES_MAX,
@@ -15,20 +27,8 @@ from cluster.limits import (
     PAYLOAD_BYTES_MAX,
     PUBLISH_BATCH_EVENTS_MAX,
 )
-from cluster.machine.entry import Entry
-from cluster.machine.operations import is_text
-from pubsub.arguments import is_count
-from pubsub.limits import (
-    DELAY_MS_MAX,
-    MESSAGE_ID_BYTES_MAX,
-    SCHEMA_VERSION_BYTES_MAX,
-    SEGMENT_BYTES_MAX,
-    TOPIC_SEGMENTS_MAX,
-)
-from pubsub.publishing import delayed, message_ids
-from pubsub.publishing.topic_tails import last_revision
-from pubsub.rejection import Rejection
-from pubsub.topics import is_reserved, validate_topic
+from tremula.values.arguments import is_count
+from tremula.values.rejection import Rejection
 
 _TOPIC_CACHE_SIZE: Final = 4_096
 
@@ -274,7 +274,7 @@ def _publish_batch_with_options(apply: Entry, items: list[Any]) -> list[Any] | R
 def _data(
     payload: Any, content_type: Any, headers: Any, options: dict[str, Any]
 ) -> tuple[Any, ...]:
-    """Return the data that the log stores for a user event (pubsub/events.py)."""
+    """Return the data that the log stores for a user event (tremula/events/event.py)."""
     schema_version = options.get(SCHEMA_VERSION)
     if schema_version is None:
         return payload, content_type, headers

@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 from cluster.deployment.initial_settings import OPERATION as INITIALIZE
 from cluster.deployment.initial_settings import TOKEN_SINCE
 from cluster.leases.table import LEASES_SINCE
-from cluster.limits import INTEGER_MAX, SERIES_CALLS_MAX
 from cluster.machine import first_entries
 from cluster.machine.operations import VERSION, VERSION_MIN
-from cluster.requests import REQUESTS, Request
+from tremula.limits.keys import INTEGER_MAX, SERIES_CALLS_MAX
+from tremula.requests import REQUESTS, Request
 
 MACHINE_PREFIX: Final = "cluster.machine.machine:Machine."
 """The prefix of functions that need more than the state, and are methods of the machine."""

@@ -6,13 +6,13 @@ from typing import Any
 
 import apsw
 
-from cluster.limits import LOCK_CONTENDER_BYTES
 from cluster.locks import queue as locks
 from cluster.machine import kv
 from cluster.nesting import contents
-from cluster.requests import REQUESTS
-from pubsub.arguments import is_count
 from pubsub.publishing import delayed
+from tremula.limits.keys import LOCK_CONTENDER_BYTES
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count
 
 _ON_KEYS = frozenset(name for name, row in REQUESTS.items() if row.permission == "keys.write key")
 _NESTING = {name: row for name, row in REQUESTS.items() if row.nests in ("items", "branches")}

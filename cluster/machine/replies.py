@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from cluster.machine.entry import Entry
 from cluster.machine.publishing import publish, publish_problem
-from cluster.protocol import REPLY_UNTIL
 from pubsub.publishing import replies
-from pubsub.rejection import Rejection
+from tremula.protocol import REPLY_UNTIL
+from tremula.values.rejection import Rejection
 
 _ANY_TOPIC: Final = "t"  # a reply has none
 

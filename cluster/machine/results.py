@@ -7,7 +7,7 @@ from typing import Any
 
 from pubsub import log
 from pubsub.apply import Terms
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.errors import VETOED, QuotaExceeded
-from pubsub.rejection import Rejection
+from tremula.errors import VETOED, QuotaExceeded
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS session_messages(

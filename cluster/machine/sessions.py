@@ -24,7 +24,9 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from cluster.limits import (
+from cluster.machine import session_messages
+from pubsub.released_wording import rejection_for_entry
+from tremula.limits.keys import (
     INTEGER_MAX,
     SESSION_BYTES_MAX,
     SESSION_GAPS_MAX,
@@ -37,9 +39,7 @@ from cluster.limits import (
     SESSIONS_EXPIRED_MAX,
     SESSIONS_MAX,
 )
-from cluster.machine import session_messages
-from pubsub.rejection import Rejection
-from pubsub.released_wording import rejection_for_entry
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE sessions(

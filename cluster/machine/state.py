@@ -36,10 +36,11 @@ from cluster.machine.corruption import (
 from cluster.machine.dense_copy import copy_rows
 from cluster.machine.operations import VERSION_MIN
 from cluster.private_files import create_private_database
-from hooks.replicated import capture, registrations, reports, settings
+from hooks import capture
+from hooks.replicated import attempt_log, registrations, reports, settings
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
-from hooks.webhooks import attempt_log, failure_state
+from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, history, log, retention, wall_clock
 from pubsub.publishing import delayed, message_ids, replies, topic_tails

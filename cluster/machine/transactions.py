@@ -32,7 +32,12 @@ from typing import Any, Final, NamedTuple
 
 from cluster.jobs import operations as job_operations
 from cluster.leases.table import LEASES_SINCE
-from cluster.limits import (
+from cluster.locks import queue as locks
+from cluster.machine import kv, replies
+from cluster.machine.entry import Entry
+from cluster.machine.operations import is_text
+from cluster.machine.publishing import is_conditional, publish, publish_item_problem
+from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -43,13 +48,8 @@ from cluster.limits import (
     TXN_RESULT_BYTES_MAX,
     TXN_ROWS_MAX,
 )
-from cluster.locks import queue as locks
-from cluster.machine import kv, replies
-from cluster.machine.entry import Entry
-from cluster.machine.operations import is_text
-from cluster.machine.publishing import is_conditional, publish, publish_item_problem
-from pubsub.arguments import is_count, malformed
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 BOUNDED_SINCE: Final = 4
 """The entry version from which rows are limited, and not only the bytes of the result."""

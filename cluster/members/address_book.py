@@ -13,7 +13,7 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from cluster.config import Address, parse_address
+from tremula.net.address import Address, parse_address
 
 ADDRESSES_MAX = 8  # per node; the newest are kept
 NODES_MAX = 1024

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
-from cluster.callback_result import Done
-from cluster.config import parse_address
-from cluster.errors import LeaderChanged, NotLeader, Rejected, TremulaError, from_wire
 from cluster.machine.operations import VERSION, pack
 from cluster.members import health
 from cluster.raft.core import Core
 from cluster.raft.peers import Hello
 from cluster.raft.stock import Message
-from pubsub.rejection import Rejection
+from tremula.errors import LeaderChanged, NotLeader, Rejected, TremulaError, from_wire
+from tremula.net.address import parse_address
+from tremula.tasks.callback_result import Done
+from tremula.values.rejection import Rejection
 
 Request = Literal["add", "promote", "remove", "transfer", "move", "health", "confirm"]
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cluster.config import Address, parse_address
 from cluster.raft.membership import Member
+from tremula.net.address import Address, parse_address
 
 NODES_MAX = 1024
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from cluster.errors import Rejected
 from cluster.raft.core import Core
 from cluster.raft.membership import Member
 from cluster.raft.peers import Hello
+from tremula.errors import Rejected
 
 HEALTHY, UNREACHABLE, STOPPING = "healthy", "unreachable", "stopping"
 RECEIVING_SNAPSHOT, LAGGING = "snapshot", "lagging"

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import trio
 
-from cluster.config import Address, NodeConfig
+from cluster.config import NodeConfig
 from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.members.address_book import AddressBook
@@ -30,8 +30,9 @@ from cluster.raft.membership import Membership
 from cluster.raft.peers import Hello, Refusal
 from cluster.raft.stock import Message
 from cluster.raft.transport import Transport
-from cluster.security.tls import Subject
 from cluster.storage.datadir import DataDir, DataDirError
+from tremula.net.address import Address
+from tremula.net.tls import Subject
 
 ADDRESSES_NOTE = "addresses"
 """The key under which the Raft log stores the learned addresses for the next start."""

@@ -20,8 +20,8 @@ from cluster.raft.core import Core
 from cluster.raft.transport import Transport
 from cluster.security.certs import CertificateInfo
 from cluster.security.credentials import Credentials
-from cluster.security.tls import Subject
 from cluster.server import Server
+from tremula.net.tls import Subject
 
 POLL_INTERVAL_S: Final = 1.0
 CLIENTS_LISTED_MAX: Final = 1_000

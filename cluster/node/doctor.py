@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from cluster.access.token_findings import certificate_role_finding
-from cluster.errors import Overloaded
 from cluster.findings import PAUSED, Finding
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY_ADVICE, CorruptState, translate_errors
@@ -18,6 +17,7 @@ from cluster.private_files import permission_findings
 from cluster.raft.log import StorageFailed
 from cluster.server.reads import read_in_thread
 from pubsub import history
+from tremula.errors import Overloaded
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

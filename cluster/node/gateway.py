@@ -18,13 +18,13 @@ from typing import Any, Final
 import trio
 
 from cluster.config import NodeConfig
-from cluster.config.address import Address
 from cluster.config.gateway import Settings, settings_of
 from cluster.findings import Finding
 from cluster.logs import LEVELS, NodeLog
-from hooks.handlers.command import describe_status, signal_group
 from hooks.handlers.output_capture import OutputForwarder
 from hooks.ports import Spawn
+from hooks.processes.command import describe_status, signal_group
+from tremula.net.address import Address
 
 START_TIMEOUT_S: Final = 30.0
 SILENCE_S_MAX: Final = 15.0

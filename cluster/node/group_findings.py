@@ -10,16 +10,16 @@ from typing import Any
 
 import apsw
 
-from cluster.errors import Overloaded
 from cluster.findings import Finding, format_seconds
 from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, age_s, furthest_behind
 from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import CountBacklog, OpenIndex, backlog_counter, group_backlog
 from hooks.configuration.definition import handler_of
-from hooks.webhooks import abandoned
+from hooks.replicated import abandoned
 from pubsub import groups, retention
 from pubsub.consumer_groups import losses, sleeping
+from tremula.errors import Overloaded
 
 STALLED_AFTER_S = 30
 """Warn if an event waits longer than this although the group has members."""

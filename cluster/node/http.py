@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
-from cluster.net.network import Session
 from cluster.node.metrics.registry import NodeMetrics
-from cluster.security.tls import Subject
+from tremula.net.dialer import Session
+from tremula.net.tls import Subject
 
 REQUEST_BYTES_MAX: Final = 8_192  # nginx and Apache take 8 KiB of request line and headers
 REQUEST_TIMEOUT_S: Final = 5.0  # Prometheus gives up after 10 s, a Kubernetes probe after 1 s

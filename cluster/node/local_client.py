@@ -16,11 +16,11 @@ from typing import Any, Final
 
 import trio
 
-from cluster.callback_result import Done, await_callback
-from cluster.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
 from cluster.machine import operations
 from hooks.ports import Unavailable
-from pubsub.rejection import Rejection
+from tremula.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
+from tremula.tasks.callback_result import Done, await_callback
+from tremula.values.rejection import Rejection
 
 SYSTEM: Final = "system"
 ATTEMPT_TIMEOUT_S: Final = 2.0

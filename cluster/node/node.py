@@ -19,10 +19,8 @@ from cluster.access import operator_token, secrets
 from cluster.access.token_findings import check_tokens
 from cluster.backup.records import BackupRecords
 from cluster.backup.service import Backups
-from cluster.callback_result import Done, await_callback
 from cluster.config import NodeConfig
 from cluster.erasure.purge import Purger
-from cluster.errors import Stopping, TremulaError
 from cluster.etcd.declaration import declare_port
 from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
@@ -69,12 +67,14 @@ from cluster.storage.disk_space import Disk, DiskSpace
 from cluster.storage.housekeeping import Housekeeping
 from cluster.storage.indexing import EventIndex
 from cluster.storage.storage import Storage
-from cluster.version import VERSION
 from cluster.vetoes.node_rules import NodeVetoRules
 from cluster.vetoes.proposed_changes import Item
-from hooks.schedules import zone_data
+from hooks import zone_data
 from pubsub import history, retention
 from pubsub.log import Compacted
+from tremula.errors import Stopping, TremulaError
+from tremula.tasks.callback_result import Done, await_callback
+from tremula.version import VERSION
 
 
 class Ports(Host, Protocol):

@@ -13,9 +13,9 @@ from typing import Final
 
 import trio
 
-from cluster.callback_result import Done, await_callback
 from cluster.raft.core import Core
 from cluster.raft.transport import Transport
+from tremula.tasks.callback_result import Done, await_callback
 
 SETTLES_S: Final = 5.0
 """How long a node waits for voters beyond a majority, since one may be down permanently."""

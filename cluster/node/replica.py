@@ -12,7 +12,6 @@ import apsw
 import trio
 
 from cluster.blocking import Blocking
-from cluster.callback_result import Done
 from cluster.config import NodeConfig
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
@@ -29,8 +28,9 @@ from cluster.storage.disk_space import DiskSpace
 from cluster.storage.divergence import Divergence
 from cluster.storage.indexing import AppliedLog, EventIndex, IndexView
 from cluster.storage.storage import Storage
-from pubsub.events import Event
 from pubsub.log import read_events
+from tremula.events.event import Event
+from tremula.tasks.callback_result import Done
 
 _NOT_OPEN = "the node does not belong to a cluster yet"
 

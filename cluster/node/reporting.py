@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 
 import trio
 
-from cluster.errors import TremulaError
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
 from cluster.members.reachability import Reachability
 from cluster.node.counters import RateLimitedCounters
 from cluster.node.local_client import SYSTEM, LocalClient
 from cluster.raft.core import Core
-from hooks.events.catalogue import AUDIT_TOPIC_PREFIX, HOOK_TOPIC_PREFIX
-from hooks.replicated import capture, reports
-from pubsub.encoding import shorten
-from pubsub.events import (
+from hooks import capture
+from hooks.replicated import reports
+from tremula.errors import TremulaError
+from tremula.events.catalogue import AUDIT_TOPIC_PREFIX, HOOK_TOPIC_PREFIX
+from tremula.events.event import (
     AUDIT_CHANGED,
     AUDIT_COMMANDS_RAN,
     AUDIT_REFUSED,
@@ -34,8 +34,9 @@ from pubsub.events import (
     SYSTEM_SNAPSHOT_INSTALLED,
     VETO_OVERRIDDEN,
 )
-from pubsub.limits import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX
+from tremula.values.encoding import shorten
+from tremula.values.rejection import Rejection
 
 POLL_INTERVAL_S: Final = 0.5
 BACKOFF_S: Final = 0.1  # between two attempts

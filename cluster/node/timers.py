@@ -15,7 +15,6 @@ import trio
 
 from cluster.access import state as access_state
 from cluster.erasure import table as erasure_table
-from cluster.errors import TremulaError
 from cluster.etcd import operations as etcd_operations
 from cluster.leases import table as lease_table
 from cluster.machine import idempotency, kv, sessions
@@ -24,14 +23,15 @@ from cluster.node.clocks import Clocks
 from cluster.node.local_client import LocalClient
 from cluster.schedules.slot_refresh import SlotRefresh
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.replicated import abandoned
 from hooks.schedules import firing
 from hooks.schedules import state as schedule_state
-from hooks.webhooks import abandoned
 from pubsub import retention
 from pubsub.consumer_groups import competing, membership, purging, replays
 from pubsub.jobs import changes
-from pubsub.limits import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
 from pubsub.publishing import delayed, message_ids, replies
+from tremula.errors import TremulaError
+from tremula.limits.events import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
 
 POLL_INTERVAL_S: Final = 0.05  # while entries are applied, unless something is due sooner
 IDLE_POLL_INTERVAL_S: Final = 0.25  # otherwise; retention and replays have no stored due time

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from cluster.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 from cluster.machine.operations import seal
 from cluster.raft.batch_delay import BatchDelay
 from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
@@ -24,6 +23,7 @@ from cluster.raft.proposals import Done, Forwarded, Proposal, Proposals, overloa
 from cluster.raft.reads import ReadRounds
 from cluster.raft.stock import Message
 from cluster.raft.versions import EntryVersions, Support
+from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 
 ReadDone = Callable[[object], None]
 """Called once: with None when the local state is fresh enough, or with a TremulaError."""

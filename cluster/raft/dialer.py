@@ -15,9 +15,10 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from cluster.net.network import Session, TlsFailure
 from cluster.raft.peers import Hello, Refusal
-from cluster.security.tls import Subject
+from tremula.net.byte_session import TlsFailure
+from tremula.net.dialer import Session
+from tremula.net.tls import Subject
 
 REDIAL_MIN_S, REDIAL_MAX_S = 0.05, 0.25
 NEXT_ADDRESS_S = 0.5

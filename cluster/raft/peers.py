@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from cluster.raft.membership import Membership, is_member_text
-from cluster.security.tls import ALERT, SPEAKS_TLS, Subject
+from tremula.net.tls import ALERT, SPEAKS_TLS, Subject
 
 MAGIC = "tremula-peer"
 VERSION = 1

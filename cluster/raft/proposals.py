@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from cluster.errors import DefiniteError, LeaderChanged, Overloaded
 from cluster.machine.operations import is_exclusive, reads_rows
+from tremula.errors import DefiniteError, LeaderChanged, Overloaded
 
 Done = Callable[[object], None]
 """Called exactly once: with the operation's result, a Rejection, or a TremulaError."""

@@ -21,13 +21,14 @@ from typing import Any, Protocol
 import msgpack
 import trio
 
-from cluster.net.keepalive import POLL_INTERVAL_S
-from cluster.net.network import Listener, Network, Session
+from cluster.net.network import Listener, Network
 from cluster.raft import dialer, messages, peers
 from cluster.raft.dialer import PeerDialer
 from cluster.raft.peers import Hello, Refusal
 from cluster.raft.stock import Message
-from cluster.security.tls import Subject
+from tremula.net.dialer import Session
+from tremula.net.keepalive import POLL_INTERVAL_S
+from tremula.net.tls import Subject
 
 GREETING_TIMEOUT_S = 5.0
 GREETING_BYTES_MAX = 1 << 20

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from cluster.callback_result import await_callback
-from cluster.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
 from cluster.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import MISSED, next_times
 from hooks.schedules.timing import Timing, from_stored, parse, upcoming
+from tremula.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
+from tremula.tasks.callback_result import await_callback
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

@@ -20,7 +20,7 @@ from hooks.schedules import file_state
 from hooks.schedules.file_state import Change
 from hooks.schedules.firing import next_times
 from hooks.schedules.timing import parse
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 POLL_INTERVAL_S: Final = 5.0
 """Another node's change can make this node's definition the active one.

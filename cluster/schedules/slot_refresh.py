@@ -10,7 +10,8 @@ from typing import Any, Final
 
 import apsw
 
-from hooks.schedules import firing, zone_data
+from hooks import zone_data
+from hooks.schedules import firing
 
 CHECK_EVERY_S: Final = 60.0
 

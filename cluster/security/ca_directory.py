@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from cluster.security import certs
 from cluster.security.certs import BUNDLE, CA_KEY, ISSUED, PREVIOUS_KEY, Authority, CertificateInfo
-from cluster.security.identity import CertificateError, Kind
+from tremula.net.identity import CertificateError, Kind
 
 _PEM: Final = re.compile(b"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 _HOLDER_FILES: Final = ("node.toml", "env")  # `cluster init` gives each holder one of these

@@ -25,9 +25,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.config.address import check_host, ip_address
 from cluster.private_files import make_private_directory
-from cluster.security.identity import CertificateError, Kind, host_in_certificate, key_id_of
+from tremula.net.address import check_host, ip_address
+from tremula.net.identity import CertificateError, Kind, host_in_certificate, key_id_of
 
 BUNDLE, CA_KEY, ISSUED = "ca.crt", "ca.key", "issued"  # in the directory of a CA
 NEXT_KEY = "ca.next.key"  # exists from `rotate-ca start` to `switch`

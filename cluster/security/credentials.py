@@ -14,10 +14,10 @@ from typing import Final
 
 from cluster.config import NodeConfig
 from cluster.findings import Finding, Level
-from cluster.security.identity import CertificateError
 from cluster.security.node_files import NodeFiles, watch_node_files
-from cluster.security.reloading import Reloader, ReloadingContext
 from cluster.security.self_check import certificate_problems
+from tremula.net.identity import CertificateError
+from tremula.net.reloading import Reloader, ReloadingContext
 
 EXPIRY_WARNING: Final = timedelta(days=30)
 

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.security.certs import CertificateInfo, read_authorities, read_info
-from cluster.security.identity import CertificateError
-from cluster.security.reloading import Reloader
 from cluster.security.self_check import certificate_problems
-from cluster.security.tls import client_context, server_context
+from tremula.net.identity import CertificateError
+from tremula.net.reloading import Reloader
+from tremula.net.tls import client_context, server_context
 
 
 class NodeFiles(NamedTuple):

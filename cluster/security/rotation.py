@@ -18,7 +18,7 @@ from cryptography import x509
 from cluster.security import certs
 from cluster.security.ca_directory import CaDirectory, CertificateFile
 from cluster.security.certs import BUNDLE, CA_KEY, NEXT_KEY, PREVIOUS_KEY, Authority
-from cluster.security.identity import CertificateError
+from tremula.net.identity import CertificateError
 
 Bundle = list[x509.Certificate]
 

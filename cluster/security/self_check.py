@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.security.certs import read_info
-from cluster.security.identity import Kind
-from cluster.security.tls import client_context, server_context
-from cluster.security.tls_errors import explain_error
+from tremula.net.identity import Kind
+from tremula.net.tls import client_context, server_context
+from tremula.net.tls_errors import explain_error
 
 FLIGHTS = 2  # per side; more than TLS 1.3 needs
 

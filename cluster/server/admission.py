@@ -21,11 +21,11 @@ from cluster.access import state as access_state
 from cluster.access.grants import ADMIN, Grant, Need, first_missing, union
 from cluster.access.permissions import needs_as_owner, needs_of
 from cluster.access.quota_operations import is_reserved
-from cluster.errors import Forbidden, Unauthorized
-from cluster.requests import REQUESTS
-from cluster.security.tls import Subject
 from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
+from tremula.errors import Forbidden, Unauthorized
+from tremula.net.tls import Subject
+from tremula.requests import REQUESTS
 
 if TYPE_CHECKING:
     from cluster.access.identity_provider import IdentityProvider

@@ -5,10 +5,10 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any, Final
 
-from cluster.errors import LimitExceeded, Malformed
-from cluster.protocol import LINEARIZABLE, LOCAL, REQUEST_DEPTH_MAX, REQUEST_TEXT_MAX
-from cluster.requests import REQUESTS, Argument, Kind
-from cluster.requests.validation import Validator
+from cluster.api.validation import Validator
+from tremula.errors import LimitExceeded, Malformed
+from tremula.protocol import LINEARIZABLE, LOCAL, REQUEST_DEPTH_MAX, REQUEST_TEXT_MAX
+from tremula.requests import REQUESTS, Argument, Kind
 
 _VALIDATORS: Final = {
     id(row.arguments): tuple(map(Validator, row.arguments))

@@ -12,16 +12,16 @@ from cluster.access.grants import ADMIN, Need, concealed, first_missing
 from cluster.access.lease_permissions import is_limited_to_own
 from cluster.access.redaction import redact, restricted
 from cluster.access.targets import TARGETED, targets_of
-from cluster.errors import Forbidden, Stopping, TremulaError
 from cluster.machine.operations import PRECONDITIONS_SINCE
-from cluster.protocol import EncodedList
-from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
 from cluster.server.admission import Admission, Credentials, Rights
 from cluster.server.arguments import is_linearizable
 from cluster.server.faults import ContainFault
 from cluster.server.node import ServedNode
-from pubsub.events import Event
-from pubsub.rejection import Rejection
+from tremula.errors import Forbidden, Stopping, TremulaError
+from tremula.events.event import Event
+from tremula.protocol import EncodedList
+from tremula.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
+from tremula.values.rejection import Rejection
 
 LoggedMeta = list[Any] | int | None
 """The meta of an operation: its trace, and what apply verifies about its permission check."""

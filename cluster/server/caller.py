@@ -13,10 +13,6 @@ import msgpack
 import trio
 
 from cluster.access.redaction import without_foreign_hint
-from cluster.errors import Rejected, Timeout, TremulaError
-from cluster.net.network import Session
-from cluster.protocol import ERROR, OK, RESULTS, EncodedList
-from cluster.requests import REQUESTS, Kind
 from cluster.server.admission import Credentials, Rights
 from cluster.server.authorizer import Authorizer
 from cluster.server.counters import Counters
@@ -24,7 +20,11 @@ from cluster.server.faults import ContainFault
 from cluster.server.key_rows import without_leases
 from cluster.server.limits import ServerLimits
 from cluster.server.series import Series
-from pubsub.rejection import Rejection
+from tremula.errors import Rejected, Timeout, TremulaError
+from tremula.net.dialer import Session
+from tremula.protocol import ERROR, OK, RESULTS, EncodedList
+from tremula.requests import REQUESTS, Kind
+from tremula.values.rejection import Rejection
 
 LARGE_MESSAGE_BYTES: Final = 4_096
 ROWS_PER_STEP: Final = 100  # of a long list: a few milliseconds

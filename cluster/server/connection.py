@@ -12,21 +12,8 @@ from typing import Any
 
 import trio
 
-from cluster import protocol
-from cluster.errors import Malformed, Stopping, TremulaError, UnknownRequest
 from cluster.machine.idempotency import KEYS_SINCE, Key, recall
 from cluster.machine.sessions import NEW
-from cluster.protocol import (
-    ERROR,
-    IDEMPOTENT,
-    NO_REQUEST,
-    SERIES,
-    Meta,
-    ProtocolViolation,
-    Reader,
-    decode_meta,
-)
-from cluster.requests import ACTIONS, PROPOSED
 from cluster.server.arguments import SCALARS, check_structure, is_linearizable
 from cluster.server.caller import Caller, Callers, pack
 from cluster.server.cost import check_counts
@@ -38,6 +25,19 @@ from cluster.server.proposer import Proposer
 from cluster.server.reads import GET, Read, ReadScheduler
 from cluster.server.series import Series
 from cluster.webhooks.names import HANDLER_REQUESTS, resolve_name
+from tremula import protocol
+from tremula.errors import Malformed, Stopping, TremulaError, UnknownRequest
+from tremula.protocol import (
+    ERROR,
+    IDEMPOTENT,
+    NO_REQUEST,
+    SERIES,
+    Meta,
+    ProtocolViolation,
+    Reader,
+    decode_meta,
+)
+from tremula.requests import ACTIONS, PROPOSED
 
 Deferred = tuple[int, str, list[Any], Meta, Key | None]
 

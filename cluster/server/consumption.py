@@ -4,7 +4,7 @@
 barrier, so this node's state is at least as new as anything that the member has received from any
 node. A partition that the stream does not mention is therefore no longer the member's.
 
-pubsub/consumer_groups/consumption.py decides what a member gets.
+pubsub/consumption.py decides what a member gets.
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ from typing import Any
 
 import apsw
 
-from cluster.errors import Rejected, TremulaError
 from cluster.machine import state
-from cluster.protocol import BOOKMARK, CHANGE, EVENTS, EncodedList, encode
 from cluster.server.caller import Caller
 from cluster.server.context import ReadContext
 from cluster.server.listings import page_size, unknown_group_error
@@ -24,11 +22,13 @@ from cluster.server.node import ServedNode
 from cluster.server.streams import Stream, Streams
 from cluster.storage.backlogs import OpenIndex, with_lag
 from pubsub import groups, log
-from pubsub.consumer_groups.consumption import Consumption
-from pubsub.consumer_groups.failures import REPORTED_SINCE
-from pubsub.limits import CREDITS_MAX
+from pubsub.consumption import Consumption
 from pubsub.log import SHARED_FROM_EVENTS
-from pubsub.rejection import Rejection
+from tremula.errors import Rejected, TremulaError
+from tremula.groups.failures import REPORTED_SINCE
+from tremula.limits.events import CREDITS_MAX
+from tremula.protocol import BOOKMARK, CHANGE, EVENTS, EncodedList, encode
+from tremula.values.rejection import Rejection
 
 COMPETING = "competing"
 

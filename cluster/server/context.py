@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from cluster.machine.machine import Machine
-from cluster.requests import Kind
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from cluster.server.range_orders import Orders
+from tremula.requests import Kind
 
 
 class Postponed(NamedTuple):

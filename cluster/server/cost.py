@@ -9,15 +9,13 @@ from typing import Any
 
 import apsw
 
-from cluster.errors import REPLACED_BYTES, LimitExceeded
-from cluster.limits import LOCK_CONTENDER_BYTES, VALUE_BYTES_MAX
 from cluster.locks import queue as locks
 from cluster.machine import state
 from cluster.machine.operations import unwrapped
 from cluster.machine.replaced import may_replace_many, replaced_bytes
 from cluster.nesting import Call, contents
-from cluster.requests import REQUESTS
-from pubsub.consumer_groups.steps import (
+from tremula.errors import REPLACED_BYTES, LimitExceeded
+from tremula.groups.steps import (
     DEAD_LETTER_STEPS,
     REQUEST_STEPS_MAX,
     SAVEPOINT_STEPS,
@@ -26,7 +24,9 @@ from pubsub.consumer_groups.steps import (
     operation_steps,
     verdict_steps,
 )
-from pubsub.limits import CHECKPOINT_STEPS_MAX, REPLACED_BYTES_MAX
+from tremula.limits.events import CHECKPOINT_STEPS_MAX, REPLACED_BYTES_MAX
+from tremula.limits.keys import LOCK_CONTENDER_BYTES, VALUE_BYTES_MAX
+from tremula.requests import REQUESTS
 
 
 def check_counts(name: str, args: list[Any], items_max: int) -> None:
@@ -86,7 +86,7 @@ def _count_dead_letters(partitions: Any) -> int:
 
 def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]) -> None:
     """Refuse a batch or a transaction that frees or compares too many stored bytes. The state
-    machine checks effects itself (pubsub/consumer_groups/effect_unit.py)."""
+    machine checks effects itself (pubsub/group_state/effect_unit.py)."""
     name, args = unwrapped(name, args)
     if not may_replace_many(name):
         return

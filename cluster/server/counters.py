@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cluster.errors import LimitExceeded, Overloaded, TremulaError
+from tremula.errors import LimitExceeded, Overloaded, TremulaError
 
 LIMIT: Final = "limit_"  # prefix of the counters of requests that hit a limit
 

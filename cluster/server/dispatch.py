@@ -10,18 +10,18 @@ from functools import cache, partial
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-from cluster.errors import Malformed, UnknownRequest
 from cluster.node.local_client import check_step
-from cluster.protocol import Meta
-from cluster.requests import REQUESTS, Growth, Kind, Request
 from cluster.server.arguments import checked, is_linearizable
 from cluster.server.caller import Caller, Callers
 from cluster.server.context import ReadContext
 from cluster.server.fetching import RESPONSE_MARGIN_MS, Fetches
 from cluster.server.reads import Read, ReadScheduler
 from cluster.server.streams import Streams
-from pubsub.limits import NAME_BYTES_MAX
-from pubsub.topics import closest
+from tremula.errors import Malformed, UnknownRequest
+from tremula.events.topics import closest
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.protocol import Meta
+from tremula.requests import REQUESTS, Growth, Kind, Request
 
 
 class _Call(NamedTuple):

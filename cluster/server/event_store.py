@@ -13,20 +13,21 @@ from typing import Any, TypeVar
 
 import apsw
 
-from cluster.errors import Compacted, HistoryChanged
 from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
-from pubsub import history, log
-from pubsub.events import Event
+from pubsub import log
 from pubsub.index import event_query
 from pubsub.index.event_query import Filter, Page, Source
-from pubsub.limits import (
+from tremula.errors import Compacted, HistoryChanged
+from tremula.events import ancestry
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
+from tremula.limits.events import (
     QUERY_EXAMINED_MAX,
     READ_BYTES_MAX,
     TRACE_EVENTS_MAX,
     TRACE_EXAMINED_MAX,
 )
-from pubsub.topics import Pattern
 
 T = TypeVar("T")
 
@@ -35,7 +36,7 @@ _HIGHEST = 2**63 - 1
 
 def check_history(node: ServedNode, from_revision: int) -> None:
     """Raise HistoryChanged if a reader resumes after an event that was lost in a restore."""
-    if lost := history.lost_with(node.machine.cluster_id, from_revision):
+    if lost := ancestry.lost_with(node.machine.cluster_id, from_revision):
         raise HistoryChanged(lost.next_revision, lost.last_revision)
 
 

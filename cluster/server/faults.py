@@ -10,9 +10,9 @@ from typing import Final
 
 import apsw
 
-from cluster.errors import TremulaError, unwrap_single
 from cluster.machine.corruption import CorruptState, storage_error
 from cluster.raft.log import StorageFailed
+from tremula.errors import TremulaError, unwrap_single
 
 ContainFault = Callable[[str, Exception], TremulaError]
 """`Server.contain`: takes the name of a request and what it raised, returns the error to send."""

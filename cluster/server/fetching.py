@@ -23,23 +23,23 @@ from typing import Any, Final, Protocol
 
 import trio
 
-from cluster.errors import NoLeader, Stopping, TremulaError
 from cluster.machine.operations import pack as pack_operation
-from cluster.requests import REQUESTS
 from cluster.server.faults import ContainFault
 from cluster.server.idle_groups import IdleGroups
 from cluster.server.node import ServedNode
-from pubsub.consumer_groups import competing, packed_events
-from pubsub.consumer_groups.addressing import ADDRESSED, is_for_group, resolve
+from pubsub.consumer_groups import competing, packing
 from pubsub.consumer_groups.competing import FetchState
-from pubsub.consumer_groups.consumption import read_one
 from pubsub.consumer_groups.idle_floors import Idle
-from pubsub.events import JOB_SUBMITTED as _JOB_SUBMITTED
-from pubsub.events import SYSTEM_TOPICS, Event
-from pubsub.jobs.tables import event_of, is_queue
-from pubsub.limits import BOOKMARK_REVISIONS
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern
+from pubsub.consumption import read_one
+from pubsub.group_state.job_tables import event_of, is_queue
+from tremula.errors import NoLeader, Stopping, TremulaError
+from tremula.events.addressing import ADDRESSED, is_for_group, resolve
+from tremula.events.event import JOB_SUBMITTED as _JOB_SUBMITTED
+from tremula.events.event import SYSTEM_TOPICS, Event
+from tremula.events.topics import Pattern
+from tremula.limits.events import BOOKMARK_REVISIONS
+from tremula.requests import REQUESTS
+from tremula.values.rejection import Rejection
 
 FETCH: Final = "group.fetch"
 POLL_INTERVAL_S: Final = 0.05
@@ -386,7 +386,7 @@ class Fetches:
         if group.has_jobs:
             found = self._with_jobs(group, leased)
         else:
-            packed = packed_events.pack(connection, leased) if fetch.packed else None
+            packed = packing.pack(connection, leased) if fetch.packed else None
             found = packed or self._with_events(leased)
         response = [token, deadline_ms, found, waited_ms]
         if fetch.reports_lease:

@@ -6,12 +6,7 @@ from typing import Any, Final
 
 import trio
 
-from cluster import protocol
 from cluster.access import secrets
-from cluster.callback_result import await_callback
-from cluster.errors import Malformed, NoLeader, TremulaError
-from cluster.net.network import Session
-from cluster.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
 from cluster.server.admission import Admission, Credentials, Rights
 from cluster.server.authorizer import Authorizer
 from cluster.server.caller import Caller
@@ -19,7 +14,12 @@ from cluster.server.counters import Counters
 from cluster.server.faults import ContainFault
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
-from pubsub.consumer_groups.effect_unit import TRACED_SINCE
+from pubsub.group_state.effect_unit import TRACED_SINCE
+from tremula import protocol
+from tremula.errors import Malformed, NoLeader, TremulaError
+from tremula.net.dialer import Session
+from tremula.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
+from tremula.tasks.callback_result import await_callback
 
 LINGER_S: Final = 1.0  # how long a refused client may keep sending
 LINGER_QUIET_S: Final = 0.05  # its connection is closed after this much silence

@@ -10,16 +10,16 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from cluster.access.secrets import parse_token
-from cluster.errors import Malformed
-from cluster.limits import IDEMPOTENCY_KEY_BYTES_MAX
 from cluster.machine.idempotency import Key, publish_with_id
 from cluster.machine.operations import is_text
 from cluster.machine.publishing import MESSAGE_ID
-from cluster.protocol import IDEMPOTENT
-from cluster.requests import PROPOSED
 from cluster.server.arguments import check_structure
 from cluster.server.caller import Caller, pack
 from cluster.server.limits import ServerLimits
+from tremula.errors import Malformed
+from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
+from tremula.protocol import IDEMPOTENT
+from tremula.requests import PROPOSED
 
 _DIGEST_BYTES: Final = 16
 _CALLER_BYTES: Final = 8

@@ -16,10 +16,10 @@ from cluster.machine import operations
 from cluster.server.node import ServedNode
 from pubsub import groups
 from pubsub.consumer_groups import idle_floors
-from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.consumer_groups.idle_floors import Idle
-from pubsub.limits import ADVANCED_GROUPS_MAX, READ_BYTES_MAX
 from pubsub.pattern_index import PatternIndex
+from tremula.events.addressing import ADDRESSED, recipient
+from tremula.limits.events import ADVANCED_GROUPS_MAX, READ_BYTES_MAX
 
 ADVANCE_INTERVAL_S: Final = 5.0
 CHECKED_EVENTS_MAX: Final = 16_384

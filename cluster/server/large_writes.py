@@ -14,8 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from cluster.callback_result import Done
 from cluster.server.caller import Caller
+from tremula.tasks.callback_result import Done
 
 LARGE_BYTES: Final = 64 * 1024
 """A larger operation gets a log entry of its own (`Bounds` in cluster/raft/core.py)."""

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.limits import (
+from hooks.limits import limit
+from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
     RANGE_BYTES_MAX,
     RANGE_ROWS_MAX,
     REQUEST_BYTES_MAX,
     TTL_MS_MAX,
 )
-from cluster.protocol import CHUNK_BYTES_MAX, INTEGER_MAX, REQUEST_VALUES_PER_OPERATION
-from hooks.limits import limit
+from tremula.protocol import CHUNK_BYTES_MAX, INTEGER_MAX, REQUEST_VALUES_PER_OPERATION
 
 MIB = 1024 * 1024
 

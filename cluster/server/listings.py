@@ -10,21 +10,21 @@ import apsw
 
 from cluster.access import quota_table, token_listing
 from cluster.access import state as access_state
-from cluster.errors import Rejected
 from cluster.server.context import ReadContext
+from hooks import capture
 from hooks.jobs.submission import EVENT_TYPE
-from hooks.replicated import capture
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from pubsub import groups, retention
 from pubsub.consumer_groups import dead_letters, replays
+from pubsub.group_state import job_tables
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
-from pubsub.jobs import tables as job_tables
-from pubsub.limits import GROUPS_MAX, READ_ROWS_MAX
 from pubsub.publishing import delayed
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean
+from tremula.errors import Rejected
+from tremula.events.topics import did_you_mean
+from tremula.limits.events import GROUPS_MAX, READ_ROWS_MAX
+from tremula.values.rejection import Rejection
 
 PREVIEW_CHARACTERS_MAX: Final = 200
 

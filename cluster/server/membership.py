@@ -9,15 +9,15 @@ from typing import Any
 
 import trio
 
-from cluster.callback_result import await_callback
-from cluster.errors import Malformed, NotLeader, OutcomeUnknown, Rejected, TremulaError
 from cluster.machine.operations import is_text
 from cluster.members.administration import Request
 from cluster.members.health import check_stop
 from cluster.server.node import ServedNode
 from cluster.vetoes.proposed_changes import Item
 from hooks.vetoes.rule import NO_REASON, Operation
-from pubsub.limits import NAME_BYTES_MAX
+from tremula.errors import Malformed, NotLeader, OutcomeUnknown, Rejected, TremulaError
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.tasks.callback_result import await_callback
 
 HEALTH_POLL_INTERVAL_S = 0.02
 

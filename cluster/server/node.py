@@ -12,14 +12,14 @@ from typing import Any, Protocol
 import apsw
 
 from cluster.blocking import Blocking
-from cluster.callback_result import Done
-from cluster.errors import DiskFull, TremulaError
 from cluster.machine.machine import Machine
 from cluster.members.administration import Request
 from cluster.storage.indexing import IndexView
 from cluster.vetoes.proposed_changes import Item
-from pubsub.events import Event
 from pubsub.log import Compacted
+from tremula.errors import DiskFull, TremulaError
+from tremula.events.event import Event
+from tremula.tasks.callback_result import Done
 
 
 class ServedNode(Protocol):

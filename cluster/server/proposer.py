@@ -15,11 +15,7 @@ import apsw
 from cluster.access.grants import Grant
 from cluster.access.redaction import SHOWS_STORED_DATA, redact_veto
 from cluster.access.targets import TARGETED
-from cluster.callback_result import Done
-from cluster.errors import Overloaded, Rejected, TremulaError
 from cluster.machine.operations import pack as pack_operation
-from cluster.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
-from cluster.requests import GUARDED, REQUESTS
 from cluster.server.admission import Rights
 from cluster.server.authorizer import LoggedMeta
 from cluster.server.caller import Caller, Callers
@@ -30,11 +26,15 @@ from cluster.server.series import Series
 from cluster.server.splitting import SplitRequest
 from cluster.vetoes.gate import VetoGate
 from hooks.configuration.definition import GROUP_PREFIX
-from hooks.tracing import Span
 from pubsub.consumer_groups import membership
-from pubsub.limits import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
-from pubsub.rejection import Rejection
-from pubsub.traceparent import normalized
+from tremula.errors import Overloaded, Rejected, TremulaError
+from tremula.limits.events import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
+from tremula.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
+from tremula.requests import GUARDED, REQUESTS
+from tremula.tasks.callback_result import Done
+from tremula.tasks.tracing import Span
+from tremula.values.rejection import Rejection
+from tremula.values.traceparent import normalized
 
 _TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
 

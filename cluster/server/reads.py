@@ -16,7 +16,6 @@ import apsw
 import trio
 
 from cluster.etcd import deferred
-from cluster.requests import REQUESTS, Kind, Request
 from cluster.server.caller import LARGE_MESSAGE_BYTES, Caller
 from cluster.server.context import Postponed, ReadContext
 from cluster.server.faults import ContainFault
@@ -24,6 +23,7 @@ from cluster.server.key_rows import without_leases
 from cluster.server.keys import get
 from cluster.server.node import ServedNode
 from cluster.storage.storage import commit_in_steps
+from tremula.requests import REQUESTS, Kind, Request
 
 GET: Final = "get"
 GETS_PER_WRITE: Final = 32

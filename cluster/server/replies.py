@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import trio
 
-from cluster.errors import NoLeader
 from cluster.server.caller import Caller
 from cluster.server.faults import ContainFault
 from cluster.server.node import ServedNode
 from pubsub.publishing import replies
+from tremula.errors import NoLeader
 
 WAIT_MS: Final = 10_000
 POLL_INTERVAL_S: Final = 0.005  # for a request that this node has not applied yet

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from cluster.errors import Malformed
-from cluster.limits import INTEGER_MAX, SERIES_BYTES_MAX, SERIES_CALLS_MAX
 from cluster.machine.operations import EACH, UNPACK_ERRORS, pack
-from cluster.protocol import SERIES_NAMES, decode_meta
+from tremula.errors import Malformed
+from tremula.limits.keys import INTEGER_MAX, SERIES_BYTES_MAX, SERIES_CALLS_MAX
+from tremula.protocol import SERIES_NAMES, decode_meta
 
 
 class Series(NamedTuple):

@@ -8,12 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
 from cluster.locks.waiting import LockWaiters
 from cluster.net import descriptors
-from cluster.net.network import Listener, Network, Session
+from cluster.net.network import Listener, Network
 from cluster.node.startup_errors import attribute_errors_to
-from cluster.requests import REQUESTS
 from cluster.server.admission import Admission
 from cluster.server.caller import Caller, Callers
 from cluster.server.connection import Connection
@@ -30,6 +28,9 @@ from cluster.server.reads import ReadScheduler
 from cluster.server.replies import ReplyWaiters
 from cluster.server.streams import Streams
 from cluster.vetoes.gate import OwnRules, VetoGate
+from tremula.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
+from tremula.net.dialer import Session
+from tremula.requests import REQUESTS
 
 if TYPE_CHECKING:
     from cluster.access.identity_provider import IdentityProvider

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any
 
-from cluster.callback_result import Done
-from cluster.errors import PartlyApplied, TremulaError
-from cluster.requests import Request
-from pubsub.rejection import Rejection
+from tremula.errors import PartlyApplied, TremulaError
+from tremula.requests import Request
+from tremula.tasks.callback_result import Done
+from tremula.values.rejection import Rejection
 
 Args = list[Any]
 

@@ -20,17 +20,7 @@ from typing import Any, ClassVar, Final
 import trio
 
 from cluster.access.redaction import redact_events
-from cluster.errors import (
-    Compacted,
-    HistoryChanged,
-    LimitExceeded,
-    Malformed,
-    NoLeader,
-    Stopping,
-    TremulaError,
-)
 from cluster.etcd.watches import Watches
-from cluster.protocol import BOOKMARK, ERROR, EVENTS, OK
 from cluster.server.arguments import count
 from cluster.server.caller import Caller
 from cluster.server.event_store import check_history
@@ -40,11 +30,21 @@ from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from pubsub import log, retention
 from pubsub.consumer_groups.split_batches import SplitBatches
-from pubsub.events import JOB_CANCELLING, SYSTEM_TOPICS
-from pubsub.limits import CREDITS_MAX, READ_BYTES_MAX
 from pubsub.reader_index import ReaderIndex
 from pubsub.subscription import Subscription
-from pubsub.topics import Pattern
+from tremula.errors import (
+    Compacted,
+    HistoryChanged,
+    LimitExceeded,
+    Malformed,
+    NoLeader,
+    Stopping,
+    TremulaError,
+)
+from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
+from tremula.events.topics import Pattern
+from tremula.limits.events import CREDITS_MAX, READ_BYTES_MAX
+from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"

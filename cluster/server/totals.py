@@ -8,8 +8,8 @@ import apsw
 
 from cluster.server.context import ReadContext
 from cluster.storage.backlogs import backlog_counter, group_backlog
+from hooks.attempts.history import RECENT_S
 from hooks.configuration.definition import GROUP_PREFIX
-from hooks.execution.history import RECENT_S
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
 

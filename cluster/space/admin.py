@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import apsw
 
-from cluster.errors import Malformed
-from cluster.limits import USAGE_ROWS_MAX
 from cluster.machine import state
-from cluster.protocol import prefix_range
 from cluster.space.breakdown import Breakdown, TopicBreakdown, event_sizes, key_group
 from cluster.space.scans import event_page, in_slices, key_page
 from cluster.storage.datadir import INDEX, LOG, STATE
-from pubsub.topics import compiled, validate_pattern
+from tremula.errors import Malformed
+from tremula.events.topics import compiled, validate_pattern
+from tremula.limits.keys import USAGE_ROWS_MAX
+from tremula.protocol import prefix_range
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

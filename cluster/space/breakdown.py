@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import msgpack
 
-from cluster.limits import USAGE_GROUPS_MAX, USAGE_ROWS_MAX
-from pubsub.events import topic_name
-from pubsub.limits import TOPIC_SEGMENTS_MAX
+from tremula.events.event import topic_name
+from tremula.limits.events import TOPIC_SEGMENTS_MAX
+from tremula.limits.keys import USAGE_GROUPS_MAX, USAGE_ROWS_MAX
 
 _KEY_SEGMENT: Final = re.compile(r"[/:]*[^/:]*[/:]?")
 

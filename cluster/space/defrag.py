@@ -22,8 +22,6 @@ import apsw
 import trio
 
 from cluster.blocking import Blocking
-from cluster.errors import Rejected, TremulaError, unwrap_single
-from cluster.limits import DEFRAG_BACKLOG_BYTES_MAX
 from cluster.logs import NodeLog
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState
@@ -34,7 +32,9 @@ from cluster.raft.log import StorageFailed
 from cluster.storage.disk_space import DiskSpace
 from cluster.storage.indexing import EventIndex
 from cluster.storage.storage import Storage
-from pubsub.sizes import format_size
+from tremula.errors import Rejected, TremulaError, unwrap_single
+from tremula.limits.keys import DEFRAG_BACKLOG_BYTES_MAX
+from tremula.values.sizes import format_size
 
 if TYPE_CHECKING:
     from cluster.node.replica import Replica

@@ -6,14 +6,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from cluster.errors import Overloaded
 from cluster.findings import Finding, QuotingDetail
 from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
 from cluster.space.breakdown import TopicBreakdown, event_sizes
 from cluster.space.scans import SLICE_ROWS, event_page, in_slices
 from pubsub import retention_rules
-from pubsub.sizes import format_size
+from tremula.errors import Overloaded
+from tremula.values.sizes import format_size
 
 UNRETAINED_EVENTS_MIN: Final = 1_000
 UNRETAINED_BYTES_MIN: Final = 1 << 20

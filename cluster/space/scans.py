@@ -15,10 +15,10 @@ from typing import Any, Final, TypeVar
 import apsw
 import trio
 
-from cluster.errors import Overloaded
-from cluster.limits import USAGE_SCANS_MAX
 from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
+from tremula.errors import Overloaded
+from tremula.limits.keys import USAGE_SCANS_MAX
 
 T = TypeVar("T")
 

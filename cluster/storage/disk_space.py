@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 
 import trio
 
-from cluster.errors import DefiniteError, DiskFull, Overloaded
 from cluster.findings import Finding
 from cluster.growth import additions
 from cluster.logs import NodeLog
@@ -27,8 +26,9 @@ from cluster.machine.state import SPARSE_SHARE
 from cluster.raft.core import Core
 from cluster.raft.membership import Membership
 from cluster.raft.transport import Transport
-from pubsub.rejection import Rejection
-from pubsub.sizes import format_size
+from tremula.errors import DefiniteError, DiskFull, Overloaded
+from tremula.values.rejection import Rejection
+from tremula.values.sizes import format_size
 
 SHARE_MAX: Final = 8
 """The reserve is at most this fraction (1/n) of a small disk."""

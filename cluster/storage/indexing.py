@@ -32,14 +32,15 @@ from cluster.machine.corruption import CorruptState, storage_error
 from cluster.private_files import create_private_database
 from cluster.storage.datadir import replace_database
 from cluster.storage.storage import Storage
-from pubsub import history, log
+from pubsub import log
 from pubsub.apply import Terms
 from pubsub.index import event_index, event_query
 from pubsub.index.event_merge import Merger
 from pubsub.index.event_query import Source
 from pubsub.index.event_terms import RecentIndex
-from pubsub.limits import INDEX_LAG_EVENTS_MAX, READ_BYTES_MAX
 from pubsub.log import Columns
+from tremula.events import ancestry
+from tremula.limits.events import INDEX_LAG_EVENTS_MAX, READ_BYTES_MAX
 
 POLL_INTERVAL_S: Final = 0.1  # events that arrive within this time are indexed together
 PAUSE_S: Final = 0.001  # between two slices
@@ -85,7 +86,9 @@ class AppliedLog:
 
     def count_after(self, revision: int) -> int:
         machine = self._storage.machine
-        return history.count_revisions(machine.cluster_id.ancestors, revision + 1, machine.revision)
+        return ancestry.count_revisions(
+            machine.cluster_id.ancestors, revision + 1, machine.revision
+        )
 
     def columns(self, from_revision: int, events_max: int, bytes_max: int) -> Columns | None:
         connection = self._storage.machine.connection

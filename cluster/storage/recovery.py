@@ -29,9 +29,10 @@ from hooks.configuration.definition import group_name
 from hooks.replicated import handler_groups, waking
 from pubsub import history
 from pubsub import log as event_log
-from pubsub.consumer_groups.group_settings import protected_floors
-from pubsub.events import AUDIT_CHANGED
+from pubsub.group_state.group_settings import protected_floors
 from pubsub.wall_clock import correction_at
+from tremula.events import ancestry
+from tremula.events.event import AUDIT_CHANGED
 
 MARGIN_MIN: Final = 1_000_000
 REVISIONS_PER_MS: Final = 1_000  # far more than any cluster writes
@@ -208,7 +209,7 @@ def _begin_history(
 ) -> None:
     """Advance all counters, and append an audit event as the first event of the new history."""
     first = source.revision + margin + 1
-    history.add(connection, history.Ancestor(source.cluster_id, source.revision, first), is_paused)
+    history.add(connection, ancestry.Ancestor(source.cluster_id, source.revision, first), is_paused)
     event = msgpack.packb((AUDIT_CHANGED, None, (source.node, action, source.cluster_id), None))
     index = state.load(connection).applied_index
     batch = event_log.Batch.from_packed(first, index, source.wall_ms, [event])

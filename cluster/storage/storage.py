@@ -22,7 +22,6 @@ import msgpack
 import trio
 
 from cluster.blocking import Blocking, cancellation_check, in_thread
-from cluster.errors import Overloaded
 from cluster.etcd.deferred import SLICE_BYTES
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, translate_errors
@@ -37,6 +36,7 @@ from cluster.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.storage.datadir import DataDir, replace_database
 from cluster.storage.large_files import freed_in_thread
 from pubsub.log import Tail
+from tremula.errors import Overloaded
 
 VERIFIED_AT_START_BYTES_MAX = 1 << 30
 """Up to this size a node verifies its whole state before it serves (about 1.5 s), so that it never

@@ -11,10 +11,10 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, Final
 
-from cluster.config.address import Address
 from cluster.findings import QuotingDetail
 from hooks.configuration.terms import Rate
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
+from tremula.net.address import Address
 
 REDACTED: Final = "[redacted]"
 _TEXT_KEYS: Final = frozenset(

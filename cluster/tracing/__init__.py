@@ -1,1 +1,1 @@
-"""Export spans to an OpenTelemetry collector. `hooks.tracing` creates them."""
+"""Export spans to an OpenTelemetry collector."""

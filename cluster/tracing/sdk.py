@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 
 from cluster.tracing import sockets
-from cluster.version import VERSION
+from tremula.version import VERSION
 
 FLUSH_S_MAX: Final = 1.0
 """How long a stopping process waits for the collector to take its last spans."""

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import trio
 
-from hooks import connecting
+from tremula.net import connecting
 
 is_exporting: Final = ContextVar("is_exporting", default=False)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from cluster.transfer.lines import LINE_BYTES_MAX, BadRecord, lines, peek_start
-from pubsub.exact_json import DECODER
+from tremula.values.exact_json import DECODER
 
 _SPACES: Final = re.compile(r"[ \t\r\n]*")
 

@@ -20,8 +20,8 @@ from cluster.transfer.batches import batches
 from cluster.transfer.documents import Document, documents
 from cluster.transfer.lines import BadRecord
 from cluster.transfer.progress import Progress
-from pubsub.cloudevents import InvalidCloudEvent, from_structured, to_publication
-from pubsub.topics import is_reserved
+from tremula.events.cloudevents import InvalidCloudEvent, from_structured, to_publication
+from tremula.events.topics import is_reserved
 
 Trace = tuple[str | None, str | None, str | None]  # correlation, causation, traceparent
 NO_TRACE: Final[Trace] = (None, None, None)

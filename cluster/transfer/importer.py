@@ -11,12 +11,12 @@ from typing import Final, Protocol
 
 import trio
 
-from cluster.client import Entry
-from cluster.limits import TTL_MS_MAX
 from cluster.transfer.batches import Batch, batches
 from cluster.transfer.lines import BadRecord
 from cluster.transfer.progress import Progress, ProgressMismatch
 from cluster.transfer.records import Record
+from tremula.client import Entry
+from tremula.limits.keys import TTL_MS_MAX
 
 RESERVE_BATCHES: Final = 32  # batches that may be sent before progress is saved again
 EXPIRY_TOLERANCE_MS: Final = 10_000  # tolerance for expiry times: clock skew and request latency

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from cluster.limits import VALUE_BYTES_MAX
-from pubsub.encoding import NotText, Source, decoded
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.values.encoding import NotText, Source, decoded
 
 # Enough for a key and a value of VALUE_BYTES_MAX with every byte escaped as \u00xx.
 LINE_BYTES_MAX: Final = 8 * VALUE_BYTES_MAX

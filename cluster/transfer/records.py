@@ -13,13 +13,13 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from cluster.limits import CLOCK_MS_MAX, KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 from cluster.transfer.documents import documents
 from cluster.transfer.lines import BadRecord, lines, peek_start
 from cluster.transfer.table import Table
-from pubsub import exact_json
-from pubsub.durations import parse_duration
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
+from tremula.limits.keys import CLOCK_MS_MAX, KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
+from tremula.values import exact_json
+from tremula.values.durations import parse_duration
 
 LIFETIMES: Final = ("ttl_ms", "expires_ms")
 TTL: Final = "ttl"  # a duration such as 1h

@@ -17,10 +17,10 @@ from hooks.conditions.condition import Condition, ConditionFailed, condition
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.schema import schema
 from hooks.conditions.variables import TooCostly
-from hooks.delivery import Delivery
 from hooks.limits import VETO_NOTES_MAX
 from hooks.vetoes.rule import LOCAL_TYPES, Mode, OnFailure, Rule, Scope
 from hooks.vetoes.state import ActiveRules, Objection
+from tremula.handlers.delivery import Delivery
 
 Steps = Iterator[Evaluation | None]
 

@@ -23,18 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgpack
 import trio
 
-from cluster.callback_result import Done, await_callback
-from cluster.errors import (
-    VETO_REEVALUATE_CODES,
-    LimitExceeded,
-    Malformed,
-    Overloaded,
-    TremulaError,
-    Vetoed,
-    unwrap_single,
-)
 from cluster.etcd import vetoes as etcd_vetoes
-from cluster.limits import SERIES_CALLS_MAX
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, REFUSE, WITH_VERDICT, pack
 from cluster.vetoes.evaluation import Rules, Steps, Verdict
@@ -52,8 +41,19 @@ from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_NOTES_MAX, VETO_PENDING_MAX, VETO_ROUNDS_MAX
 from hooks.vetoes.state import ActiveRules, Objection
-from pubsub.consumer_groups.effect_unit import replace_operations
-from pubsub.rejection import Rejection
+from pubsub.group_state.effect_unit import replace_operations
+from tremula.errors import (
+    VETO_REEVALUATE_CODES,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    TremulaError,
+    Vetoed,
+    unwrap_single,
+)
+from tremula.limits.keys import SERIES_CALLS_MAX
+from tremula.tasks.callback_result import Done, await_callback
+from tremula.values.rejection import Rejection
 
 VETO_EVALUATION_MS_MAX: Final = 30_000  # for all conditions and schemas of one request
 VETO_DELAYED_MAX: Final = 16_384  # requests per node that continue in a task; a few KiB each

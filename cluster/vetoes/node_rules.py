@@ -12,7 +12,6 @@ from typing import Any, Final, Protocol
 import msgpack
 import trio
 
-from cluster.errors import Malformed
 from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.machine.operations import WITH_VERDICT
@@ -22,18 +21,19 @@ from cluster.server.replies import ReplyWaiters
 from cluster.vetoes.evaluation import Rules, Verdict
 from cluster.vetoes.gate import OwnRules, VetoGate
 from cluster.vetoes.rule_calls import RuleCaller
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.runner import Runner
 from hooks.conditions import condition
 from hooks.conditions.evaluator import Evaluator, find_schema_problem
-from hooks.delivery import JSON_TYPE
-from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
-from hooks.execution.runner import Runner
+from hooks.configuration.vetoes import KEYS, parse_veto
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
-from hooks.vetoes.config import KEYS, parse_veto
 from hooks.vetoes.rule import DEFINING_FIELDS, Rule, question_header
-from pubsub import exact_json
-from pubsub.rejection import Rejection
+from tremula.errors import Malformed
+from tremula.handlers.delivery import JSON_TYPE
+from tremula.values import exact_json
+from tremula.values.rejection import Rejection
 
 RULE_REQUEST_BYTES_MAX: Final = 32 << 10  # checked before parsing; above every valid rule
 BACKOFF_S: Final = 0.5

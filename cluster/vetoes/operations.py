@@ -24,19 +24,19 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from cluster.errors import VETO_REEVALUATE_CODES
 from cluster.etcd import vetoes as etcd_vetoes
 from cluster.leases import table as lease_table
 from cluster.machine import kv
 from cluster.machine.entry import Entry
 from cluster.machine.operations import EACH, WITH_VERDICT
-from cluster.requests import REQUESTS
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.limits import VETO_NOTES_MAX
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.rule import Mode, Operation
-from pubsub.arguments import is_count, malformed
-from pubsub.rejection import Rejection
+from tremula.errors import VETO_REEVALUATE_CODES
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 UNEVALUATED, OUTDATED = VETO_REEVALUATE_CODES
 """Rejection codes: the rules were not evaluated, or their inputs have changed since."""

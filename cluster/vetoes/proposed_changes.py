@@ -9,27 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from cluster.errors import Malformed
 from cluster.etcd import vetoes as etcd_vetoes
 from cluster.leases import table as lease_table
-from cluster.limits import KEY_BYTES_MAX, TTL_MS_MAX
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH
-from cluster.requests import REQUESTS
 from cluster.vetoes.operations import WITH_EFFECTS
-from hooks.delivery import Delivery
-from hooks.effects import Effect
 from hooks.vetoes.rule import Operation
-from pubsub.arguments import is_count
-from pubsub.consumer_groups.effect_unit import operations_of
-from pubsub.events import (
+from pubsub.group_state.effect_unit import operations_of
+from pubsub.publishing import replies
+from tremula.effects import Effect
+from tremula.errors import Malformed
+from tremula.events.event import (
     CLUSTER_NODE_ADDED,
     KV_DELETE_COMMITTED,
     KV_WRITE_COMMITTED,
     SYSTEM_TOPICS,
     Event,
 )
-from pubsub.publishing import replies
+from tremula.handlers.delivery import Delivery
+from tremula.limits.keys import KEY_BYTES_MAX, TTL_MS_MAX
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count
 
 NO_REVISION: Final = 0
 _new = tuple.__new__  # three times as fast as a named tuple's constructor

@@ -14,17 +14,18 @@ import trio
 from cluster.machine.machine import Machine
 from cluster.vetoes.evaluation import Rules, Verdict
 from cluster.vetoes.proposed_changes import Item, value_of
+from hooks.attempts.attempt import Attempt, Failed, Outcome, Succeeded
+from hooks.attempts.runner import OnEnd, Runner, Tasks
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.sections import HooksConfig
 from hooks.configuration.shell_settings import ShellSettings
-from hooks.effects import Effect
-from hooks.execution.attempt import Attempt, Failed, Outcome, Succeeded, keep_tail
-from hooks.execution.runner import OnEnd, Runner, Tasks
 from hooks.limits import VETO_BUDGET_MS, VETO_REASON_BYTES_MAX
-from hooks.ports import Log
 from hooks.vetoes.rule import SUBSCRIBER, Rule
 from pubsub import history
-from pubsub.topics import Pattern
+from tremula.effects import Effect
+from tremula.events.topics import Pattern
+from tremula.handlers.context import Log
+from tremula.values.encoding import keep_tail
 
 _EXTERNAL: Final = (HandlerType.SHELL, HandlerType.WEBHOOK)
 _TOKEN: Final = 1  # a placeholder: rules have no partition

@@ -17,34 +17,34 @@ from urllib.parse import urlsplit
 import trio
 
 from cluster.access.grants import Need, first_missing
-from cluster.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from cluster.node.hooks.requests import require_hook_service
 from cluster.webhooks import owner_settings
 from cluster.webhooks import queries as webhook_queries
-from cluster.webhooks.changes import merge_tables
+from hooks.attempts.attempt import Failed, Outcome
 from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
 from hooks.configuration.durations import translate, without_unit
 from hooks.configuration.keys import KEYS
+from hooks.configuration.stored_webhook_settings import StoredWebhookSettings, content_keys
 from hooks.control import backtest
 from hooks.control.known_handlers import find_handler
 from hooks.control.samples import sample_topic
 from hooks.control.synthetic_events import synthetic_delivery
-from hooks.delivery import Delivery
-from hooks.execution.attempt import Failed, Outcome
 from hooks.limits import WEBHOOK_SECRETS_MAX
-from hooks.replicated import handler_groups
+from hooks.outgoing.address_guard import destination_problem, networks
+from hooks.replicated import handler_groups, owners
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from hooks.webhooks import owners, signing, templating
+from hooks.webhooks import signing, templating
 from hooks.webhooks import state as webhook_state
-from hooks.webhooks.address_guard import destination_problem, networks
 from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import build_handler
-from hooks.webhooks.stored_settings import StoredWebhookSettings, content_keys
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
-from pubsub.consumer_groups.group_tables import load_group
-from pubsub.rejection import Rejection, split_hint
+from pubsub.group_state.group_tables import load_group
+from tremula.client.webhook_changes import merge_tables
+from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
+from tremula.handlers.delivery import Delivery
+from tremula.values.rejection import Rejection, split_hint
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

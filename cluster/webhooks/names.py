@@ -16,13 +16,12 @@ import apsw
 
 from cluster.access.grants import Grant, Need, first_missing
 from cluster.access.owner_permissions import MANAGE, OWNER_POSITION, owners_of
-from cluster.errors import Malformed
-from cluster.requests import REQUESTS, Request
 from cluster.server.arguments import is_linearizable
-from hooks.replicated import registrations
+from hooks.replicated import owners, registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
+from tremula.errors import Malformed
+from tremula.requests import REQUESTS, Request
 
 HANDLER_REQUESTS: Final = frozenset(
     name for name in REQUESTS if name.startswith(("webhook.", "hook.", "hooks."))

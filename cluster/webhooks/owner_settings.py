@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from cluster.errors import Malformed
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.limits import OWNER_RETRIES_MAX, OWNER_RETRY_DELAY_MS_MAX, OWNER_TIMEOUT_MS_MAX
-from hooks.webhooks.stored_settings import StoredWebhookSettings
+from tremula.errors import Malformed
 
 KEYS: Final = frozenset(
     (

@@ -7,15 +7,14 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.errors import Rejected
 from cluster.server.context import ReadContext
 from cluster.server.listings import page_size
 from hooks.configuration.definition import group_name
-from hooks.replicated import registrations
-from hooks.webhooks import abandoned, attempt_log, owners
+from hooks.replicated import abandoned, attempt_log, owners, registrations
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import StoredWebhook
-from pubsub.consumer_groups.group_tables import load_group
+from pubsub.group_state.group_tables import load_group
+from tremula.errors import Rejected
 
 DELIVERIES_PAGE_MAX: Final = 100
 

@@ -10,17 +10,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import apsw
 
-from cluster.errors import Rejected
 from cluster.webhooks.admin import require_handler
 from hooks.configuration.definition import group_name
-from hooks.delivery import Delivery, to_delivery
-from hooks.registry import Refused
-from hooks.webhooks import attempt_log, formats, secret_files, signing
-from hooks.webhooks.settings import WebhookSettings
+from hooks.configuration.webhook_settings import WebhookSettings
+from hooks.replicated import attempt_log
+from hooks.webhooks import formats, secret_files, signing
 from pubsub import log
-from pubsub.consumer_groups import dead_letter_copies
-from pubsub.consumer_groups.group_tables import load_group
-from pubsub.events import Event
+from pubsub.group_state import dead_letter_copies
+from pubsub.group_state.group_tables import load_group
+from tremula.errors import Rejected
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery, to_delivery
+from tremula.handlers.exceptions import Refused
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from cluster.api.reference import render_markdown
 from cluster.config.reference import render_reference
-from cluster.errors import DefiniteError, OutcomeUnknown
-from cluster.requests.reference import render_markdown
 from docs.tools import sections
 from docs.tools.commands import render_commands
-from hooks.events.catalogue import CATALOGUE
+from tremula.errors import DefiniteError, OutcomeUnknown
+from tremula.events.catalogue import CATALOGUE
 
 DOCS = Path(__file__).parents[1]
 SECTION = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)", re.DOTALL)

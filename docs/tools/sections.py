@@ -6,11 +6,11 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.errors import REGISTRY, TremulaError, field_names
 from cluster.node.metrics.registry import SAMPLED, Counts, NodeMetrics
 from docs.tools.tables import code_list, escape, table
-from hooks.events.catalogue import CATALOGUE
-from pubsub.jobs.states import NAMES, TRANSITIONS
+from tremula.errors import REGISTRY, TremulaError, field_names
+from tremula.events.catalogue import CATALOGUE
+from tremula.jobs.states import NAMES, TRANSITIONS
 
 ROOT = Path(__file__).parents[2]
 _REASONS = Path(__file__).with_name("rejection_reasons.toml")

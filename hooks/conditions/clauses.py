@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from hooks.conditions.expression import Expression, ExpressionError, Token, tokenize
 from hooks.conditions.patterns import folds_wide_class, regex_weight
 from hooks.limits import CONDITION_MACROS_MAX, CONDITION_REGEXES_MAX, REGEX_WEIGHT_MAX
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
 
 VARIABLES: Final = ("event", "data", "json")
 EVENT_FIELDS: Final = (

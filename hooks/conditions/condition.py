@@ -25,7 +25,6 @@ from hooks.conditions.long_lists import ITERATIONS_MAX, SlicedProgram
 from hooks.conditions.patterns import regex_problem, regex_weight
 from hooks.conditions.static_checks import find_problems
 from hooks.conditions.variables import INLINE_COST_MAX, TooCostly, ValueUnavailable, Variables
-from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_BYTES_MAX,
     CONDITION_COST_MAX,
@@ -33,7 +32,8 @@ from hooks.limits import (
     CONDITIONS_CACHED_MAX,
     REGEX_WEIGHT_MAX,
 )
-from pubsub.encoding import shorten
+from tremula.handlers.delivery import Delivery
+from tremula.values.encoding import shorten
 
 _STRING_SCAN_DISCOUNT: Final = 4  # converting and comparing strings takes about 2 ns per unit
 

@@ -16,11 +16,11 @@ from decimal import Decimal
 from math import isinf
 from typing import Final
 
+from hooks import zone_data
 from hooks.conditions.clauses import TIME_METHODS
 from hooks.conditions.expression import Expression
 from hooks.conditions.patterns import matches
 from hooks.limits import CONDITION_MACROS_MAX
-from hooks.schedules import zone_data
 
 SLICE_VARIABLES: Final = tuple(f"Slice{number}" for number in range(CONDITION_MACROS_MAX))
 """Additional variables for `hooks.conditions.long_lists`."""

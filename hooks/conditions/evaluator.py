@@ -18,7 +18,8 @@ import trio
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.variables import TooCostly
-from hooks.system_ports import Log, Spawn
+from hooks.system_ports import Spawn
+from tremula.handlers.context import Log
 
 SLICE_S: Final = 0.005  # continuous evaluation in the event loop; heartbeats are 50 ms apart
 EVALUATION_CPU_S_MAX: Final = 10.0  # per evaluation in the worker; others wait meanwhile

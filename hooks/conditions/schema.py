@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 from hooks.conditions.condition import ConditionFailed, truncate_error
 from hooks.conditions.schema_cost import SchemaError, cost_of, escape_pointer, has_extreme_numbers
 from hooks.conditions.variables import NotJson, TooCostly, ValueUnavailable, Variables
-from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_JSON_BYTES_MAX,
     SCHEMAS_CACHED_MAX,
     SUBSCHEMAS_MAX,
 )
+from tremula.handlers.delivery import Delivery
 
 if TYPE_CHECKING:
     import jsonschema_rs

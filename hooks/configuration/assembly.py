@@ -16,13 +16,14 @@ from hooks.configuration.relations import (
     describe_cycle,
     unknown_after,
 )
+from hooks.configuration.schedules import SCHEDULES, DeclaredSchedule
 from hooks.configuration.sections import ENTRY_POINT, HooksConfig, LoadProblem
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.tables import resolve_paths
-from hooks.configuration.terms import Path, Problem, RegisteredFunction
+from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.schedules.config import SCHEDULES, DeclaredSchedule
-from pubsub.topics import closest
+from hooks.registry import RegisteredFunction
+from tremula.events.topics import closest
 
 _FILE_KEYS: Final = ("handlers", "hooks", "schedules")
 

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from dataclasses import MISSING
 from typing import Final
 
+from hooks.capture import MODES, TRUNCATED, Rule, complete
 from hooks.configuration.parsers import any_string, choice, integer, size_problem
 from hooks.configuration.tables import Key, TableArray, TableReader
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import HookLimits
-from hooks.replicated.capture import MODES, TRUNCATED, Rule, complete
-from pubsub.limits import (
+from tremula.limits.events import (
     CAPTURE_BYTES_DEFAULT,
     CAPTURE_BYTES_MAX,
     CAPTURE_PREFIX_BYTES_MAX,

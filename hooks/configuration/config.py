@@ -14,8 +14,9 @@ from hooks.configuration.handlers import parse_handler
 from hooks.configuration.relations import cycles_of_after, describe_cycle, unknown_after
 from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem, ShellRules
 from hooks.configuration.tables import Key, TableReader, keys_of
-from hooks.configuration.terms import Path, Problem, RegisteredFunction
+from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.registry import RegisteredFunction
 
 __all__ = [
     "SECTION_KEYS",

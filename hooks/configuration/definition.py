@@ -8,27 +8,25 @@ from enum import StrEnum
 from typing import Any, Final, Self
 
 from hooks.configuration import handler_parsers, parsers, tables
+from hooks.configuration import job_settings as job_config
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.forward_settings import ForwardSettings
 from hooks.configuration.parsers import boolean, choice, integer
 from hooks.configuration.python_settings import PythonSettings
 from hooks.configuration.shell_settings import ShellSettings
+from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.configuration.tables import keys_of, setting
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope, parse_rate
 from hooks.configuration.type_settings import TypeSettings
-from hooks.jobs import config as job_config
-from hooks.webhooks.settings import WebhookSettings
-from hooks.webhooks.stored_settings import StoredWebhookSettings
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.jobs.states import PRIORITIES
-from pubsub.limits import PARTITIONS_DEFAULT
-from pubsub.topics import Pattern
+from hooks.configuration.webhook_settings import WebhookSettings
+from tremula.events.topics import Pattern
+from tremula.groups.assignment import partition_of
+from tremula.jobs.states import PRIORITIES
+from tremula.limits.events import PARTITIONS_DEFAULT
 
 GROUP_PREFIX: Final = "hook."
 NODE_SEPARATOR: Final = "@"  # not allowed in handler names
 PRIORITY_MAX: Final = 1_000
-INTERNAL_KEY_PREFIX: Final = "tremula/"
-"""The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""
 
 
 class HandlerType(StrEnum):

@@ -25,12 +25,11 @@ from hooks.configuration.sections import (
     LoadProblem,
 )
 from hooks.configuration.toml_lines import describe_syntax_error, key_lines, line_of
-from hooks.execution.attempt import Function, keep_tail
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
-from hooks.registry import Registry, is_marked, marked
-from pubsub.encoding import NotText, TooLarge, decode_lines, read_whole
-from pubsub.topics import closest
+from hooks.registry import Function, Registry, is_marked, marked
+from tremula.events.topics import closest
 from tremula.shadowing import find_user_spec, import_user_module
+from tremula.values.encoding import NotText, TooLarge, decode_lines, keep_tail, read_whole
 
 FILE_BYTES_MAX: Final = 1 << 20  # the same limit as for a node's configuration file
 _FILES_PACKAGE: Final = (

@@ -30,7 +30,7 @@ from hooks.configuration.type_settings import (
     TypeSettings,
     key_filter,
 )
-from pubsub.topics import closest
+from tremula.events.topics import closest
 
 MEMBERS: Final = "members"  # the only `source` that is not a key prefix
 _MEMBERS_PATTERN: Final = "hooks.cluster.>"

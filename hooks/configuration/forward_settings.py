@@ -13,7 +13,7 @@ from hooks.configuration.type_settings import (
     TypeSettings,
     key_filter,
 )
-from pubsub.topics import patterns_overlap
+from tremula.events.topics import patterns_overlap
 
 _TIMEOUT_MS: Final = 30_000
 _BATCH_MAX: Final = 128

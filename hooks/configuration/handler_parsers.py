@@ -15,9 +15,9 @@ from hooks.configuration.parsers import (
 )
 from hooks.configuration.tables import TableReader, invalid, parser
 from hooks.configuration.terms import Rate, parse_rate
-from hooks.events import catalogue
-from pubsub.limits import INTEGER_MAX, PARTITIONS_MAX
-from pubsub.topics import closest, is_reserved
+from tremula.events import catalogue
+from tremula.events.topics import closest, is_reserved
+from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
 
 _START_POSITIONS: Final = ("latest", "earliest")
 

@@ -9,7 +9,7 @@ from hooks.configuration.relations import add_defaults, check_combinations
 from hooks.configuration.tables import TableArray, TableReader
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
 
 # Some handlers derive their pattern from other keys, so it is checked after the defaults are added.
 _KEYS: Final = {**KEYS, "pattern": KEYS["pattern"]._replace(default=None)}

@@ -14,8 +14,14 @@ from hooks.configuration.tables import (
     parser,
 )
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from pubsub.limits import INTEGER_MAX
-from pubsub.topics import closest, is_reserved, validate_name, validate_pattern, validate_topic
+from tremula.events.topics import (
+    closest,
+    is_reserved,
+    validate_name,
+    validate_pattern,
+    validate_topic,
+)
+from tremula.limits.events import INTEGER_MAX
 
 _HANDLER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _LABEL: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]{0,61}[A-Za-z0-9])?")

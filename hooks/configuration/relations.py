@@ -7,14 +7,14 @@ I/O.
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from hooks.configuration import job_settings as job_config
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
 from hooks.configuration.tables import TableReader, keys_of
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
-from hooks.events.catalogue import HOOK_TOPIC_PREFIX
-from hooks.jobs import config as job_config
-from pubsub.topics import closest
+from tremula.events.catalogue import HOOK_TOPIC_PREFIX
+from tremula.events.topics import closest
 
 _COMMON_KEYS: Final = keys_of(HandlerDefinition)
 _TYPES_BY_KEY: Final = {

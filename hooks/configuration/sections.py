@@ -6,21 +6,21 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from hooks.capture import Rule
 from hooks.configuration import handler_parsers, tables
 from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import HANDLERS
 from hooks.configuration.parsers import array, boolean, string, strings, variable_names
+from hooks.configuration.schedules import SCHEDULES, DeclaredSchedule
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.tables import TableReader, parser, setting
 from hooks.configuration.terms import Path
-from hooks.events.catalogue import publish_problem
-from hooks.replicated.capture import Rule
-from hooks.schedules.config import SCHEDULES, DeclaredSchedule
-from hooks.vetoes.config import VETOES, DeclaredVeto
-from hooks.webhooks.address_guard import networks
-from pubsub.events import SYSTEM_TOPICS
-from pubsub.topics import Pattern, is_reserved
+from hooks.configuration.vetoes import VETOES, DeclaredVeto
+from hooks.outgoing.address_guard import networks
+from tremula.events.catalogue import publish_problem
+from tremula.events.event import SYSTEM_TOPICS
+from tremula.events.topics import Pattern, is_reserved
 
 ENTRY_POINTS_GROUP: Final = "tremula.hooks"
 ENTRY_POINT: Final = "entry point "  # precedes the name of an entry point in a `LoadProblem`

@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from hooks.configuration.durations import translate, without_unit
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from pubsub.durations import format_duration
-from pubsub.topics import closest
+from tremula.events.topics import closest
+from tremula.values.durations import format_duration
 
 T = TypeVar("T")
 _PROBLEMS_MAX: Final = 100  # of one table, which a client can send with thousands of wrong keys

@@ -1,6 +1,5 @@
 """The enums and small value types of handler definitions, and the type of a reported problem."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
@@ -53,16 +52,6 @@ class Problem:
     def __str__(self) -> str:
         hint = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""
         return f"{'.'.join(str(part) for part in self.path)}: {self.message}{hint}"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegisteredFunction:
-    """A decorated function that the handler host found."""
-
-    handler_id: str
-    where: str  # module and function, for messages
-    pattern: str | None
-    options: Mapping[str, object]  # not validated yet; `assemble` does that
 
 
 class Rate(NamedTuple):

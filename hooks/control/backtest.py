@@ -14,27 +14,21 @@ from typing import Any, Final
 
 import trio
 
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed
+from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.known_handlers import find_handler, publish_topics
 from hooks.control.stage import describe_decision
-from hooks.delivery import Delivery, to_delivery
-from hooks.execution.attempt import (
-    DRY_RUN_TOKEN,
-    Attempt,
-    Failed,
-    FailureKind,
-    Outcome,
-    Postponed,
-)
-from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
 from hooks.limits import HookLimits
 from hooks.routing import Verdict
 from pubsub import history
-from pubsub.consumer_groups.addressing import recipient
-from pubsub.events import Event
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern, validate_pattern
+from tremula.events.addressing import recipient
+from tremula.events.event import Event
+from tremula.events.topics import Pattern, validate_pattern
+from tremula.handlers.context import DRY_RUN_TOKEN
+from tremula.handlers.delivery import Delivery, to_delivery
+from tremula.values.rejection import Rejection
 
 OPTIONS: Final = ("run", "policy", "limit")
 READ_EVENTS: Final = 64  # per read, with READ_BYTES, because reading counts toward the time slice

@@ -37,14 +37,14 @@ from hooks.control.stage import (
 )
 from hooks.control.stage import explain as explain_stage
 from hooks.control.synthetic_events import UNREAD_BY_TEMPLATE, synthetic_delivery, synthetic_row
-from hooks.delivery import Delivery, to_delivery
 from hooks.execution.service import HookService
 from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, Verdict
-from pubsub.events import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
-from pubsub.limits import INTEGER_MAX
-from pubsub.rejection import Rejection
-from pubsub.topics import is_reserved
+from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
+from tremula.events.topics import is_reserved
+from tremula.handlers.delivery import Delivery, to_delivery
+from tremula.limits.events import INTEGER_MAX
+from tremula.values.rejection import Rejection
 
 Published = Callable[[str, int], Awaitable[Sequence[Event]]]
 """Returns the events of a topic, starting at a revision."""

@@ -8,13 +8,13 @@ from hooks.configuration.definition import NODE_SEPARATOR, HandlerDefinition
 from hooks.configuration.terms import OnFailure
 from hooks.control.known_handlers import KnownHandler
 from hooks.control.stage import GroupEventState
-from hooks.delivery import Delivery, to_delivery, to_redelivery
 from hooks.execution.service import HookService
 from pubsub import groups
-from pubsub.consumer_groups.addressing import recipient
-from pubsub.events import HOOK_FAILED, SYSTEM_TOPICS, Event
-from pubsub.limits import READ_BYTES_MAX
-from pubsub.rejection import Rejection
+from tremula.events.addressing import recipient
+from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
+from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
+from tremula.limits.events import READ_BYTES_MAX
+from tremula.values.rejection import Rejection
 
 FAILED: Final = SYSTEM_TOPICS[HOOK_FAILED]
 SKIPPED: Final = "skipped"  # the verdict in a FAILED event for a skipped event

@@ -6,9 +6,9 @@ This module does no I/O.
 from collections.abc import Iterable
 
 from hooks.control.stage import InFlight, Stage
-from hooks.delivery import Delivery
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
+from tremula.handlers.delivery import Delivery
 
 _HOLD_REASONS = {
     HoldReason.DEBOUNCE: "debounce_ms: waiting for newer events of its key",

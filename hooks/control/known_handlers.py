@@ -12,16 +12,16 @@ from typing import Any
 
 from hooks.configuration.definition import NODE_SEPARATOR, HandlerDefinition, HandlerType
 from hooks.configuration.terms import Scope
-from hooks.delivery import Delivery
 from hooks.execution.service import HookService
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups, registrations, settings
 from hooks.replicated.registrations import Registration
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern, did_you_mean
+from tremula.events.topics import Pattern, did_you_mean
+from tremula.handlers.delivery import Delivery
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.values.rejection import Rejection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,6 @@ from hooks.control.known_handlers import (
     find_handler,
     unknown_handler,
 )
-from hooks.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
@@ -24,8 +23,9 @@ from hooks.webhooks import state as webhook_state
 from hooks.webhooks.failure_state import count_failing
 from pubsub import groups, history
 from pubsub.consumer_groups import sleeping
-from pubsub.rejection import Rejection
-from pubsub.topics import is_reserved
+from tremula.events.topics import is_reserved
+from tremula.handlers.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
+from tremula.values.rejection import Rejection
 
 DEAD_LETTERS_LISTED_MAX: Final = 100
 FAILED_WEBHOOKS_LISTED_MAX: Final = 100

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from pubsub.events import SYSTEM_TOPICS
-from pubsub.topics import Pattern, is_reserved
+from tremula.events.event import SYSTEM_TOPICS
+from tremula.events.topics import Pattern, is_reserved
 
 _WORD: Final = "test"
 

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
 
+from hooks.attempts import history
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import Delivery
-from hooks.execution import history
 from hooks.routing import Decision, Verdict
+from tremula.handlers.delivery import Delivery
 
 Row = dict[str, Any]
 

@@ -12,7 +12,11 @@ from hooks.conditions.clauses import Read
 from hooks.conditions.condition import Condition, condition
 from hooks.control.known_handlers import KnownHandler, publish_topics
 from hooks.control.stage import Row, Stage, describe_decision, routing_row
-from hooks.delivery import (
+from hooks.execution.service import HookService
+from hooks.routing import Decision, Verdict
+from tremula.events.event import SYSTEM_TOPICS, Event
+from tremula.events.topics import did_you_mean, is_reserved, validate_topic
+from tremula.handlers.delivery import (
     JSON_TYPE,
     TRIGGER_HEADER,
     TRIGGER_TOPIC,
@@ -20,11 +24,7 @@ from hooks.delivery import (
     payload_bytes,
     to_delivery,
 )
-from hooks.execution.service import HookService
-from hooks.routing import Decision, Verdict
-from pubsub.events import SYSTEM_TOPICS, Event
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean, is_reserved, validate_topic
+from tremula.values.rejection import Rejection
 
 ALWAYS_KNOWN_FIELDS: Final = frozenset(("topic", "replayed"))  # known for every synthetic event
 UNREAD_BY_TEMPLATE: Final = {

@@ -30,9 +30,9 @@ from hooks.control.stage import (
     settled_stage,
 )
 from hooks.control.waiters import LOG, Waiters
-from hooks.delivery import Delivery
 from hooks.execution.service import HookService
-from pubsub.rejection import Rejection
+from tremula.handlers.delivery import Delivery
+from tremula.values.rejection import Rejection
 
 PENDING: Final = "pending"
 # The worst outcome among a handler's groups is reported.

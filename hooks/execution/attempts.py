@@ -7,33 +7,26 @@ from typing import Final
 
 import trio
 
+from hooks.attempts import spans
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
+from hooks.attempts.history import History
+from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
-from hooks.delivery import to_delivery, to_redelivery
-from hooks.execution import spans
-from hooks.execution.attempt import (
-    Attempt,
-    Failed,
-    FailureKind,
-    Outcome,
-    Postponed,
-    Succeeded,
-    keep_tail,
-)
-from hooks.execution.history import History
+from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.execution.partition import Item, State
-from hooks.execution.runner import Runner, Tasks
 from hooks.execution.slots import Slots
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.jobs.submission import submission
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
-from hooks.tracing import Span
-from hooks.webhooks.attempt_log import NEXT_RETRY
+from hooks.replicated.attempt_log import NEXT_RETRY
 from hooks.webhooks.failure_reports import FailureReporter
-from hooks.webhooks.stored_settings import StoredWebhookSettings
-from pubsub.consumer_groups.failures import Failure, with_failure
-from pubsub.events import ERASED_TEXT, Event
+from tremula.events.event import ERASED_TEXT, Event
+from tremula.groups.failures import Failure, with_failure
+from tremula.handlers.delivery import to_delivery, to_redelivery
+from tremula.tasks.tracing import Span
+from tremula.values.encoding import keep_tail
 
 _RECORD_OVERHEAD_BYTES: Final = 64  # the size allowed for a record's numeric fields
 _ERROR_BYTES: Final = 512  # the limit on an error in a webhook's delivery history

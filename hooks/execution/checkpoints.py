@@ -5,15 +5,15 @@ from typing import Any
 
 import trio
 
-from hooks.execution.history import History
+from hooks.attempts.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
-from pubsub.consumer_groups.effect_unit import EFFECTS_REFUSED_PREFIX
-from pubsub.rejection import Rejection
+from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
+from tremula.values.rejection import Rejection
 
 
 class Checkpoints:

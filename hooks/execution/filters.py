@@ -11,8 +11,8 @@ from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.conditions.variables import TooCostly
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import Delivery
 from hooks.routing import Decision, Verdict
+from tremula.handlers.delivery import Delivery
 
 RESULTS_KEPT_MAX: Final = 4_096  # decisions that handlers will come back to; the oldest are dropped
 

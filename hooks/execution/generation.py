@@ -10,12 +10,12 @@ from typing import Final
 
 import trio
 
+from hooks.attempts.runner import Runner
 from hooks.configuration.config import HooksConfig, LoadProblem, as_problem, assemble
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition, HandlerType
 from hooks.configuration.discovery import Directory, read_directory
+from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.terms import Problem
-from hooks.execution.attempt import keep_tail
-from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
 from hooks.handlers.file_updater import RunBlocking
@@ -25,10 +25,11 @@ from hooks.handlers.lazy_host import LazyHost
 from hooks.handlers.requirements import missing_requirement
 from hooks.handlers.shell import ShellRunner
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
-from hooks.ports import ClientFactory, Clients, ClusterPort, Spawn
+from hooks.ports import ClientFactory, ClusterPort, Spawn
 from hooks.registry import Registry
-from hooks.schedules.config import DeclaredSchedule
 from hooks.webhooks.loader import webhook_factory
+from tremula.handlers.context import Clients
+from tremula.values.encoding import keep_tail
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)
 

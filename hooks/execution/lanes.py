@@ -6,11 +6,11 @@ from typing import Final
 
 import trio
 
+from hooks.attempts.history import History
 from hooks.conditions.condition import load_warning
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import Scope
 from hooks.execution.agenda import Agenda
-from hooks.execution.history import History
 from hooks.execution.lane import Lane, Membership
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
@@ -22,7 +22,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.history import is_paused
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
 """Refusals of a join whose handler was changed or deleted meanwhile. If the handler still exists,

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from hooks.attempts.history import History
 from hooks.configuration.definition import HandlerDefinition, group_name, handler_of
 from hooks.execution.agenda import pop_first
-from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
 from hooks.execution.roster import ActiveConfig, NodeInfo, Placement, placement_of
@@ -25,9 +25,9 @@ from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
-from pubsub.consumer_groups.assignment import rendezvous
 from pubsub.consumer_groups.sleeping import Status
 from pubsub.history import is_paused
+from tremula.groups.assignment import rendezvous
 
 EXAMINED_MAX: Final = 256  # groups in one turn: about 5 ms
 JOINS_MAX: Final = 64  # in flight; opening their lanes takes about 15 ms

@@ -18,11 +18,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, StrEnum
 
-from hooks.delivery import Delivery
-from hooks.effects import Effect
-from hooks.execution.attempt import Failed, keep_tail
-from pubsub.consumer_groups.cursor import OwnedPartition
-from pubsub.consumer_groups.failures import Failure, to_wire
+from hooks.attempts.attempt import Failed
+from tremula.effects import Effect
+from tremula.groups.cursor import OwnedPartition
+from tremula.groups.failures import Failure, to_wire
+from tremula.handlers.delivery import Delivery
+from tremula.values.encoding import keep_tail
 
 
 class State(Enum):

@@ -14,12 +14,12 @@ from collections.abc import Iterable, Mapping
 import apsw
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import Delivery
 from hooks.execution.partition import Item
 from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
+from tremula.handlers.delivery import Delivery
 
 
 class Predecessors:

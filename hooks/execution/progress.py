@@ -13,9 +13,9 @@ from math import inf
 from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
 from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, HookLimits
-from hooks.webhooks.attempt_log import ROW_ITEMS
-from pubsub.consumer_groups.failures import size_of
-from pubsub.limits import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
+from hooks.replicated.attempt_log import ROW_ITEMS
+from tremula.groups.failures import size_of
+from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,19 +9,19 @@ from collections.abc import Sequence
 from typing import Final
 
 from hooks.configuration.definition import handler_of
-from hooks.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
 from hooks.execution.filters import Filters
 from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.routing import is_published
-from pubsub import history
-from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.consumer_groups.idle_floors import Idle
-from pubsub.events import Event
 from pubsub.log import has_gap
 from pubsub.pattern_index import PatternIndex
 from pubsub.retention import compacted
+from tremula.events import ancestry
+from tremula.events.addressing import ADDRESSED, recipient
+from tremula.events.event import Event
+from tremula.handlers.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
 
 SKIPPED_MAX: Final = 32  # events that the write path examines itself
 OFFERS_MAX: Final = 8_192  # pairs of an event and a handler that end a slice: about 30 ms
@@ -197,8 +197,8 @@ class EventReader:
         for work in readers:
             first, last = work.position + 1, found[-1].revision
             lost = compacted(self._port.connection, work.definition.pattern.text, first)
-            revisions = history.count_revisions(
-                history.ancestors_of(self._port.cluster_id), first, last
+            revisions = ancestry.count_revisions(
+                ancestry.ancestors_of(self._port.cluster_id), first, last
             )
             missing = revisions - sum(event.revision >= first for event in found)
             if lost is None or missing <= 0:

@@ -14,8 +14,8 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import registrations, settings
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
+from tremula.values.rejection import Rejection
 
 _POLICIES_PER_STEP: Final = 64  # about 10 ms
 _UNKNOWN: Final = "unknown_operation"  # returned by a leader that writes version 1 entries

@@ -16,14 +16,14 @@ from collections.abc import Mapping
 
 import trio
 
+from hooks.attempts.runner import Runner
 from hooks.configuration.config import HooksConfig, LoadProblem
 from hooks.configuration.definition import HandlerType
+from hooks.configuration.schedules import DeclaredSchedule
 from hooks.execution.generation import Generation, HookEnvironment, HooksRefused
-from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.registry import Registry
-from hooks.schedules.config import DeclaredSchedule
 from hooks.webhooks import state as webhook_state
 
 __all__ = ["HookRuntime", "HooksRefused"]

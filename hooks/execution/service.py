@@ -21,14 +21,14 @@ from typing import Final
 
 import trio
 
+from hooks.attempts.history import History
+from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType, handler_of
 from hooks.configuration.file_settings import TEMPLATE_FILTER
 from hooks.configuration.terms import Scope
-from hooks.delivery import Delivery
 from hooks.execution.attempts import Attempts
 from hooks.execution.checkpoints import Checkpoints
 from hooks.execution.filters import Filters, Router
-from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
 from hooks.execution.on_demand import OnDemandLanes
@@ -37,7 +37,6 @@ from hooks.execution.predecessors import Predecessors
 from hooks.execution.reader import EventReader
 from hooks.execution.registration import Registrar
 from hooks.execution.roster import ActiveConfig, NodeInfo, missing_types
-from hooks.execution.runner import Runner
 from hooks.execution.session import MemberSession
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
@@ -49,8 +48,9 @@ from hooks.routing import Decision, Verdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
 from pubsub.consumer_groups import idle_floors, sleeping
-from pubsub.limits import ADVANCED_GROUPS_MAX
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
+from tremula.handlers.delivery import Delivery
+from tremula.limits.events import ADVANCED_GROUPS_MAX
 
 HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
 """With so many webhooks, the handler host starts before the first event needs it. Its memory is

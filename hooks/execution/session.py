@@ -16,9 +16,9 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
-from pubsub.consumer_groups.group_tables import load_group
-from pubsub.consumer_groups.lease import Lease
-from pubsub.rejection import Rejection
+from pubsub.group_state.group_tables import load_group
+from tremula.groups.lease import Lease
+from tremula.values.rejection import Rejection
 
 RESIDENT_JOINS_MAX: Final = 32  # in flight: an entry takes 0.5 ms for each
 

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
 
+from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
-from hooks.control.metrics import HandlerMetrics
 from hooks.execution import batches
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.shaping import Shaping, shaping

@@ -22,17 +22,18 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from hooks import routing
+from hooks.attempts.attempt import Failed, FailureKind, Outcome, Postponed
+from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure, OrderBy
-from hooks.control.metrics import HandlerMetrics
-from hooks.delivery import Delivery
-from hooks.execution.attempt import Failed, FailureKind, Outcome, Postponed, keep_tail
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.retry import JITTER, backoff_ms, is_last
 from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.limits import HookLimits
-from pubsub.consumer_groups.assignment import partition_of
 from pubsub.groups import Assignment
+from tremula.groups.assignment import partition_of
+from tremula.handlers.delivery import Delivery
+from tremula.values.encoding import keep_tail
 
 DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]
 """Evaluates a handler's filter. None means that there is no decision yet."""

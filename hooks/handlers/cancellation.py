@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from hooks.execution.attempt import Attempt
+from hooks.attempts.attempt import Attempt
 
 
 @asynccontextmanager

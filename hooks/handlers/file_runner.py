@@ -11,13 +11,11 @@ from typing import Final
 
 import trio
 
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
-from hooks.delivery import Delivery
-from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded, keep_tail
-from hooks.execution.runner import Runner
 from hooks.handlers import shell
-from hooks.handlers.command import describe_status
 from hooks.handlers.file_updater import (
     CommandError,
     FileUpdater,
@@ -29,10 +27,12 @@ from hooks.handlers.file_updater import (
 )
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClusterPort, Spawn
+from hooks.processes.command import describe_status
 from hooks.replicated import registrations
 from hooks.templates.store import KEY, MEMBERS, PREFIX, Query, RenderError, Store, TooMuchData, View
 from pubsub import groups, history
-from pubsub.encoding import shorten
+from tremula.handlers.delivery import Delivery
+from tremula.values.encoding import keep_tail, shorten
 
 ReportProblem = Callable[[str, str | None], None]
 """Reports a handler's problem on this node. None clears it."""

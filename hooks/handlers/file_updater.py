@@ -15,12 +15,12 @@ import trio
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
 from hooks.handlers import managed_file
-from hooks.handlers.command import Command, describe_status
 from hooks.handlers.managed_file import Target
 from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
 from hooks.handlers.renderers import Entry, Rendering, render
 from hooks.handlers.shell import KEEP_VARIABLE, OutputTail
 from hooks.limits import HookLimits
+from hooks.processes.command import Command, describe_status
 from hooks.system_ports import Spawn
 from hooks.templates.renderer import TemplateRenderer
 from hooks.templates.store import PREFIX, Query, RenderError, Store

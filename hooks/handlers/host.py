@@ -24,11 +24,12 @@ from typing import Final
 
 import trio
 
-from hooks.execution.attempt import Attempt, Outcome
-from hooks.execution.runner import OnEnd, Runner, Stop, Tasks
+from hooks.attempts.attempt import Attempt, Outcome
+from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.handlers.host_process import HostProcess, Interrupted, handler_id_of
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.ports import ClientFactory, Log, Spawn
+from hooks.ports import ClientFactory, Spawn
+from tremula.handlers.context import Log
 
 
 class HostNotStarted(Exception):

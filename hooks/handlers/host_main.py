@@ -25,17 +25,18 @@ from typing import Any
 
 import trio
 
-from hooks.callables import is_async
-from hooks.delivery import Delivery
-from hooks.execution.attempt import Exchange, Function, Outcome, Postponed, Succeeded, keep_tail
+from hooks.attempts.attempt import Outcome, Postponed, Succeeded
 from hooks.handlers import frames
 from hooks.handlers.inprocess import call_async, call_sync, failed, no_function, resumed
 from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
-from hooks.ports import Clients, Origin
-from hooks.registry import HookContext, Registry
-from pubsub.history import ClusterId
+from hooks.registry import Function, Registry
+from tremula.events.ancestry import ClusterId
+from tremula.handlers.context import Clients, Exchange, HookContext, Origin
+from tremula.handlers.delivery import Delivery
 from tremula.shadowing import share_with_folders
+from tremula.tasks.callables import is_async
+from tremula.values.encoding import keep_tail
 
 _READ_BYTES = 64 * 1024
 _LATE_SECONDS = 0.1

@@ -14,11 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from hooks.configuration.config import LoadProblem, RegisteredFunction
-from hooks.configuration.definition import BUILT_IN
-from hooks.configuration.python_settings import PythonSettings
-from hooks.effects import Effect
-from hooks.execution.attempt import (
+from hooks.attempts.attempt import (
     Attempt,
     Failed,
     FailureKind,
@@ -27,13 +23,18 @@ from hooks.execution.attempt import (
     Postponed,
     Succeeded,
 )
+from hooks.configuration.config import LoadProblem, RegisteredFunction
+from hooks.configuration.definition import BUILT_IN
+from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers import frames
 from hooks.handlers.cancellation import forward_cancellation
-from hooks.handlers.command import describe_status, signal_group
 from hooks.handlers.output_capture import OutputForwarder, format_line
 from hooks.limits import HookLimits
-from hooks.ports import Log, Spawn
-from pubsub.history import ancestors_of
+from hooks.ports import Spawn
+from hooks.processes.command import describe_status, signal_group
+from tremula.effects import Effect
+from tremula.events.ancestry import ancestors_of
+from tremula.handlers.context import Log
 
 _READ_BYTES: Final = 64 * 1024
 _NO_MESSAGE: Final = "it exited without a message"

@@ -5,6 +5,8 @@ that embed a node and opt in. A regular node makes the same calls in its handler
 because a sync handler blocks the loop that calls it.
 """
 
+from __future__ import annotations
+
 import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
@@ -16,30 +18,32 @@ from typing import Any, Final
 
 import trio
 
-from hooks import callables, effects
-from hooks.callables import NotRun, call_blocking, is_async, resolve
-from hooks.configuration.definition import BUILT_IN
-from hooks.configuration.python_settings import PythonSettings
-from hooks.execution.attempt import (
+from hooks.attempts.attempt import (
     Attempt,
     CancelSignal,
     Failed,
     FailureKind,
-    Function,
     JobOutput,
     Outcome,
     Postponed,
     Succeeded,
-    keep_tail,
 )
-from hooks.execution.runner import Runner
+from hooks.attempts.runner import Runner
+from hooks.configuration.definition import BUILT_IN
+from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import JobLog
-from hooks.jobs.options import as_json
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.ports import Clients, Log
-from hooks.registry import GiveUp, HookContext, Refused, Registry, Snooze, TryAgain, Veto
-from pubsub.limits import RESULT_BYTES_MAX
+from hooks.registry import Function, Registry
+from tremula import effects
+from tremula.effects import Effect
+from tremula.handlers.context import Clients, HookContext, Log
+from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto
+from tremula.jobs.options import as_json
+from tremula.limits.events import RESULT_BYTES_MAX
+from tremula.tasks import callables
+from tremula.tasks.callables import NotRun, call_blocking, is_async, resolve
+from tremula.values.encoding import keep_tail
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process
 _FRAMES_SHOWN: Final = 3
@@ -289,6 +293,36 @@ def _outcome_of_result(returned: object, context: HookContext, limits: HookLimit
     try:
         if context.delivery.is_job and not effects.are_effects(returned):
             return Succeeded(result=_encode_result(returned))
-        return Succeeded(effects.check(returned, limits))
+        return Succeeded(check_effects(returned, limits))
     except (TypeError, ValueError) as error:
         return Failed(FailureKind.ERROR, keep_tail(str(error), limits.error_bytes_max))
+
+
+def check_effects(returned: object, limits: HookLimits) -> tuple[Effect, ...]:
+    """Validate a handler's result and return its effects. Raises TypeError or ValueError."""
+    if returned is None:
+        return ()
+    if isinstance(returned, Effect):
+        returned = [returned]
+    if not isinstance(returned, list | tuple):
+        raise TypeError(
+            f"the handler returned {type(returned).__name__}; None, or effects like put(...) in a"
+            " list, are expected"
+        )
+    for item in returned:
+        if not isinstance(item, Effect):
+            raise TypeError(
+                f"the handler returned a list with {type(item).__name__} in it;"
+                " only effects like put(...) are expected"
+            )
+    if len(returned) > limits.effects_per_event_max:
+        raise ValueError(f"{len(returned)} effects; at most {limits.effects_per_event_max}")
+    if (steps := sum(effect.steps for effect in returned)) > limits.effect_steps_max:
+        raise ValueError(
+            f"effects of {steps} steps; at most {limits.effect_steps_max}: return fewer operations,"
+            " or raise [limits.hooks] effect_steps_max"
+        )
+    size = sum(effect.size_bytes for effect in returned)
+    if size > limits.effects_bytes_max:
+        raise ValueError(f"effects of {size} bytes; at most {limits.effects_bytes_max}")
+    return tuple(returned)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from hooks.execution.attempt import Attempt, Outcome
-from hooks.execution.runner import OnEnd, Runner, Stop, Tasks
+from hooks.attempts.attempt import Attempt, Outcome
+from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.handlers.host import Host
 
 

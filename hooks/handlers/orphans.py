@@ -29,10 +29,10 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from hooks.handlers import process_tree
-from hooks.handlers.process_tree import GRACE_S, read_process, read_strings
 from hooks.handlers.shell import ATTEMPT_VARIABLE, HANDLER_VARIABLE, KEEP_VARIABLE
-from hooks.ports import Log
+from hooks.processes import process_tree
+from hooks.processes.process_tree import GRACE_S, read_process, read_strings
+from tremula.handlers.context import Log
 
 MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"
 _IDLE_SECONDS: Final = 5.0  # the scan interval when idle

@@ -10,10 +10,10 @@ from typing import Final
 
 import trio
 
-from hooks.execution.attempt import JobOutput
+from hooks.attempts.attempt import JobOutput
 from hooks.limits import HookLimits
-from hooks.ports import Log
-from pubsub.encoding import shorten
+from tremula.handlers.context import Log
+from tremula.values.encoding import shorten
 
 _READ_BYTES: Final = 64 * 1024
 _LINE_OVERHEAD_BYTES: Final = 100  # overhead per log line: time, level, node, term and message

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition
+from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.handlers import shell
 from hooks.webhooks import templating
-from hooks.webhooks.settings import WebhookSettings
-from pubsub.encoding import decode_secret
+from tremula.values.encoding import decode_secret
 
 
 def missing_requirement(handler: HandlerDefinition, available: Mapping[str, str]) -> str | None:

@@ -18,11 +18,7 @@ from typing import Final
 
 import trio
 
-from hooks import tracing
-from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.sections import ShellRules
-from hooks.configuration.shell_settings import ShellSettings
-from hooks.execution.attempt import (
+from hooks.attempts.attempt import (
     Attempt,
     Failed,
     FailureKind,
@@ -30,16 +26,21 @@ from hooks.execution.attempt import (
     Outcome,
     Postponed,
     Succeeded,
-    keep_tail,
 )
-from hooks.execution.runner import Runner
+from hooks.attempts.runner import Runner
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.sections import ShellRules
+from hooks.configuration.shell_settings import ShellSettings
 from hooks.handlers.cancellation import forward_cancellation
-from hooks.handlers.command import Command, describe_status
 from hooks.jobs import commands
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.ports import Log, OnCommand, Spawn
-from pubsub import exact_json
-from pubsub.history import event_id
+from hooks.ports import OnCommand, Spawn
+from hooks.processes.command import Command, describe_status
+from tremula.events.ancestry import event_id
+from tremula.handlers.context import Log
+from tremula.tasks import tracing
+from tremula.values import exact_json
+from tremula.values.encoding import keep_tail
 
 BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
 ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # set for every command

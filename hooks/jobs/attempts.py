@@ -15,11 +15,11 @@ from typing import Final
 
 import trio
 
+from hooks.attempts import spans
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
+from hooks.attempts.history import History
+from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.execution import spans
-from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
-from hooks.execution.history import History
-from hooks.execution.runner import Runner
 from hooks.jobs.progress_reports import ProgressReporter
 from hooks.jobs.submission import delivery_of
 from hooks.limits import HookLimits

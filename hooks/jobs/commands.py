@@ -7,8 +7,8 @@ echo 10m >&2; exit 75           postpone the job by ten minutes
 import re
 from typing import Final
 
-from pubsub.durations import parse_duration
-from pubsub.limits import REDELIVERY_DELAY_MS_MAX
+from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
+from tremula.values.durations import parse_duration
 
 POSTPONE_EXIT_CODE: Final = 75
 """EX_TEMPFAIL from sysexits.h, which mail programs use for "try again later"."""

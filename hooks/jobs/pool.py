@@ -13,7 +13,7 @@ import trio
 from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClaimedJob, ClusterPort, JobLost, JobStream
-from pubsub.jobs import tables
+from pubsub.group_state import job_tables as tables
 
 RETRY_S: Final = 5.0
 """The retry interval for a queue that was removed, or that an older release does not know."""

@@ -5,7 +5,7 @@ from typing import Final
 
 import trio
 
-from pubsub.limits import JOB_LOG_BYTES_MAX
+from tremula.limits.events import JOB_LOG_BYTES_MAX
 
 REPORT_EVERY_S: Final = 1.0
 """How often new output is appended to a job's log. Each append is a Raft entry."""

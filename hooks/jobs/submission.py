@@ -10,13 +10,13 @@ from typing import Final
 
 import msgpack
 
+from hooks.attempts.attempt import Attempt
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
-from hooks.delivery import Delivery
-from hooks.effects import Effect
-from hooks.execution.attempt import Attempt
-from pubsub.events import Event
-from pubsub.limits import NAME_BYTES_MAX
+from tremula.effects import Effect
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery
+from tremula.limits.events import NAME_BYTES_MAX
 
 EVENT_TYPE: Final = "application/vnd.tremula.event"
 

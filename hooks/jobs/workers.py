@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 
 import trio
 
+from hooks.attempts.history import History
+from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.execution.history import History
-from hooks.execution.runner import Runner
 from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.pool import Pool
 from hooks.limits import HookLimits

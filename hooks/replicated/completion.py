@@ -14,15 +14,15 @@ deterministic and never raise on bad input.
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
-from hooks.delivery import Delivery, to_delivery, to_redelivery
-from hooks.events.catalogue import HOOK_TOPIC_PREFIX
-from hooks.webhooks import attempt_log
+from hooks.replicated import attempt_log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
-from pubsub.consumer_groups.addressing import recipient, redelivery_meta
-from pubsub.consumer_groups.group_tables import truncate_error
-from pubsub.events import HOOK_EXECUTED, HOOK_FAILED
-from pubsub.rejection import Rejection
+from pubsub.group_state.group_tables import truncate_error
+from tremula.events.addressing import recipient, redelivery_meta
+from tremula.events.catalogue import HOOK_TOPIC_PREFIX
+from tremula.events.event import HOOK_EXECUTED, HOOK_FAILED
+from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
+from tremula.values.rejection import Rejection
 
 DEAD_LETTER: Final = "dead_letter"
 SKIPPED: Final = "skipped"

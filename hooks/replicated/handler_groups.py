@@ -16,7 +16,7 @@ from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_n
 from hooks.configuration.terms import Scope
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 _NODE: Final = Scope.NODE.value
 WEBHOOK_PREFIX: Final = "ep_"

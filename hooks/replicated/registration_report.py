@@ -11,9 +11,9 @@ import msgpack
 
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
 from hooks.limits import HOOKS_MAX, POLICY_BYTES_MAX, POLICY_DEPTH_MAX, PROBLEM_BYTES_MAX
-from pubsub.limits import INTEGER_MAX, PARTITIONS_MAX
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_name, validate_pattern
+from tremula.events.topics import validate_name, validate_pattern
+from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
+from tremula.values.rejection import Rejection
 
 
 class ReportedHandler(NamedTuple):

@@ -23,17 +23,16 @@ import msgpack
 
 from hooks.configuration.definition import HandlerType, group_name
 from hooks.limits import HOOKS_MAX
-from hooks.replicated import handler_groups, settings
+from hooks.replicated import handler_groups, owners, settings
 from hooks.replicated.registration_report import ReportedHandler, parse
-from hooks.webhooks import owners
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
-from pubsub.consumer_groups.group_tables import load_group
-from pubsub.events import HOOK_LOAD_FAILED, HOOK_REGISTERED, HOOK_REMOVED
-from pubsub.rejection import Rejection
+from pubsub.group_state.group_tables import load_group
 from pubsub.released_wording import for_entry
-from pubsub.topics import validate_name
+from tremula.events.event import HOOK_LOAD_FAILED, HOOK_REGISTERED, HOOK_REMOVED
+from tremula.events.topics import validate_name
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS hook_state(

@@ -11,8 +11,7 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.events import (
+from tremula.events.event import (
     AUDIT_CHANGED,
     AUDIT_COMMANDS_RAN,
     AUDIT_REFUSED,
@@ -24,13 +23,14 @@ from pubsub.events import (
     SYSTEM_SNAPSHOT_INSTALLED,
     VETO_OVERRIDDEN,
 )
-from pubsub.limits import (
+from tremula.limits.events import (
     NAME_BYTES_MAX,
     REPORT_TEXT_BYTES_MAX,
     REPORT_TEXTS_MAX,
     REPORTING_NODES_MAX,
 )
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 HEALTHY: Final = "healthy"
 UNREACHABLE: Final = "unreachable"
@@ -60,8 +60,8 @@ def report(
 ) -> int | Rejection:
     """`system.report [code, node, start, number, data]` -> the event's revision, 0 for a repeat.
 
-    `data` has the items that follow the node's name in the table at `pubsub.events.SYSTEM_TOPICS`,
-    or all items if the event does not name the node.
+    `data` has the items that follow the node's name in the table at
+    `tremula.events.event.SYSTEM_TOPICS`, or all items if the event does not name the node.
     """
     shape = _SHAPES.get(code) if code.__class__ is int else None
     if shape is None or apply.version < _SINCE.get(code, 0):

@@ -16,9 +16,9 @@ import msgpack
 
 from hooks.limits import PUBLISH_TOPICS_BYTES_MAX, PUBLISH_TOPICS_MAX
 from pubsub.apply import Apply
-from pubsub.events import SYSTEM_SETTINGS_CHANGED, expand_meta
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_name, validate_pattern
+from tremula.events.event import SYSTEM_SETTINGS_CHANGED, expand_meta
+from tremula.events.topics import validate_name, validate_pattern
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS hook_settings(

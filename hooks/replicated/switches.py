@@ -11,13 +11,12 @@ and never raise on bad input.
 from typing import Any
 
 from hooks.limits import REASON_BYTES_MAX
-from hooks.replicated import handler_groups
+from hooks.replicated import abandoned, handler_groups
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
-from hooks.webhooks import abandoned
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.events import HOOK_DISABLED, HOOK_ENABLED
-from pubsub.rejection import Rejection
+from tremula.events.event import HOOK_DISABLED, HOOK_ENABLED
+from tremula.values.rejection import Rejection
 
 
 def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:

@@ -11,14 +11,14 @@ from typing import Any
 import apsw
 
 from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR
-from hooks.delivery import JSON_TYPE, TRIGGER_HEADER, TRIGGER_TOPIC
 from hooks.replicated import registrations
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
-from pubsub.events import SYSTEM_TOPICS
-from pubsub.rejection import Rejection
-from pubsub.topics import compiled, did_you_mean, is_reserved, validate_topic
+from tremula.events.event import SYSTEM_TOPICS
+from tremula.events.topics import compiled, did_you_mean, is_reserved, validate_topic
+from tremula.handlers.delivery import JSON_TYPE, TRIGGER_HEADER, TRIGGER_TOPIC
+from tremula.values.rejection import Rejection
 
 KEY_BYTES_MAX = 1024  # the same as for any key
 PAYLOAD_BYTES_MAX = 1024 * 1024  # the same as for any event

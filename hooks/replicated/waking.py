@@ -7,12 +7,12 @@ from typing import Final
 
 import apsw
 
-from hooks.delivery import TRIGGER_TOPIC, to_delivery
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
-from pubsub.consumer_groups.addressing import ADDRESSED, recipient
-from pubsub.events import topic_name
+from tremula.events.addressing import ADDRESSED, recipient
+from tremula.events.event import topic_name
+from tremula.handlers.delivery import TRIGGER_TOPIC, to_delivery
 
 _INDIRECT: Final = frozenset((*ADDRESSED, TRIGGER_TOPIC))
 """The topics of events whose data names their recipient."""

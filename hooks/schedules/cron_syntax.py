@@ -18,7 +18,7 @@ from cronsim.cronsim import (
     Field,
 )
 
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
 
 ALIASES: Final = {
     "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *", "@monthly": "0 0 1 * *",

@@ -20,9 +20,9 @@ import msgpack
 
 from hooks.schedules import state as schedule_state
 from pubsub.apply import Apply
-from pubsub.arguments import malformed
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_name
+from tremula.events.topics import validate_name
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 SET: Final = "set"
 SAME: Final = "same"

@@ -18,23 +18,19 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
+from hooks import authors
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
-from hooks.replicated import authors
 from pubsub import history
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups.effect_unit import (
-    STORED_BYTES_SINCE,
-    run_atomically,
-    validate_operations,
-)
-from pubsub.consumer_groups.group_tables import truncate_error
-from pubsub.events import compress_meta, expand_meta
-from pubsub.jobs import tables
-from pubsub.limits import READ_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_name
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.effect_unit import STORED_BYTES_SINCE, run_atomically, validate_operations
+from pubsub.group_state.group_tables import truncate_error
 from pubsub.wall_clock import correction_at
+from tremula.events.event import compress_meta, expand_meta
+from tremula.events.topics import validate_name
+from tremula.limits.events import READ_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = f"""{authors.SCHEMA}
 CREATE TABLE IF NOT EXISTS schedules(

@@ -23,10 +23,11 @@ from zoneinfo import available_timezones
 
 from cronsim import CronSim, CronSimError
 
-from hooks.schedules import cron_syntax, zone_data
-from pubsub.durations import parse_duration
-from pubsub.limits import INTEGER_MAX
-from pubsub.topics import closest
+from hooks import zone_data
+from hooks.schedules import cron_syntax
+from tremula.events.topics import closest
+from tremula.limits.events import INTEGER_MAX
+from tremula.values.durations import parse_duration
 
 EVERY_MS_MIN: Final = 1_000
 EXCLUDED_MAX: Final = 1_000

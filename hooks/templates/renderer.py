@@ -15,8 +15,8 @@ from typing import Any, Final
 import msgpack
 import trio
 
-from hooks.handlers.command import describe_status
 from hooks.limits import TEMPLATE_WORKERS_MAX, HookLimits
+from hooks.processes.command import describe_status
 from hooks.system_ports import Spawn
 from hooks.templates.store import Query, RenderError, Store, TooMuchData, View
 

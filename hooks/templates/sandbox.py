@@ -20,7 +20,7 @@ from jinja2.sandbox import SandboxedEnvironment
 
 from hooks.limits import TEMPLATE_BYTES_MAX
 from hooks.templates.store import INCLUDE_SUFFIXES, KEY, MEMBERS, PREFIX, Query, RenderError, Rows
-from pubsub.encoding import NotText, TooLarge, decode_lines, read_whole
+from tremula.values.encoding import NotText, TooLarge, decode_lines, read_whole
 
 _KEY_BYTES_MAX: Final = 1_024
 _SOCKET_ADDRESS: Final = re.compile(r"(?:([0-9.]+)|\[([0-9A-Fa-f:.]+)\]):([1-9][0-9]{0,4})")

@@ -13,7 +13,6 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Any, Final
 
-from hooks.configuration.definition import INTERNAL_KEY_PREFIX
 from hooks.limits import (
     CONDITION_BYTES_MAX,
     SCHEMA_BYTES_MAX,
@@ -21,9 +20,16 @@ from hooks.limits import (
     VETO_REASON_BYTES_MAX,
     VETO_TIMEOUT_MS_DEFAULT,
 )
-from pubsub.arguments import is_count
-from pubsub.limits import NAME_BYTES_MAX
-from pubsub.topics import Pattern, is_reserved, validate_name, validate_pattern, validate_topic
+from tremula.events.topics import (
+    Pattern,
+    is_reserved,
+    validate_name,
+    validate_pattern,
+    validate_topic,
+)
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.limits.keys import INTERNAL_KEY_PREFIX
+from tremula.values.arguments import is_count
 
 CONDITION: Final = "condition"
 SUBSCRIBER: Final = "subscriber"

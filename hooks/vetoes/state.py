@@ -31,10 +31,10 @@ from hooks.limits import (
     VETOES_MAX,
 )
 from hooks.vetoes.rule import DEFINING_FIELDS, LOCAL_TYPES, Mode, Rule, rule_of
-from pubsub.arguments import malformed
-from pubsub.events import VETO_CHANGED, VETO_REFUSED, Meta
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean, validate_name
+from tremula.events.event import VETO_CHANGED, VETO_REFUSED, Meta
+from tremula.events.topics import did_you_mean, validate_name
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS veto_state(

@@ -21,9 +21,9 @@ from hooks.limits import RECEIVER_ERROR_BYTES_MAX
 from hooks.replicated import switches
 from hooks.replicated.registrations import find
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.events import WEBHOOK_DISABLING
-from pubsub.rejection import Rejection
+from tremula.events.event import WEBHOOK_DISABLING
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS failing_handlers(

@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from hooks.delivery import Delivery
+from hooks.configuration.webhook_settings import Form
 from hooks.webhooks import templating
-from hooks.webhooks.settings import Form
-from pubsub import cloudevents, exact_json
-from pubsub.history import event_id
+from tremula.events import cloudevents
+from tremula.events.ancestry import event_id
+from tremula.handlers.delivery import Delivery
+from tremula.values import exact_json
 
 _JSON: Final = "application/json"
 _EVENT_PATH: Final = "/api/v1/events/"

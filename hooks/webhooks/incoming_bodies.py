@@ -7,7 +7,7 @@ import re
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
-from pubsub.exact_json import loads_in_steps
+from tremula.values.exact_json import loads_in_steps
 
 FORM: Final = "application/x-www-form-urlencoded"
 JSON: Final = "application/json"

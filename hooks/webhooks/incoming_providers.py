@@ -16,7 +16,7 @@ from hooks.webhooks import incoming_signatures as signatures
 from hooks.webhooks import signing
 from hooks.webhooks.incoming_bodies import form_as_json, json_object
 from hooks.webhooks.incoming_signatures import Headers, Verify
-from pubsub.limits import TOPIC_SEGMENTS_MAX
+from tremula.limits.events import TOPIC_SEGMENTS_MAX
 
 Extract = Callable[[Headers, bytes], str]
 STANDARD: Final = "standard"

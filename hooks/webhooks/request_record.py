@@ -12,11 +12,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
-from hooks.execution.attempt import Exchange
-from hooks.registry import HookContext
+from hooks.outgoing.http_client import Response
 from hooks.webhooks import signing
-from hooks.webhooks.http_client import Response
-from pubsub.encoding import shorten
+from tremula.handlers.context import Exchange, HookContext
+from tremula.values.encoding import shorten
 
 _CREDENTIAL_HEADERS: Final = ("authorization", "set-cookie")
 URL_BYTES_MAX: Final = 1_024

@@ -1,6 +1,6 @@
 """Read a webhook's secrets, tokens and templates, which listings never show.
 
-They come from a file, or from the replicated state (`hooks.webhooks.stored_settings`).
+They come from a file, or from the replicated state (`hooks.configuration.stored_webhook_settings`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hooks.webhooks import signing
-from pubsub.encoding import NotText, decode_secret
+from tremula.values.encoding import NotText, decode_secret
 
 BUILT_IN_TEMPLATES: Final = Path(__file__).with_name("templates")
 

@@ -11,14 +11,16 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from hooks.registry import HookContext, Refused, TryAgain
-from hooks.webhooks import formats, owners, request_record, secret_files, signing
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Forbidden, NotSent, Response, Sender, Unresolved
+from hooks.configuration.webhook_settings import GONE, TOKEN, is_final
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import Forbidden, NotSent, Response, Sender, Unresolved
+from hooks.replicated import owners
+from hooks.webhooks import formats, request_record, secret_files, signing
 from hooks.webhooks.request_record import HIDDEN, Redactor
-from hooks.webhooks.settings import GONE, TOKEN, is_final
 from hooks.webhooks.verification import verification_problem
-from pubsub.encoding import shorten
+from tremula.handlers.context import HookContext
+from tremula.handlers.exceptions import Refused, TryAgain
+from tremula.values.encoding import shorten
 
 _CONTROL_HEADER: Final = "webhook-delivery"
 """The response header with which a receiver aborts one event or disables the webhook."""

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
+from hooks import authors
 from hooks.configuration.definition import group_name
 from hooks.configuration.terms import Scope
 from hooks.limits import (
@@ -40,19 +41,19 @@ from hooks.limits import (
     WEBHOOK_SECRETS_MAX,
     WEBHOOKS_MAX,
 )
-from hooks.replicated import authors, handler_groups, registrations, switches
+from hooks.replicated import attempt_log, handler_groups, owners, registrations, switches
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.replicated.registration_report import is_plain, parse
 from hooks.replicated.registrations import ON_DEMAND, RESIDENT_SQL
-from hooks.webhooks import attempt_log, owners
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import group_settings, sleeping
-from pubsub.consumer_groups.group_tables import load_group
-from pubsub.events import expand_meta
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean, validate_name
+from pubsub.consumer_groups import sleeping
+from pubsub.group_state import group_settings
+from pubsub.group_state.group_tables import load_group
+from tremula.events.event import expand_meta
+from tremula.events.topics import did_you_mean, validate_name
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
 """The stored reason for which an unverified webhook is disabled."""

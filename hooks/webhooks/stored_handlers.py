@@ -11,15 +11,14 @@ from typing import Any, Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.handlers import parse_handler
+from hooks.configuration.stored_webhook_settings import StoredWebhookSettings, content_keys
 from hooks.configuration.terms import Problem
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
-from hooks.replicated import registrations
+from hooks.replicated import owners, registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import Contents, StoredWebhook
-from hooks.webhooks.stored_settings import StoredWebhookSettings, content_keys
 
 KEPT: Final = "kept by the cluster"
 """The placeholder for a file name whose content is in the replicated state."""

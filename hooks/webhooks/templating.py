@@ -19,11 +19,12 @@ from typing import Any, Final
 
 from hooks.conditions.clauses import EVENT_FIELDS
 from hooks.conditions.variables import Variables
-from hooks.delivery import Delivery
-from hooks.registry import Refused
-from hooks.webhooks.settings import BODY_BYTES_MAX
-from pubsub import cloudevents, exact_json
-from pubsub.topics import closest
+from hooks.configuration.webhook_settings import BODY_BYTES_MAX
+from tremula.events import cloudevents
+from tremula.events.topics import closest
+from tremula.handlers.delivery import Delivery
+from tremula.handlers.exceptions import Refused
+from tremula.values import exact_json
 
 TEMPLATE_CHARS_MAX: Final = 65_536  # the receivers' own limits on a message are lower
 TEMPLATE_DEPTH_MAX: Final = 200  # filling and writing a template recurse twice for each level

@@ -17,8 +17,8 @@ from typing import Final
 
 import trio
 
+from hooks.outgoing.http_client import NotSent, Sender
 from hooks.webhooks import signing
-from hooks.webhooks.http_client import NotSent, Sender
 
 TIMEOUT_S: Final = 15
 _BODY: Final = b"{}"

@@ -11,20 +11,14 @@ from typing import Any, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import failures
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.assignment import Partition
-from pubsub.consumer_groups.effect_unit import (
-    EFFECTS_REFUSED_PREFIX,
-    apply_unit,
-    check_cost,
-    is_traced,
-)
-from pubsub.consumer_groups.failures import REPORTED_SINCE
-from pubsub.consumer_groups.group_tables import DeadLetter, Group, unknown_group
-from pubsub.consumer_groups.steps import DEAD_LETTER_STEPS, REPORT_STEPS
-from pubsub.limits import (
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
+from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
+from tremula.groups import failures
+from tremula.groups.assignment import Partition
+from tremula.groups.failures import REPORTED_SINCE
+from tremula.groups.steps import DEAD_LETTER_STEPS, REPORT_STEPS
+from tremula.limits.events import (
     CHECKPOINT_EFFECTS_MAX,
     COMPLETIONS_MAX,
     DEAD_LETTERS_MAX,
@@ -32,7 +26,8 @@ from pubsub.limits import (
     PARTITIONS_MAX,
     SKIPPED_MAX,
 )
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 
 class Execution(NamedTuple):

@@ -11,17 +11,17 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_tables as tables
-from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_leases import expire, next_due
 from pubsub.consumer_groups.competing_settle import ack, settle
-from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent, PendingFields
-from pubsub.consumer_groups.event_summaries import BATCHES, EventSummary
-from pubsub.consumer_groups.group_settings import JOBS, is_stopped_sql
-from pubsub.jobs.queue import Queue, next_start_ms
-from pubsub.jobs.states import READY
-from pubsub.limits import (
+from pubsub.event_summaries import BATCHES, EventSummary
+from pubsub.group_state import competing_tables as tables
+from pubsub.group_state import leasing_groups
+from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
+from pubsub.group_state.group_settings import JOBS, is_stopped_sql
+from pubsub.group_state.queue import Queue, next_start_ms
+from tremula.events.topics import compiled
+from tremula.jobs.states import READY
+from tremula.limits.events import (
     DEAD_LETTERS_WRITTEN_MAX,
     FETCH_EVENTS_MAX,
     FETCH_SCAN_BYTES_MAX,
@@ -30,8 +30,8 @@ from pubsub.limits import (
     READ_BYTES_MAX,
     WAITING_MAX,
 )
-from pubsub.rejection import Rejection
-from pubsub.topics import compiled
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 __all__ = ["FetchState", "ack", "expire", "fetch", "fetch_state", "next_due", "settle"]
 

@@ -13,12 +13,12 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_tables as tables
-from pubsub.consumer_groups import leasing_groups
-from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent
-from pubsub.limits import LEASES_EXPIRED_EVENTS_MAX
-from pubsub.rejection import Rejection
+from pubsub.group_state import competing_tables as tables
+from pubsub.group_state import leasing_groups
+from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
+from tremula.limits.events import LEASES_EXPIRED_EVENTS_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 LEASE_ENDED: Final = "the lease ended without an answer"
 SPLIT_SINCE: Final = 10

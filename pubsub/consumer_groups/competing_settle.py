@@ -12,21 +12,16 @@ from typing import Any, Final
 import msgpack
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_tables as tables
-from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_leases import active_lease_rows
-from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent
-from pubsub.consumer_groups.effect_unit import (
-    EFFECTS_REFUSED_PREFIX,
-    apply_unit,
-    check_cost,
-    is_traced,
-)
-from pubsub.consumer_groups.steps import verdict_steps
-from pubsub.events import expand_meta
-from pubsub.jobs.queue import Queue
-from pubsub.limits import (
+from pubsub.group_state import competing_tables as tables
+from pubsub.group_state import leasing_groups
+from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
+from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
+from pubsub.group_state.queue import Queue
+from pubsub.released_wording import for_entry
+from tremula.events.event import expand_meta
+from tremula.groups.steps import verdict_steps
+from tremula.limits.events import (
     CHECKPOINT_EFFECTS_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
@@ -34,8 +29,8 @@ from pubsub.limits import (
     RESULT_BYTES_MAX,
     SETTLE_ITEMS_MAX,
 )
-from pubsub.rejection import Rejection
-from pubsub.released_wording import for_entry
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 _CANCELLED: Final = "the job was cancelled: stop working on it"
 _NACKED: Final = "nacked"

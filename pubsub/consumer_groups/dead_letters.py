@@ -10,18 +10,17 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import dead_letter_copies, leasing_groups
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.addressing import redelivery_meta, redriven_data
-from pubsub.consumer_groups.dead_letter_copies import SCHEMA, EventCopy
-from pubsub.consumer_groups.failures import Failure
-from pubsub.consumer_groups.group_tables import unknown_group
-from pubsub.events import GROUP_EVENT_REDRIVEN
-from pubsub.jobs import tables as job_tables
-from pubsub.jobs.queue import Queue
-from pubsub.limits import DEAD_LETTER_COPIES_BYTES_MAX, READ_ROWS_MAX, REDRIVE_BYTES_MAX
-from pubsub.rejection import Rejection
+from pubsub.group_state import dead_letter_copies, job_tables, leasing_groups
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.dead_letter_copies import SCHEMA, EventCopy
+from pubsub.group_state.group_tables import unknown_group
+from pubsub.group_state.queue import Queue
+from tremula.events.addressing import redelivery_meta, redriven_data
+from tremula.events.event import GROUP_EVENT_REDRIVEN
+from tremula.groups.failures import Failure
+from tremula.limits.events import DEAD_LETTER_COPIES_BYTES_MAX, READ_ROWS_MAX, REDRIVE_BYTES_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 __all__ = ["SCHEMA", "edit", "listing", "redrive", "show"]
 

@@ -8,14 +8,15 @@ from typing import Any, Final
 
 from pubsub import log
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, group_settings, leasing_groups, sleeping
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.consumer_groups.competing_tables import CompetingGroup
-from pubsub.consumer_groups.group_tables import Group, unknown_group
-from pubsub.limits import COMPLETIONS_MAX
-from pubsub.rejection import Rejection
+from pubsub.consumer_groups import competing_leases, sleeping
+from pubsub.group_state import group_settings, leasing_groups
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.competing_tables import CompetingGroup
+from pubsub.group_state.group_tables import Group, unknown_group
+from tremula.groups.assignment import partition_of
+from tremula.limits.events import COMPLETIONS_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 STEADY_HOLDS_SINCE: Final = 10
 """From this entry version, a hold is timed on the steady clock, which cannot jump."""

@@ -14,10 +14,10 @@ import apsw
 
 from pubsub import log
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.limits import ADVANCED_GROUPS_MAX
-from pubsub.rejection import Rejection
+from pubsub.group_state import group_tables as tables
+from tremula.limits.events import ADVANCED_GROUPS_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SINCE: Final = 10  # entry version
 OPERATION: Final = "group.advance"

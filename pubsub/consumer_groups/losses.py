@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.consumer_groups.addressing import ADDRESSED
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.consumer_groups.event_summaries import summarize
-from pubsub.consumer_groups.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_partitions
-from pubsub.limits import RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX
+from pubsub.event_summaries import summarize
+from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_partitions
 from pubsub.log import Batch
-from pubsub.topics import Pattern
+from tremula.events.addressing import ADDRESSED
+from tremula.events.topics import Pattern
+from tremula.groups.assignment import partition_of
+from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_losses(

@@ -19,12 +19,13 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, group_settings, sleeping
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.assignment import Partition, assign
-from pubsub.consumer_groups.group_tables import Group, unknown_group
-from pubsub.limits import (
+from pubsub.consumer_groups import competing_leases, sleeping
+from pubsub.group_state import group_settings
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.group_tables import Group, unknown_group
+from tremula.events.topics import validate_name
+from tremula.groups.assignment import Partition, assign
+from tremula.limits.events import (
     EXPIRE_MEMBERSHIPS_MAX,
     MEMBERS_MAX,
     REBALANCED_GROUPS_MAX,
@@ -32,8 +33,8 @@ from pubsub.limits import (
     SESSION_TTL_MS_MAX,
     SESSION_TTL_MS_MIN,
 )
-from pubsub.rejection import Rejection
-from pubsub.topics import validate_name
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_moves(

@@ -9,9 +9,9 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.limits import FAILED_BYTES_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import FAILED_BYTES_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS removed_groups(

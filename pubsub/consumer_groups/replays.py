@@ -13,14 +13,14 @@ import apsw
 
 from pubsub import log
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.addressing import ADDRESSED, redelivery_meta
-from pubsub.consumer_groups.event_summaries import BATCHES
-from pubsub.consumer_groups.group_settings import refuse_queue
-from pubsub.consumer_groups.group_tables import unknown_group
-from pubsub.events import GROUP_EVENT_REPLAYED, Event, compress_meta, expand_meta
-from pubsub.limits import (
+from pubsub.event_summaries import BATCHES
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.group_settings import refuse_queue
+from pubsub.group_state.group_tables import unknown_group
+from tremula.events.addressing import ADDRESSED, redelivery_meta
+from tremula.events.event import GROUP_EVENT_REPLAYED, Event, compress_meta, expand_meta
+from tremula.events.topics import Pattern, did_you_mean, validate_pattern
+from tremula.limits.events import (
     READ_BYTES_MAX,
     REPLAY_KEY_BYTES_MAX,
     REPLAY_RATE_MAX,
@@ -29,8 +29,8 @@ from pubsub.limits import (
     REPLAY_STEP_EVENTS_MAX,
     REPLAYS_MAX,
 )
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern, did_you_mean, validate_pattern
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 RUNNING: Final = "running"
 DONE: Final = "done"

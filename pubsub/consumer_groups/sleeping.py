@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.consumer_groups import group_settings
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.group_tables import ACTIVE, ASLEEP, WOKEN, Group
+from pubsub.group_state import group_settings
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.group_tables import ACTIVE, ASLEEP, WOKEN, Group
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_sleepers(

@@ -8,9 +8,10 @@ import apsw
 import msgpack
 
 from pubsub import log
-from pubsub.consumer_groups.assignment import partitions_of
-from pubsub.consumer_groups.packed_events import PackedEvents, split
-from pubsub.events import topic_name
+from pubsub.consumer_groups.packing import split
+from tremula.events.event import topic_name
+from tremula.events.packed_events import PackedEvents
+from tremula.groups.assignment import partitions_of
 
 
 class SplitBatch:

@@ -13,14 +13,15 @@ from typing import Final, NamedTuple
 import apsw
 
 from pubsub import history, log
-from pubsub.consumer_groups.addressing import ADDRESSED, recipient
-from pubsub.consumer_groups.event_summaries import summarize
-from pubsub.events import Event
+from pubsub.event_summaries import summarize
 from pubsub.index.event_query import Source, ranges
 from pubsub.index.event_terms import TOPIC, Term
-from pubsub.limits import BACKLOG_COUNTED_MAX, BACKLOG_SCANNED_BYTES_MAX
 from pubsub.lookup import EventLookup
-from pubsub.topics import Pattern
+from tremula.events import ancestry
+from tremula.events.addressing import ADDRESSED, recipient
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
+from tremula.limits.events import BACKLOG_COUNTED_MAX, BACKLOG_SCANNED_BYTES_MAX
 
 
 class Backlog(NamedTuple):
@@ -91,7 +92,7 @@ def _count_scanned(
         if batch.first_revision > last:
             break
         if examined >= BACKLOG_COUNTED_MAX or size >= BACKLOG_SCANNED_BYTES_MAX:
-            rest = history.count_revisions(history.load(state), batch.first_revision, last)
+            rest = ancestry.count_revisions(history.load(state), batch.first_revision, last)
             return Backlog(count + rest, oldest or batch.first_revision)
         size += len(batch.blob)
         for revision, found in enumerate(summarize(batch.blob), batch.first_revision):

@@ -23,7 +23,7 @@ import apsw
 import msgpack
 
 from pubsub.index.event_terms import REVISION_MASK, RecentIndex
-from pubsub.limits import INDEX_RUN_TOPICS_BYTES_MAX, INDEX_RUN_TOPICS_MAX
+from tremula.limits.events import INDEX_RUN_TOPICS_BYTES_MAX, INDEX_RUN_TOPICS_MAX
 
 FORMAT: Final = 3
 """An index in another format is rebuilt. Format 2 may lack events next to retention gaps."""

@@ -17,12 +17,12 @@ from typing import Final, NamedTuple, Protocol
 import apsw
 
 from pubsub import log
-from pubsub.events import Event, Identifier
 from pubsub.index import event_index
 from pubsub.index.event_index import Run
 from pubsub.index.event_terms import ACTOR, CAUSATION, CORRELATION, KEY, TOPIC, RecentIndex, Term
-from pubsub.limits import QUERY_TOPICS_MAX, READ_BYTES_MAX
-from pubsub.topics import Pattern
+from tremula.events.event import Event, Identifier
+from tremula.events.topics import Pattern
+from tremula.limits.events import QUERY_TOPICS_MAX, READ_BYTES_MAX
 
 _BATCH_MIN, _BATCH_MAX = 16, 1_024  # candidates taken from the index at a time
 _NEAR: Final = 8  # candidates at most this far apart are fetched in one read

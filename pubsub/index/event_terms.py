@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from pubsub.apply import Terms
-from pubsub.events import Identifier, Meta, expand_meta, topic_name
 from pubsub.log import Columns
+from tremula.events.event import Identifier, Meta, expand_meta, topic_name
 
 # Writing a thousand events as a run takes one to two milliseconds, so the node's event loop can do
 # it between two ticks.

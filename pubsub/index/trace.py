@@ -7,7 +7,7 @@ not among the events: it is from another cluster, was removed, or has an unrecog
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from pubsub.events import Event
+from tremula.events.event import Event
 
 
 class Branch(NamedTuple):

@@ -6,24 +6,25 @@ from typing import Any, Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, leasing_groups
-from pubsub.events import JOB_CANCELLING, expand_meta
-from pubsub.jobs import tables
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.jobs.queue import Queue
+from pubsub.consumer_groups import competing_leases
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state import leasing_groups
+from pubsub.group_state.job_tables import Job
+from pubsub.group_state.queue import Queue
 from pubsub.jobs.queues import unknown_queue
-from pubsub.jobs.states import DEAD, PRIORITIES, RUNNING, SCHEDULED
-from pubsub.jobs.tables import Job
-from pubsub.limits import (
+from tremula.events.event import JOB_CANCELLING, expand_meta
+from tremula.events.topics import did_you_mean
+from tremula.jobs.states import DEAD, PRIORITIES, RUNNING, SCHEDULED
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import (
     DELAY_MS_MAX,
     JOB_LOG_BYTES_MAX,
     JOBS_CHANGED_MAX,
     JOBS_DUE_MAX,
     LEASE_MS_MAX,
 )
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 GRACE_MS: Final = 30_000
 SHORTENED_TOGETHER_SINCE: Final = 10

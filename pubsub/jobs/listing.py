@@ -4,16 +4,16 @@ from typing import Any, Final
 
 import apsw
 
-from pubsub.arguments import malformed
-from pubsub.jobs import tables
-from pubsub.jobs.options import QUEUE_PREFIX
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.job_tables import COLUMNS, Job
 from pubsub.jobs.queues import unknown_queue
-from pubsub.jobs.states import NAMES
-from pubsub.jobs.tables import COLUMNS, Job
-from pubsub.limits import JOBS_FOUND_MAX, READ_ROWS_MAX
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean
 from pubsub.wall_clock import correction_at
+from tremula.events.topics import did_you_mean
+from tremula.jobs.states import NAMES
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import JOBS_FOUND_MAX, READ_ROWS_MAX
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 _FILTERS: Final = {
     "name": "name = ?",

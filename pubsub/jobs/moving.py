@@ -6,14 +6,16 @@ They keep their ids and related rows, and a lookup through the old queue still f
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.arguments import malformed
-from pubsub.events import JOB_MOVED, expand_meta
-from pubsub.jobs import changes, fairness, tables
-from pubsub.jobs.queue import Queue
+from pubsub.group_state import fairness
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.job_tables import Job
+from pubsub.group_state.queue import Queue
+from pubsub.jobs import changes
 from pubsub.jobs.queues import is_full
-from pubsub.jobs.states import DEAD, HELD, READY, SCHEDULED
-from pubsub.jobs.tables import Job
-from pubsub.rejection import Rejection
+from tremula.events.event import JOB_MOVED, expand_meta
+from tremula.jobs.states import DEAD, HELD, READY, SCHEDULED
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 _MOVABLE_STATES: Final = (SCHEDULED, READY, HELD, DEAD)
 

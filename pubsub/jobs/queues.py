@@ -6,21 +6,21 @@ import apsw
 
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.arguments import malformed
-from pubsub.consumer_groups import group_settings
-from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups.group_settings import JOBS, Settings
-from pubsub.jobs.options import QUEUE_OPTIONS, QUEUE_PREFIX, validate_options
-from pubsub.jobs.states import NAMES, RUNNING
-from pubsub.limits import (
+from pubsub.group_state import group_settings
+from pubsub.group_state import group_tables as tables
+from pubsub.group_state.group_settings import JOBS, Settings
+from tremula.events.topics import did_you_mean, validate_name
+from tremula.jobs.states import NAMES, RUNNING
+from tremula.jobs.validation import QUEUE_OPTIONS, QUEUE_PREFIX, validate_options
+from tremula.limits.events import (
     IN_FLIGHT_MAX,
     JOBS_BYTES_MAX,
     JOBS_MAX,
     NAME_BYTES_MAX,
     READ_ROWS_MAX,
 )
-from pubsub.rejection import Rejection
-from pubsub.topics import did_you_mean, validate_name
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 KEEP_MS: Final = 3_600_000
 LOSSES_MAX: Final = 3  # Sidekiq gives up after three, Kafka's share groups after five

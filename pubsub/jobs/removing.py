@@ -4,15 +4,15 @@ from typing import Any
 
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.consumer_groups import group_tables, leasing_groups
-from pubsub.jobs import tables
-from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.jobs.queue import Queue
+from pubsub.group_state import group_tables, leasing_groups
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.job_tables import COLUMNS, Job
+from pubsub.group_state.queue import Queue
 from pubsub.jobs.queues import unknown_queue
-from pubsub.jobs.states import DEAD, RUNNING
-from pubsub.jobs.tables import COLUMNS, Job
-from pubsub.limits import JOBS_CHANGED_MAX
-from pubsub.rejection import Rejection
+from tremula.jobs.states import DEAD, RUNNING
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import JOBS_CHANGED_MAX
+from tremula.values.rejection import Rejection
 
 
 def remove(apply: Apply, queue: Any) -> int | Rejection:

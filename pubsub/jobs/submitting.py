@@ -3,12 +3,16 @@
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.arguments import malformed
-from pubsub.consumer_groups import leasing_groups
-from pubsub.events import JOB_SUBMITTED, expand_meta
-from pubsub.jobs import fairness, tables, unique_keys
+from pubsub.group_state import fairness, leasing_groups
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.job_tables import Content, Job
+from pubsub.group_state.queue import Queue
 from pubsub.jobs.changes import cancel_one
-from pubsub.jobs.options import (
+from pubsub.jobs.queues import is_full, open_queue
+from tremula.events.event import JOB_SUBMITTED, expand_meta
+from tremula.jobs import unique_keys
+from tremula.jobs.states import HELD, PRIORITIES, READY, SCHEDULED
+from tremula.jobs.validation import (
     CANCEL,
     JOB_OPTIONS,
     POLICY,
@@ -17,12 +21,9 @@ from pubsub.jobs.options import (
     RETURN,
     validate_options,
 )
-from pubsub.jobs.queue import Queue
-from pubsub.jobs.queues import is_full, open_queue
-from pubsub.jobs.states import HELD, PRIORITIES, READY, SCHEDULED
-from pubsub.jobs.tables import Content, Job
-from pubsub.limits import DELAY_MS_MAX, JOBS_BYTES_MAX, JOBS_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import DELAY_MS_MAX, JOBS_BYTES_MAX, JOBS_MAX
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
 
 _NORMAL: Final = "normal"
 WINDOW_KEPT_SINCE: Final = 10

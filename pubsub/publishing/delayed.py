@@ -12,15 +12,15 @@ import apsw
 import msgpack
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.limits import (
+from pubsub.wall_clock import OFFSET, correction_at
+from tremula.limits.events import (
     DELAYED_BYTES_MAX,
     DELAYED_EVENTS_MAX,
     DELAYED_PUBLISHED_BYTES_MAX,
     DELAYED_PUBLISHED_MAX,
 )
-from pubsub.rejection import Rejection
-from pubsub.wall_clock import OFFSET, correction_at
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS delayed_events(

@@ -12,9 +12,9 @@ from typing import Final
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.limits import MESSAGE_ID_WINDOW_MS, MESSAGE_IDS_EXPIRED_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import MESSAGE_ID_WINDOW_MS, MESSAGE_IDS_EXPIRED_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS message_ids(

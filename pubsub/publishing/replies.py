@@ -12,15 +12,15 @@ import apsw
 import msgpack
 
 from pubsub.apply import Apply
-from pubsub.arguments import is_count, malformed
-from pubsub.limits import (
+from tremula.limits.events import (
     REPLIES_BYTES_MAX,
     REPLY_KEPT_MS,
     REPLY_MS_MAX,
     REQUESTS_EXPIRED_MAX,
     REQUESTS_WAITING_MAX,
 )
-from pubsub.rejection import Rejection
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS reply_waits(

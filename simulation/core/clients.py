@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from cluster.errors import DefiniteError, TremulaError
 from simulation.core.hosts import Hosts
 from simulation.core.process import Process
 from simulation.history import Kind
 from simulation.violation import Violation
+from tremula.errors import DefiniteError, TremulaError
 
 TIMEOUT_S = 3.0
 

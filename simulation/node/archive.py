@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pubsub.events import Event
 from pubsub.log import Batch
+from tremula.events.event import Event
 
 
 class Archive:

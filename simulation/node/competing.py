@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.jobs.states import RUNNING
 from simulation.violation import Violation
+from tremula.jobs.states import RUNNING
 
 _GROUPS = (
     "SELECT group_id, cursor, in_flight, waiting, dying, held FROM competing_groups"

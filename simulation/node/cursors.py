@@ -16,12 +16,12 @@ from cluster.machine import operations
 from cluster.machine.operations import MEMBERSHIP
 from cluster.raft.log import Entry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
-from pubsub.consumer_groups.group_tables import ACTIVE
 from pubsub.consumer_groups.idle_floors import Idle
-from pubsub.rejection import Rejection
+from pubsub.group_state.group_tables import ACTIVE
 from simulation.node.competing import CompetingState, Settlement, check_competing, read_competing
 from simulation.node.sleepers import SleeperChecker, check_no_event
 from simulation.violation import Violation
+from tremula.values.rejection import Rejection
 
 _OPERATIONS = (b"group.", b"lease.expire", b"webhook.", b"hook.enable")
 _ROWS = """

@@ -10,7 +10,6 @@ from random import Random
 
 import trio
 
-from cluster.client import Client, ClientOptions, open_client
 from simulation.node.determinism import Scheduler
 from simulation.node.faults import NodeFaults, NodeStage
 from simulation.node.links import Links
@@ -19,6 +18,7 @@ from simulation.node.observer import Observer
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.options import Options
 from simulation.trace import Trace, kind_of
+from tremula.client import Client, ClientOptions, open_client
 
 
 class Hosts(ABC):

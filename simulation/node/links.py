@@ -18,19 +18,14 @@ from random import Random
 import trio
 
 from cluster.net import descriptors
-from cluster.net.byte_session import PeerIdentity
-from cluster.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT_POLLS
-from cluster.net.network import (
-    CONNECT_TIMEOUT_S,
-    CONNECTIONS_MAX,
-    Handler,
-    Listener,
-    Session,
-)
-from cluster.security.identity import Kind
-from cluster.security.tls import Subject
-from hooks.connecting import ATTEMPT_EVERY_S
+from cluster.net.network import CONNECTIONS_MAX, Handler, Listener
 from simulation.node.determinism import Scheduler
+from tremula.net.byte_session import PeerIdentity
+from tremula.net.connecting import ATTEMPT_EVERY_S
+from tremula.net.dialer import CONNECT_TIMEOUT_S, Session
+from tremula.net.identity import Kind
+from tremula.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT_POLLS
+from tremula.net.tls import Subject
 
 SILENCE_S = 30.0
 """How long TCP waits for a silent peer before it closes a session (`cluster.net.network`)."""
@@ -111,7 +106,7 @@ class Links:
 
 
 class SimulatedSession:
-    """One end of a connection: a `cluster.net.network.Session`."""
+    """One end of a connection: a `tremula.net.dialer.Session`."""
 
     def __init__(self, links: Links, host: str, peer: str) -> None:
         self.host = host
@@ -201,7 +196,7 @@ class SimulatedSession:
                 self._links.on_send(self.host, self._peer, data, arrival_s)
 
     async def drain(self) -> None:
-        """See `cluster.net.network.Session`; a cut is drained when it heals."""
+        """See `tremula.net.dialer.Session`; a cut is drained when it heals."""
         while self.buffered_bytes and not self.closed:  # noqa: ASYNC110 - on virtual time
             await trio.sleep(0.01)
         await trio.lowlevel.checkpoint()

@@ -17,7 +17,6 @@ from typing import NamedTuple
 import apsw
 import trio
 
-from cluster.errors import TremulaError
 from cluster.node.node import Node
 from cluster.raft.core import Core
 from cluster.raft.log import Entry
@@ -31,6 +30,7 @@ from simulation.node.cursors import CursorChecker
 from simulation.node.machine import Machine
 from simulation.true_time import EPOCH_MS, TrueTime
 from simulation.violation import Violation
+from tremula.errors import TremulaError
 
 
 class LogDisk:

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 import apsw
 
 from hooks.configuration.definition import handler_of
-from hooks.delivery import to_delivery
 from pubsub import groups, log
-from pubsub.consumer_groups.addressing import ADDRESSED, recipient
-from pubsub.consumer_groups.group_tables import ASLEEP, WOKEN
+from pubsub.group_state.group_tables import ASLEEP, WOKEN
 from pubsub.retention_rules import protected_groups
-from pubsub.topics import compiled
 from simulation.violation import Violation
+from tremula.events.addressing import ADDRESSED, recipient
+from tremula.events.topics import compiled
+from tremula.handlers.delivery import to_delivery
 
 _ROWS = """
 SELECT g.id, name, g.pattern, state, revision, g.token, coalesce(protected, 1)

@@ -21,7 +21,6 @@ from cluster.machine.corruption import CorruptState
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.storage.datadir import DataDirError
 from hooks.registry import Registry
-from pubsub.events import Event
 from simulation.faults import draw_fault_schedule
 from simulation.history import History, Kind
 from simulation.node.determinism import Scheduler
@@ -71,6 +70,7 @@ from simulation.options import Options
 from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 DISK_ERRORS = (StorageFailed, CorruptLog, CorruptState, DataDirError, ForgottenEntries)
 """The only errors with which a node may exit when its disk is full, failing or corrupt."""

@@ -13,9 +13,6 @@ from typing import Any, TypeVar, overload
 
 import trio
 
-from cluster.client import Client
-from pubsub.events import Event
-from pubsub.topics import Pattern, closest, validate_pattern
 from simulation.node.machine import Machine
 from simulation.testing import expectations
 from simulation.testing.expectations import By
@@ -23,6 +20,9 @@ from simulation.testing.handlers import Attempt
 from simulation.testing.outside import CrashTrap, When
 from simulation.testing.programs import Main, Program
 from simulation.testing.run import CHAOS_KINDS, POLL_S, Run
+from tremula.client import Client
+from tremula.events.event import Event
+from tremula.events.topics import Pattern, closest, validate_pattern
 
 T = TypeVar("T")
 

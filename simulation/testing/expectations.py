@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Literal
 
-from pubsub.events import Event
-from pubsub.history import event_id
-from pubsub.topics import closest
+from tremula.events.ancestry import event_id
+from tremula.events.event import Event
+from tremula.events.topics import closest
 
 By = Literal["key", "revision", "event_id"] | Callable[[Event], Hashable]
 """How the external system identifies an event."""

@@ -19,13 +19,13 @@ from typing import Any, cast
 
 import trio
 
-from hooks.callables import call_blocking, is_async, resolve
 from hooks.configuration.config import HooksConfig, with_registered
 from hooks.configuration.definition import HandlerDefinition
-from hooks.execution.attempt import Function
-from hooks.registry import HookContext, Registry
-from pubsub.topics import closest
+from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled
+from tremula.events.topics import closest
+from tremula.handlers.context import HookContext
+from tremula.tasks.callables import call_blocking, is_async, resolve
 
 HookSource = ModuleType | str | Callable[..., Any]
 

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from cluster.client import Client
 from simulation.node.hosts import Hosts, client_host
+from tremula.client import Client
 
 Main = Callable[[Client], Awaitable[object]]
 

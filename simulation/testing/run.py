@@ -18,15 +18,10 @@ from typing import Any, TypeVar
 import apsw
 import trio
 
-from cluster.client import Client
-from cluster.errors import unwrap_single
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import to_delivery
 from hooks.execution.roster import NodeInfo, is_in_scope
 from pubsub import groups
-from pubsub.events import Event
 from pubsub.jobs import queues
-from pubsub.jobs.options import QUEUE_PREFIX
 from simulation.faults import ScheduledFault, draw_fault_schedule
 from simulation.node.determinism import Scheduler
 from simulation.node.faults import NodeFaults
@@ -38,6 +33,11 @@ from simulation.testing.failure_report import FailureReport
 from simulation.testing.handlers import AttemptRecorder, HookModules
 from simulation.testing.outside import ExternalSystems
 from simulation.testing.programs import Main, Program
+from tremula.client import Client
+from tremula.errors import unwrap_single
+from tremula.events.event import Event
+from tremula.handlers.delivery import to_delivery
+from tremula.jobs.validation import QUEUE_PREFIX
 
 C = TypeVar("C")
 T = TypeVar("T")

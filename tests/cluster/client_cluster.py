@@ -10,16 +10,14 @@ from typing import Any
 
 import trio
 
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import (
-    TremulaError,
-)
-from cluster.limits import SESSION_IDLE_MS, SESSION_TOUCH_MS
 from cluster.machine.operations import pack
 from cluster.net.network import Listener, TcpNetwork
 from cluster.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode
 from tests.waiting import TIMEOUT_S, until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import TremulaError
+from tremula.limits.keys import SESSION_IDLE_MS, SESSION_TOUCH_MS
 
 QUICK = ClientOptions(
     backoff_s=0.001,

@@ -13,7 +13,7 @@ from cluster.machine.machine import Machine
 from cluster.machine.operations import MEMBERSHIP, NO_OP, REGULAR
 from cluster.machine.results import Applied
 from pubsub import log
-from pubsub.events import Event
+from tremula.events.event import Event
 
 TABLES = (
     "kv",

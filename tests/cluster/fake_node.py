@@ -14,14 +14,14 @@ import apsw
 import msgpack
 import trio
 
-from cluster.errors import LeaderChanged, NoLeader, TremulaError
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, REGULAR, seal
 from cluster.machine.state import open_state
 from cluster.storage.indexing import IndexView
 from pubsub import retention
-from pubsub.events import Event
 from pubsub.log import Compacted, Tail, read_events
+from tremula.errors import LeaderChanged, NoLeader, TremulaError
+from tremula.events.event import Event
 
 Done = Callable[[object], None]
 

@@ -26,8 +26,8 @@ from pubsub.index import event_index, event_query
 from pubsub.index.event_merge import Merger
 from pubsub.index.event_query import Filter
 from pubsub.index.event_terms import RecentIndex
-from pubsub.limits import QUERY_EXAMINED_MAX, TRACE_EXAMINED_MAX
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
+from tremula.limits.events import QUERY_EXAMINED_MAX, TRACE_EXAMINED_MAX
 
 PAGE_BYTES_MAX = 2 << 20
 REPEATS = 20

@@ -7,8 +7,8 @@ from typing import Any
 import msgpack
 import trio
 
-from cluster.net.network import Session
 from tests.waiting import TIMEOUT_S
+from tremula.net.dialer import Session
 
 
 class RawClient:

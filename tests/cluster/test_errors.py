@@ -9,8 +9,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster import errors
-from cluster.errors import (
+from tremula import errors
+from tremula.errors import (
     REGISTRY,
     Compacted,
     DefiniteError,
@@ -25,7 +25,7 @@ from cluster.errors import (
     field_names,
     from_wire,
 )
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 EXAMPLES = {
     "str": "word",

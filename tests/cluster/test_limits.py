@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from cluster import limits as cluster_limits
 from hooks import limits as hooks_limits
-from pubsub import limits as pubsub_limits
+from tremula.limits import events as pubsub_limits
+from tremula.limits import keys as cluster_limits
 
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "ms": 1, "": 1}
@@ -37,17 +37,17 @@ def documented() -> dict[str, int]:
 
 LIMITS = constants(cluster_limits) | constants(pubsub_limits) | constants(hooks_limits)
 DEFINED_ELSEWHERE = (
-    "pubsub.durations:DURATION_CHARS_MAX",
+    "tremula.values.durations:DURATION_CHARS_MAX",
     "hooks.schedules.timing:WHEN_CHARS_MAX",
     "hooks.schedules.timing:ZONE_CHARS_MAX",
-    "cluster.client.optimistic:CONFLICT_ATTEMPTS",
-    "cluster.client.backfill:BACKFILL_VIOLATIONS_MAX",
+    "tremula.client.optimistic:CONFLICT_ATTEMPTS",
+    "tremula.client.backfill:BACKFILL_VIOLATIONS_MAX",
     "cluster.backup.service:BACKUP_DOWNLOADS_MAX",
     "cluster.backup.archive:MANIFEST_BYTES_MAX",
     "cluster.backup.archive:PASSPHRASE_BYTES_MAX",
     "cluster.cli.schedules.crontab:FILE_BYTES_MAX",
-    "hooks.schedules.crontab:LINE_CHARS_MAX",
-    "hooks.schedules.crontab:ENVIRONMENT_CHARS_MAX",
+    "hooks.crontabs.crontab:LINE_CHARS_MAX",
+    "hooks.crontabs.crontab:ENVIRONMENT_CHARS_MAX",
     "hooks.webhooks.templating:TEMPLATE_CHARS_MAX",
     "hooks.webhooks.templating:TEMPLATE_DEPTH_MAX",
     "cluster.access.tickets:TICKET_MS_DEFAULT",

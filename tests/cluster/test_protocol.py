@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster import protocol
-from cluster.errors import Malformed, Stopping, Unauthorized, VersionMismatch
-from cluster.protocol import ProtocolViolation, Reader
-from cluster.security.tls_errors import plaintext_response
+from tremula import protocol
+from tremula.errors import Malformed, Stopping, Unauthorized, VersionMismatch
+from tremula.net.tls_errors import plaintext_response
+from tremula.protocol import ProtocolViolation, Reader
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 VALUES = st.recursive(

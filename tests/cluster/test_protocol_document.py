@@ -12,16 +12,16 @@ import msgpack
 import pytest
 import trio
 
-from cluster import protocol
 from cluster.machine.machine import Machine
 from cluster.machine.state import open_state
 from cluster.net.network import TcpNetwork
-from cluster.requests import MUTATIONS, PROPOSED, REQUESTS, Kind
 from cluster.server import Server, ServerLimits
 from cluster.server import dispatch as server_dispatch
-from pubsub.events import SYSTEM_TOPICS, Event
 from tests.cluster.fake_node import FakeNode
 from tests.waiting import TIMEOUT_S
+from tremula import protocol
+from tremula.events.event import SYSTEM_TOPICS, Event
+from tremula.requests import MUTATIONS, PROPOSED, REQUESTS, Kind
 
 FIRST = "protocol.md"
 PAGES = {

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.errors import NoLeader, PartlyApplied
 from cluster.schedules import admin
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX
 from hooks.schedules.timing import parse
 from tests.cluster.entries import Driver
 from tests.cluster.webhooks.test_partial_failures import node_that_loses_its_leader
+from tremula.errors import NoLeader, PartlyApplied
 
 HOUR_MS = 3_600_000
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from cluster.client.blocking import open_client
 from tests.waiting import until_sync
+from tremula.client.blocking import open_client
 
 
 def wait_until_trimmed(endpoint: str, pattern: str, revision: int) -> dict[str, Any]:

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.limits import KEY_BYTES_MAX
 from tests.etcd_clients.etcdctl import Etcdctl
 from tests.etcd_clients.processes import background
 from tests.etcd_clients.programs import program
 from tests.etcd_clients.stores import open_tremula
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import CLIENT, RealCluster, make_ca, make_certificate
+from tremula.limits.keys import KEY_BYTES_MAX
 
 PROGRAMS = ("etcd",)
 NOT_UTF8 = "bad\udcff"  # becomes the byte 0xFF in an argument

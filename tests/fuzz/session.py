@@ -22,13 +22,13 @@ from cluster.machine.machine import Machine
 from cluster.net.network import TcpNetwork
 from cluster.node.daemon import RealPorts
 from cluster.node.node import Node
-from cluster.protocol import ERROR, OK
-from cluster.requests import REQUESTS, Kind
 from tests.cluster.raw_client import RawClient
 from tests.fuzz.examples import FOLLOW_UPS, RULE, prepare
 from tests.fuzz.values import damage, encode
 from tests.real.ports import HOST, free_ports
 from tests.waiting import until
+from tremula.protocol import ERROR, OK
+from tremula.requests import REQUESTS, Kind
 
 TIMEOUT_MS = 20_000
 IN_FLIGHT_MAX = 50

@@ -18,20 +18,20 @@ from typing import Any
 import msgpack
 import trio
 
-from cluster.limits import (
+from cluster.node import process
+from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS, TXN, prepare
+from tests.fuzz.session import CALLERS, WAITS, Session, open_session
+from tests.fuzz.values import Packed
+from tests.real.ports import HOST, free_ports
+from tremula.limits.events import REPLACED_BYTES_MAX
+from tremula.limits.keys import (
     LEASE_BYTES_MAX,
     LEASE_KEYS_MAX,
     LOCK_HOLDERS_MAX,
     LOCK_VALUE_BYTES_MAX,
     TXN_ROWS_MAX,
 )
-from cluster.node import process
-from cluster.protocol import ERROR, OK
-from pubsub.limits import REPLACED_BYTES_MAX
-from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS, TXN, prepare
-from tests.fuzz.session import CALLERS, WAITS, Session, open_session
-from tests.fuzz.values import Packed
-from tests.real.ports import HOST, free_ports
+from tremula.protocol import ERROR, OK
 
 BOUND_MS = 100
 SHOWN_FROM_MS = 25

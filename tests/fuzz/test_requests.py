@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.protocol import ERROR
 from tests.fuzz.session import CALLERS, Report, open_session, run
+from tremula.protocol import ERROR
 
 
 @pytest.mark.slow

@@ -11,15 +11,15 @@ from http.client import parse_headers
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster.client.blocking import Client, open_client
 from cluster.gateway.call import PREFIX
 from cluster.node.node import Node
-from cluster.requests import REQUESTS, Kind
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import TIMEOUT_S
 from tests.gateway.test_api import Api, HttpResponse
 from tests.real.ports import free_port_numbers
 from tests.waiting import until_sync
+from tremula.client.blocking import Client, open_client
+from tremula.requests import REQUESTS, Kind
 
 INCOMING: Final = "/hooks/in"
 _SECRET: Final = b"s3cret"

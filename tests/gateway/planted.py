@@ -6,9 +6,9 @@ import sys
 from typing import Any
 
 from cluster.cli import main
-from cluster.client.asyncio import AsyncioClient, AsyncioSubscription
 from cluster.gateway import sockets, streams
 from cluster.gateway.service import Service
+from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
 
 PLANTED_BUGS = ("skips one on resume", "tells the place before the event")
 subscribe, messages = streams.subscribe, streams.messages

@@ -17,10 +17,10 @@ from websockets.typing import Subprotocol
 from cluster.access.operator_token import FILE
 from cluster.gateway.call import PREFIX
 from cluster.security.certs import create_ca, issue
-from cluster.security.identity import Kind
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers
+from tremula.net.identity import Kind
 
 
 class SecuredGateway(NamedTuple):

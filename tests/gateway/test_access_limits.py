@@ -20,12 +20,12 @@ from cluster.cli.outcome import Exit
 from cluster.gateway.call import PREFIX
 from cluster.net.network import HANDSHAKE_TIMEOUT_S
 from cluster.security.certs import create_ca, issue
-from cluster.security.identity import Kind
-from cluster.security.tls import subject_of
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers
 from tests.waiting import until_sync
+from tremula.net.identity import Kind
+from tremula.net.tls import subject_of
 
 SITE = "https://app.example"
 LIMITS = {

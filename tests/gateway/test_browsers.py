@@ -12,8 +12,6 @@ from uuid import UUID
 import pytest
 from websockets.sync.client import connect
 
-from cluster.client import ClientOptions
-from cluster.client.blocking import Client, open_client
 from cluster.config.gateway import browser_origin
 from cluster.gateway.call import PREFIX
 from tests.cluster.access.providers import ISSUER, PUBLIC, signed_token
@@ -22,6 +20,8 @@ from tests.gateway.browser import Page
 from tests.gateway.gateways import gateway_process
 from tests.gateway.test_api import Api
 from tests.real.ports import free_port_numbers
+from tremula.client import ClientOptions
+from tremula.client.blocking import Client, open_client
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/browsers.md"
 JWT = f'[jwt]\nissuer = "{ISSUER}"\nkeys = "idp.pem"\nalgorithm = "ES256"\n'

@@ -10,9 +10,9 @@ from typing import Any, cast
 import pytest
 from starlette.requests import HTTPConnection
 
-from cluster.client.asyncio import AsyncioClient
-from cluster.errors import Overloaded, Unauthorized
 from cluster.gateway.callers import VERIFICATIONS_MAX, Callers, token_of
+from tremula.client.asyncio import AsyncioClient
+from tremula.errors import Overloaded, Unauthorized
 
 
 class Nodes:

@@ -21,8 +21,8 @@ import pytest
 import requests
 
 from cluster.gateway.call import PREFIX
-from cluster.limits import VALUE_BYTES_MAX
 from tests.gateway.live import LiveGateway
+from tremula.limits.keys import VALUE_BYTES_MAX
 
 PROGRAMS = Path(__file__).parent / "clients"
 BOUND_S = 300  # includes compiling

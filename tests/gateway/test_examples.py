@@ -13,11 +13,11 @@ from trio.to_thread import run_sync as in_thread
 from cluster.gateway.call import PREFIX
 from cluster.gateway.routes import ROUTES
 from cluster.security.certs import issue
-from cluster.security.identity import Kind
 from tests.gateway.examples import ExampleRunner
 from tests.gateway.gateways import gateway_process
 from tests.real.ports import free_port_numbers
 from tests.real.processes import CLIENT, RealCluster
+from tremula.net.identity import Kind
 
 HANDLER = """
 [[hooks.handlers]]

@@ -26,18 +26,18 @@ from typing_extensions import is_typeddict
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
+from cluster.api.validation import without_null
 from cluster.gateway.call import PREFIX, STREAM_PATH
 from cluster.gateway.routes import ROUTES, Route
-from cluster.requests.validation import without_null
 from hooks.configuration import keys
-from hooks.vetoes import config as veto_config
-from pubsub import exact_json
-from pubsub.exact_json import Number as Verbatim
+from hooks.configuration import vetoes as veto_config
 from tests.gateway.examples import METHODS, RECEIVER, Example, ExampleRunner, parse_example
 from tests.gateway.gateways import TIMEOUT_S
 from tests.gateway.live import INCOMING, LiveGateway, live_gateway, request, signature
 from tests.gateway.test_api import HttpResponse
 from tests.gateway.test_examples import HANDLER
+from tremula.values import exact_json
+from tremula.values.exact_json import Number as Verbatim
 
 SEEDS = range(*map(int, os.environ.get("TREMULA_FUZZ_SEEDS", "0:1").split(":")))
 CASES = int(os.environ.get("TREMULA_FUZZ_CASES", "25"))

@@ -12,11 +12,9 @@ from typing import Any
 import pytest
 from trio.to_thread import run_sync as in_thread
 
-from cluster.errors import Malformed, Rejected
 from cluster.gateway import openapi
 from cluster.gateway.call import PREFIX
 from cluster.gateway.routes import ROUTES
-from cluster.protocol import IDEMPOTENT
 from tests.gateway.examples import METHODS, ExampleRunner, parse_example
 from tests.gateway.gateways import gateway_process
 from tests.gateway.live import INCOMING, LiveGateway, live_gateway, request, signature
@@ -25,6 +23,8 @@ from tests.gateway.test_examples import HANDLER
 from tests.real.ports import free_port_numbers
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
+from tremula.errors import Malformed, Rejected
+from tremula.protocol import IDEMPOTENT
 
 JOB = {"name": "charge", "payload": {"cents": 5}}
 

@@ -12,10 +12,10 @@ from urllib.parse import quote
 import pytest
 
 from cluster.gateway.bodies import JSON, JSON_DEPTH_MAX, dumps, event_of
-from hooks.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
-from pubsub.events import Event
 from tests.gateway.live import INCOMING, LiveGateway, request, signature
 from tests.gateway.readers import KINDS, Reader
+from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import Event
 
 BYTES = (
     b"", bytes(range(256)), b"\xef\xbb\xbfbom", b"nul\0\r\n\n", b"\xed\xa0\x80", b"a=%41+b&c",

@@ -21,14 +21,14 @@ import pytest
 from websockets.sync.client import connect
 
 from cluster.gateway.call import PREFIX
-from cluster.limits import VALUE_BYTES_MAX
 from cluster.security.certs import create_ca, issue
-from cluster.security.identity import Kind
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers
 from tests.real.processes import ROOT
 from tests.waiting import until_sync
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.net.identity import Kind
 
 NAME = "tremula.example.com"
 PAGE = (ROOT / "docs/guides/http-proxy.md").read_text()

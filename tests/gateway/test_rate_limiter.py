@@ -6,10 +6,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from cluster.errors import Overloaded
 from cluster.gateway import rate_limiter
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.rate_limiter import RateLimiter, TokenBuckets
+from tremula.errors import Overloaded
 
 
 def test_the_rate_is_limited_after_a_burst() -> None:

@@ -13,11 +13,11 @@ from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
 from cluster.gateway.openapi import document, operation_of
 from cluster.gateway.routes import ROUTES
-from hooks.jobs.options import JobOptions, QueueOptions
 from tests.gateway.examples import METHODS, ExampleRunner
 from tests.gateway.live import live_gateway
 from tests.gateway.test_examples import HANDLER
 from tests.strict_schema import StrictSchemas
+from tremula.jobs.options import JobOptions, QueueOptions
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="install curl")

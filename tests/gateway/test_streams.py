@@ -13,12 +13,8 @@ from typing import cast
 
 import pytest
 
-from cluster.client.asyncio import AsyncioSubscription
-from cluster.client.blocking import Client, open_client
-from cluster.client.results import Event
 from cluster.gateway.service import Service
 from cluster.gateway.streams import CREDITS, messages
-from hooks.effects import publish
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import gateway_process
 from tests.gateway.planted import PLANTED_BUGS
@@ -26,6 +22,10 @@ from tests.gateway.readers import KINDS, Reader
 from tests.gateway.test_api import Api
 from tests.real.ports import free_port_numbers
 from tests.waiting import until_sync
+from tremula.client.asyncio import AsyncioSubscription
+from tremula.client.blocking import Client, open_client
+from tremula.client.results import Event
+from tremula.effects import publish
 
 BATCHES = 40
 BATCH = 25

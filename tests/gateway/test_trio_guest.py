@@ -11,7 +11,7 @@ import trio
 import uvloop
 
 from cluster.gateway.trio_guest import guest, receive_on_loop
-from cluster.net.byte_session import PeerIdentity, TcpSession
+from tremula.net.byte_session import PeerIdentity, TcpSession
 
 Scenario = Callable[[TcpSession, socket.socket], Awaitable[None]]
 

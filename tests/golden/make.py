@@ -29,12 +29,12 @@ from pathlib import Path
 
 import trio
 
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import Rejected, Vetoed
 from cluster.storage.datadir import LOCK
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import Rejected, Vetoed
 
 ALARM_MEMBER_ID = 2**64 - 1
 LATE_S = 3600.0  # how far the node's clock lags at first

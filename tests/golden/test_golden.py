@@ -13,20 +13,20 @@ from cluster.machine.machine import Machine
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir
 from cluster.storage.storage import Storage
-from hooks.events.publisher import payload
-from hooks.replicated import registrations, settings
+from hooks.replicated import attempt_log, registrations, settings
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
-from hooks.webhooks import attempt_log, failure_state
+from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, log, retention
 from pubsub.consumer_groups import dead_letters
-from pubsub.events import Event
 from pubsub.jobs import listing
 from pubsub.publishing import delayed, replies
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.golden.make import ALARM_MEMBER_ID, LATE_S, NAMED_MS
+from tremula.events.event import Event
+from tremula.events.publisher import payload
+from tremula.values.rejection import Rejection
 
 CLUSTER_IDS = {
     "format-3": "ce5216f19c2345a2a11fd0d8c39fa498",

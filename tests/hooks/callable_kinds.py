@@ -13,8 +13,9 @@ from typing import Any
 import trio
 import trio.lowlevel
 
-from hooks.effects import put
-from hooks.registry import HookContext, hook
+from tremula.effects import put
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 Function = Callable[[Any], Any]
 

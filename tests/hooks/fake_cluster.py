@@ -14,18 +14,26 @@ import trio
 
 from hooks.conditions.evaluator import Evaluator
 from hooks.ports import Unavailable
-from hooks.replicated import completion, handler_groups, registrations, settings, switches
+from hooks.replicated import (
+    attempt_log,
+    completion,
+    handler_groups,
+    registrations,
+    settings,
+    switches,
+)
 from hooks.replicated.trigger import trigger
-from hooks.webhooks import attempt_log, failure_state
+from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import events, groups, history, log, retention
+from pubsub import groups, history, log, retention
 from pubsub.apply import Apply
 from pubsub.consumer_groups import dead_letters, idle_floors, replays
-from pubsub.consumer_groups.failures import REPORTED_SINCE
-from pubsub.events import Event
-from pubsub.rejection import Rejection
 from pubsub.retention_rules import CAP, record_trim
 from tests.hooks.workbench import CLUSTER_ID, ListLog
+from tremula.events import event as events
+from tremula.events.event import Event
+from tremula.groups.failures import REPORTED_SINCE
+from tremula.values.rejection import Rejection
 
 APPLY_SECONDS = 0.002
 EXPIRE_SECONDS = 0.25

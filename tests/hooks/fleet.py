@@ -14,11 +14,13 @@ from hooks.execution.runtime import take_over
 from hooks.execution.service import HookService
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
-from hooks.registry import HookContext, Registry, hook
-from pubsub.topics import Pattern
+from hooks.registry import Registry
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import definition
 from tests.waiting import until
+from tremula.events.topics import Pattern
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 Body = Callable[[HookContext], Awaitable[Any]]
 

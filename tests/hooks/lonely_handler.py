@@ -1,6 +1,7 @@
 """A module with one handler."""
 
-from hooks.registry import HookContext, hook
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 
 @hook()

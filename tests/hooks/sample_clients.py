@@ -4,11 +4,11 @@ from typing import Any
 
 import trio
 
-from hooks.ports import Origin
+from tremula.handlers.context import Origin
 
 
 class SampleClients:
-    """A stand-in for the clients that a node provides; see `hooks.ports.Clients`."""
+    """A stand-in for the clients that a node provides; see `tremula.handlers.context.Clients`."""
 
     def __init__(self, greeting: str) -> None:
         self._greeting = greeting

@@ -14,9 +14,11 @@ from pathlib import Path
 import trio
 import trio.lowlevel
 
-from hooks import effects
-from hooks.effects import Effect
-from hooks.registry import GiveUp, HookContext, hook
+from tremula import effects
+from tremula.effects import Effect
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
+from tremula.handlers.exceptions import GiveUp
 
 
 @hook("hooks.kv.*", priority=10)

@@ -7,15 +7,16 @@ from functools import partial
 import pytest
 import trio
 
-from hooks.effects import put
-from hooks.execution.attempt import Failed, FailureKind, Outcome, Succeeded
-from hooks.execution.runner import Runner
+from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.runner import Runner
 from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
-from hooks.registry import Registry, hook
+from hooks.registry import Registry
 from tests.hooks import callable_kinds
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, RUNNABLE
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
+from tremula.effects import put
+from tremula.handlers.decorators import hook
 
 
 @pytest.fixture(params=["inline", "host"])

@@ -17,12 +17,12 @@ import trio.testing
 from trio.abc import HostnameResolver
 
 from cluster.cli.health_checks import make_probes
-from hooks import connecting
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Sender
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver
 from tests.real.collector import decode_spans
 from tests.waiting import TIMEOUT_S
+from tremula.net import connecting
 
 pytestmark = pytest.mark.idle_clock
 

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
-from pubsub import exact_json
-from pubsub.events import Event
+from tremula.events.event import Event
+from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
+from tremula.values import exact_json
 
 TOTAL = b'{"total":1}'
 WRITTEN = "hooks.kv.write_committed"

@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 
 from cluster.machine.registry import OPERATIONS
-from hooks import effects
-from hooks.effects import Effect
+from hooks.handlers.inprocess import check_effects
 from hooks.limits import HookLimits
+from tremula import effects
+from tremula.effects import Effect
 
 LIMITS = HookLimits(effects_per_event_max=2, effects_bytes_max=1000)
 
@@ -94,14 +95,14 @@ def test_invalid_argument_raises_in_the_handler(
 def test_invalid_return_value_is_rejected(returned: object) -> None:
     """A handler's return value is rejected if it is not made of effects or exceeds the limits."""
     with pytest.raises((TypeError, ValueError)):
-        effects.check(returned, LIMITS)
+        check_effects(returned, LIMITS)
 
 
 def test_none_one_effect_and_lists_are_accepted() -> None:
     """`None` and `[]` mean no effects, and a single effect needs no list."""
-    assert effects.check(None, LIMITS) == effects.check([], LIMITS) == ()
+    assert check_effects(None, LIMITS) == check_effects([], LIMITS) == ()
     single = effects.put("k", b"")
-    assert effects.check([single], LIMITS) == effects.check(single, LIMITS) == (single,)
+    assert check_effects([single], LIMITS) == check_effects(single, LIMITS) == (single,)
 
 
 def test_transaction_accepts_effects_and_raw_rows() -> None:

@@ -10,8 +10,10 @@ from hooks.configuration.config import parse_handler
 from hooks.configuration.durations import without_unit
 from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import DECORATOR_KEYS
-from hooks.registry import HookContext, Registry, hook
+from hooks.registry import Registry
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 
 def test_handlers_are_collected_in_source_order() -> None:

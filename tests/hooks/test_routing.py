@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
 from hooks.routing import (
     Decision,
     Verdict,
@@ -14,6 +13,7 @@ from hooks.routing import (
     topic_filter,
 )
 from tests.hooks.workbench import definition, write_event
+from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
 
 WRITE = to_delivery(write_event(7, "orders/1", b'{"total": 5}'))
 TRIGGERED = to_delivery(

@@ -3,12 +3,12 @@
 from dataclasses import replace
 from typing import Any
 
+from hooks.attempts.attempt import Attempt
 from hooks.configuration.config import parse_handler
 from hooks.configuration.definition import HandlerDefinition
-from hooks.delivery import to_delivery
-from hooks.execution.attempt import Attempt
 from hooks.limits import HookLimits
-from pubsub.events import Event
+from tremula.events.event import Event
+from tremula.handlers.delivery import to_delivery
 
 CLUSTER_ID = "c1"
 TIGHT_LIMITS = HookLimits(

@@ -12,7 +12,6 @@ from typing import Any
 
 import msgpack
 
-from cluster.errors import DefiniteError
 from cluster.machine import operations
 from cluster.raft.clock import ClusterClock
 from cluster.raft.consensus import Timing
@@ -23,6 +22,7 @@ from cluster.raft.snapshot import SnapshotSource
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.toy import ToyState
 from tests.paper.laboratory import Crashed, Entry, Laboratory, Outcome, Request
+from tremula.errors import DefiniteError
 
 EPOCH_MS = 1_700_000_000_000
 SnapshotReady = Callable[[SnapshotSource | None], None]

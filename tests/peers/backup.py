@@ -17,13 +17,13 @@ from pathlib import Path
 
 import trio
 
-from cluster.client import Client
 from tests.cleanup import scratch_folder
 from tests.peers import etcd_messages
 from tests.peers.etcd_cluster import EtcdCluster, find_etcd
 from tests.peers.peer_cluster import HOST, PeerNotInstalled
 from tests.peers.rows import describe_fsync_cost
 from tests.real.processes import RealCluster
+from tremula.client import Client
 
 BATCH_KEYS = 100
 WRITERS = 64

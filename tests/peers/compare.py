@@ -24,7 +24,6 @@ from pathlib import Path
 
 import trio
 
-from cluster.client import ClientOptions, open_client
 from tests.cleanup import run_program, scratch_folder
 from tests.peers.__main__ import PEERS, Bench, prepare
 from tests.peers.nats_wire import NatsFailed
@@ -35,6 +34,7 @@ from tests.peers.queues.servers import tree_cpu_seconds
 from tests.peers.queues.systems import SYSTEMS
 from tests.peers.rows import Row, describe_fsync_cost
 from tests.real.processes import RealCluster
+from tremula.client import ClientOptions, open_client
 
 KEYS = 10_000
 WARM_UP_S = 0.5

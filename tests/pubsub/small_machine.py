@@ -6,8 +6,8 @@ import apsw
 
 from pubsub import groups, history, log, retention, wall_clock
 from pubsub.apply import Apply
-from pubsub.events import Meta
-from pubsub.rejection import Rejection
+from tremula.events.event import Meta
+from tremula.values.rejection import Rejection
 
 SCHEMA = """
 CREATE TABLE kv(key TEXT PRIMARY KEY, value INTEGER, revision INTEGER) STRICT;

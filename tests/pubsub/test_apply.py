@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub.apply import Apply
-from pubsub.rejection import Rejection
+from tremula.values.rejection import Rejection
 
 metas = st.sampled_from([None, ["ann"], ["bob"]])
 events = st.tuples(st.sampled_from(["t", 7]), st.sampled_from([None, "k"]), st.binary(max_size=1))

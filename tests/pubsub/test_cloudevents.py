@@ -17,8 +17,7 @@ from cloudevents.core.v1.event import CloudEvent as PublicEvent
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from pubsub import exact_json
-from pubsub.cloudevents import (
+from tremula.events.cloudevents import (
     CloudEvent,
     InvalidCloudEvent,
     from_binary,
@@ -28,7 +27,8 @@ from pubsub.cloudevents import (
     to_publication,
     to_structured,
 )
-from pubsub.events import Event
+from tremula.events.event import Event
+from tremula.values import exact_json
 
 REQUIRED = {"specversion": "1.0", "id": "7", "source": "/shop", "type": "orders.created"}
 

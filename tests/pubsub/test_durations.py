@@ -2,7 +2,7 @@
 
 import pytest
 
-from pubsub.durations import format_duration, parse_duration
+from tremula.values.durations import format_duration, parse_duration
 
 
 @pytest.mark.parametrize(

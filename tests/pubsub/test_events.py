@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub.apply import Apply
-from pubsub.events import SYSTEM_TOPICS, array_header, compress_meta, decode, expand_meta
-from pubsub.rejection import Rejection
+from tremula.events.event import SYSTEM_TOPICS, array_header, compress_meta, decode, expand_meta
+from tremula.values.rejection import Rejection
 
 
 def make_apply() -> Apply:

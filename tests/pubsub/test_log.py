@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from pubsub import log
-from pubsub.events import Event
+from tremula.events.event import Event
 
 MANY = 1_000_000
 BATCH_BYTES = 3

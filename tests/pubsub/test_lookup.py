@@ -2,9 +2,10 @@
 
 import pytest
 
-from pubsub import limits, log, lookup
+from pubsub import log, lookup
 from pubsub.lookup import EventLookup
 from tests.pubsub.small_machine import SmallMachine
+from tremula.limits import events as limits
 
 
 def test_a_lookup_matches_a_log_read() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub.topics import Pattern, pattern_covers, patterns_overlap, specificity
+from tremula.events.topics import Pattern, pattern_covers, patterns_overlap, specificity
 
 WORDS = ("a", "b", "c")  # "c" appears in no pattern and represents any other word
 TOPICS = [".".join(topic) for length in range(1, 6) for topic in product(WORDS, repeat=length)]

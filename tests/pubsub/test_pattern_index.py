@@ -4,7 +4,7 @@ from itertools import product
 from random import Random
 
 from pubsub.pattern_index import PatternIndex
-from pubsub.topics import Pattern
+from tremula.events.topics import Pattern
 
 
 def test_it_finds_exactly_the_matching_patterns_while_they_come_and_go() -> None:

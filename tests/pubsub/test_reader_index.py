@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub.reader_index import ReaderIndex
-from pubsub.topics import Pattern
 from tests.pubsub.test_topics import patterns, topics
+from tremula.events.topics import Pattern
 
 keys = st.text("ab/", max_size=4)
 wants = st.tuples(patterns, keys)

@@ -7,13 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pubsub import groups, limits, log, retention, retention_rules
+from pubsub import groups, log, retention, retention_rules
 from pubsub.apply import Apply
-from pubsub.events import Event
 from pubsub.log import Compacted
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern, specificity
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import Event
+from tremula.events.topics import Pattern, specificity
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 ALL = 1_000
 TOPICS = ("logs.a", "logs.b", "orders.a", "x")

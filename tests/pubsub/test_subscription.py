@@ -3,11 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub import limits
-from pubsub.events import Event
 from pubsub.log import Compacted
 from pubsub.subscription import Subscription
-from pubsub.topics import Pattern
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
+from tremula.limits import events as limits
 
 
 class ListSource:

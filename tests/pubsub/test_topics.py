@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub.limits import SEGMENT_BYTES_MAX, TOPIC_SEGMENTS_MAX
-from pubsub.topics import (
+from tremula.events.topics import (
     Pattern,
     closest,
     is_reserved,
@@ -13,6 +12,7 @@ from pubsub.topics import (
     validate_pattern,
     validate_topic,
 )
+from tremula.limits.events import SEGMENT_BYTES_MAX, TOPIC_SEGMENTS_MAX
 
 segments = st.sampled_from(["a", "b", "ab", "orders", "a+b", "é"])
 topics = st.lists(segments, min_size=1, max_size=5).map(".".join)

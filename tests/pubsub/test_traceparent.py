@@ -2,7 +2,7 @@
 
 import pytest
 
-from pubsub.traceparent import validate_traceparent
+from tremula.values.traceparent import validate_traceparent
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 PARENT = "b7ad6b7169203331"

@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pubsub import log, retention, wall_clock
-from pubsub.events import Event
-from pubsub.rejection import Rejection
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import Event
+from tremula.values.rejection import Rejection
 
 HOUR_MS = 3_600_000
 

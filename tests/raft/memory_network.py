@@ -8,8 +8,9 @@ from collections import deque
 import trio
 
 from cluster.net import descriptors
-from cluster.net.byte_session import PeerIdentity
-from cluster.net.network import CONNECTIONS_MAX, Handler, Listener, Session
+from cluster.net.network import CONNECTIONS_MAX, Handler, Listener
+from tremula.net.byte_session import PeerIdentity
+from tremula.net.dialer import Session
 
 
 class MemorySession:

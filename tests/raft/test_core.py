@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.errors import LeaderChanged, NoLeader, NotLeader
 from cluster.machine import operations
 from cluster.raft.batch_delay import MAX_DELAY_S, MIN_DELAY_S
 from cluster.raft.core import UNAPPLIED_ENTRIES_MAX, Bounds
 from cluster.raft.leader import COMMIT_NOTICE_S
 from cluster.raft.log import ForgottenEntries
 from tests.raft.ensemble import TIMING, Ensemble, ensemble_with_leader
+from tremula.errors import LeaderChanged, NoLeader, NotLeader
 
 
 def propose_apart(nodes: Ensemble, count: int) -> list[list[object]]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.errors import NoLeader, NotLeader, Rejected
 from cluster.raft.core import CATCH_UP_ENTRIES_MAX
 from tests.raft.ensemble import TIMING, Ensemble, hold
+from tremula.errors import NoLeader, NotLeader, Rejected
 
 
 def ensemble_with_leader(voters: str = "abc", learners: str = "", outsiders: str = "") -> Ensemble:

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from cluster.raft.membership import Membership
 from cluster.raft.peers import MAGIC, VERSION, Hello, Refusal, check_peer, decode, is_replacement
-from cluster.security.identity import Kind
-from cluster.security.tls import SPEAKS_TLS, Subject
-from cluster.security.tls_errors import plaintext_response
 from tests.raft.ensemble import member
+from tremula.net.identity import Kind
+from tremula.net.tls import SPEAKS_TLS, Subject
+from tremula.net.tls_errors import plaintext_response
 
 CLUSTER = "c1"
 MEMBERS = Membership(member(name) for name in "abc")

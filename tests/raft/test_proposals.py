@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from cluster.errors import LeaderChanged, NoLeader, NotLeader, Overloaded
 from cluster.machine.operations import pack
 from cluster.raft import proposals
 from cluster.raft.proposals import Forwarded, Proposals
+from tremula.errors import LeaderChanged, NoLeader, NotLeader, Overloaded
 
 
 class Callers:

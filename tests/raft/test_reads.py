@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster.errors import NoLeader
 from cluster.raft.reads import ReadRounds
 from tests.raft.ensemble import TIMING, Ensemble, hold
+from tremula.errors import NoLeader
 
 
 def test_a_round_confirms_itself_and_all_before_it() -> None:

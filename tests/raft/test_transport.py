@@ -11,16 +11,16 @@ import msgpack
 import trio
 from trio.testing import MockClock
 
-from cluster.net.keepalive import POLL_INTERVAL_S
 from cluster.raft import peers
 from cluster.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
 from cluster.raft.membership import Membership
 from cluster.raft.peers import GROUP, Hello, Refusal
 from cluster.raft.stock import Message
 from cluster.raft.transport import GREETING_TIMEOUT_S, HELD_MAX, Transport
-from cluster.security.tls import Subject
 from tests.raft.memory_network import MemoryNetwork, MemorySession
 from tests.waiting import until
+from tremula.net.keepalive import POLL_INTERVAL_S
+from tremula.net.tls import Subject
 
 PING: Message = {"type": "ping"}
 PONG: Message = {"type": "pong"}

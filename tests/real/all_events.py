@@ -20,14 +20,14 @@ from typing import Any, Final, NamedTuple
 import pytest
 import trio
 
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import Unauthorized, Vetoed
-from hooks.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
-from hooks.events.publisher import payload
-from pubsub.events import Event
 from tests.real import membership
 from tests.real.processes import NAMES, RealCluster, RealNode
 from tests.waiting import until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import Unauthorized, Vetoed
+from tremula.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import Event
+from tremula.events.publisher import payload
 
 Fields = Mapping[str, Any]
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import trio
 
-from cluster.client import Client
 from tests.cluster.space.test_defrag import fill_and_free
 from tests.real.processes import RealCluster
+from tremula.client import Client
 
 
 async def write(client: Client, latencies: list[float]) -> None:

@@ -15,10 +15,10 @@ from statistics import median
 
 import trio
 
-from cluster.client import Client
 from tests.cleanup import scratch_folder
 from tests.real.processes import RealCluster
 from tests.real.test_veto_real import hosts_of
+from tremula.client import Client
 
 RULES = """
 [hooks]

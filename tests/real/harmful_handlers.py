@@ -11,9 +11,10 @@ from typing import Any, TypeVar
 
 import trio.lowlevel
 
-from hooks import effects
-from hooks.effects import Effect
-from hooks.registry import HookContext, hook
+from tremula import effects
+from tremula.effects import Effect
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_MS = 3_000

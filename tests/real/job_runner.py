@@ -8,9 +8,9 @@ import sys
 from hashlib import sha256
 from pathlib import Path
 
-from cluster.client.jobs.worker import Stopped
-from cluster.errors import Fenced, TremulaError
 from tremula import Job, open_client, publish
+from tremula.client.jobs.worker import Stopped
+from tremula.errors import Fenced, TremulaError
 
 QUEUE = "proof"
 HASHED = "proof.hashed"

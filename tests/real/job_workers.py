@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 import trio
 
-from cluster.config import Address
 from tests.cleanup import kill_at_exit
 from tests.real.job_runner import BEGUN
 from tests.real.ports import HOST
 from tests.real.processes import ROOT
+from tremula.net.address import Address
 
 CHUNK_BYTES: Final = 64 * 1024
 

@@ -13,9 +13,9 @@ from typing import Final
 
 import trio
 
-from cluster.client import Client
-from cluster.errors import TremulaError
 from tests.waiting import TIMEOUT_S, until
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 PREFIX: Final = "load/"
 PAUSE_S: Final = 0.01  # backoff after an error

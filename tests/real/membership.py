@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from cluster.client import Client
-from cluster.errors import Rejected
 from tests.real.ports import HOST
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Rejected
 
 # Rejections that are temporary while a node starts, catches up or is elected.
 TEMPORARY_REJECTIONS = ("member_unreachable", "member_lags", "membership_change_pending")

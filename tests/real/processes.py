@@ -25,15 +25,15 @@ from typing import Any, Final
 import trio
 
 from cluster.cli.dev_nodes import is_ready
-from cluster.client import Client, ClientOptions, open_client
-from cluster.config import Address
-from cluster.errors import TremulaError
 from cluster.security.certs import create_ca, issue
-from cluster.security.identity import Kind
-from cluster.security.tls import client_context
 from tests.cleanup import kill_at_exit
 from tests.real.ports import HOST, Ports, free_ports
 from tests.waiting import TIMEOUT_S, until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import TremulaError
+from tremula.net.address import Address
+from tremula.net.identity import Kind
+from tremula.net.tls import client_context
 
 ROOT: Final = Path(__file__).parents[2]
 NAMES: Final = ("a", "b", "c")

@@ -28,7 +28,6 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from cluster.errors import TremulaError
 from tests.cleanup import kill_at_exit
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import ROOT, RealCluster
@@ -37,6 +36,7 @@ from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
 from tests.waiting import until
+from tremula.errors import TremulaError
 
 NGINX: Final = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")
 GRACE_S: Final = 1.0

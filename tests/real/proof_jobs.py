@@ -21,9 +21,6 @@ from typing import Annotated, Any, Final, NamedTuple
 import trio
 import typer
 
-from cluster.client import Client
-from cluster.client.effects import submit
-from cluster.client.jobs import JobHandle
 from tests.real.job_runner import BEGUN, HASHED, QUEUE, REFUSED
 from tests.real.job_workers import Relay, WorkerRecord, Workers, open_relay
 from tests.real.processes import RealCluster
@@ -32,6 +29,9 @@ from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
 from tests.waiting import TIMEOUT_S, until
+from tremula.client import Client
+from tremula.client.effects import submit
+from tremula.client.jobs import JobHandle
 
 WORKERS: Final = 4
 LEASE: Final = "3s"

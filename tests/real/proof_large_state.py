@@ -22,11 +22,11 @@ from typing import Final
 import trio
 
 from cluster.bench.latency import Latencies
-from cluster.client import Client
-from cluster.errors import Overloaded, TremulaError
 from tests.cleanup import scratch_folder
 from tests.real.ports import HOST
 from tests.real.processes import RealCluster
+from tremula.client import Client
+from tremula.errors import Overloaded, TremulaError
 
 FILLERS: Final = 4
 BATCH_BYTES: Final = 512 << 10

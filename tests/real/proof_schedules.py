@@ -16,14 +16,14 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from cluster.client import Client
-from hooks.effects import publish
-from pubsub.events import Event
 from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
+from tremula.client import Client
+from tremula.effects import publish
+from tremula.events.event import Event
 
 EVERY_MS: Final = 1_000
 TOPIC: Final = "slots"

@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 
 import trio
 
-from cluster.client import Client
 from tests.cleanup import scratch_folder
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
 
 WRITERS: Final = 4
 KEYS: Final = 40

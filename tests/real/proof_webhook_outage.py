@@ -18,8 +18,6 @@ import trio
 import typer
 
 from cluster.bench.receiver import receive
-from cluster.client import Client
-from cluster.client.effects import publish
 from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.command import run_proof
@@ -27,6 +25,8 @@ from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
 from tests.real.proof_groups.memory import MIB, MemoryMonitor
 from tests.waiting import until
+from tremula.client import Client
+from tremula.client.effects import publish
 
 TOPIC: Final = "bills.sent"
 HANDLER: Final = "tell"

@@ -18,14 +18,14 @@ from typing import Annotated, Final, NamedTuple
 import trio
 import typer
 
-from cluster.client import Client
-from cluster.client.effects import publish
 from tests.real.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
 from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
+from tremula.client import Client
+from tremula.client.effects import publish
 
 KEYS: Final = ("a", "b", "a")  # of an endpoint's first events
 BUSY_ENDPOINTS: Final = 5

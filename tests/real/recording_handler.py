@@ -8,7 +8,8 @@ for single events and `recording_command.py` for batches.
 
 import os
 
-from hooks.registry import HookContext, hook
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 
 @hook()

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import trio
 
-from hooks.registry import HookContext, hook
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 TIMEOUT_MS = 2_000  # longer than an election, so a handler that blocked Raft would be noticed
 

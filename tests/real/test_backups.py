@@ -18,12 +18,12 @@ import pytest
 import trio
 
 from cluster.backup import archive
-from cluster.client import Client
-from cluster.errors import Malformed, Overloaded, Rejected
 from cluster.machine import state
 from tests.real.processes import RealCluster, RealNode
 from tests.real.small_disk import small_disk
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Malformed, Overloaded, Rejected
 
 pytestmark = pytest.mark.slow
 

@@ -13,12 +13,12 @@ import pytest
 from trio.to_thread import run_sync as in_thread
 
 from cluster.access.operator_token import read_token
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import Forbidden, Unauthorized
 from tests.cluster.cli_node import CommandResult, run
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import CLIENT, RealCluster
 from tests.waiting import until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import Forbidden, Unauthorized
 
 HOOKS = '[hooks]\nmodules = ["copying"]\n'
 FORWARD = """

@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 from trio.to_thread import run_sync as in_thread
 
-from cluster.client import ClientOptions, open_client
-from cluster.errors import Unauthorized
 from cluster.security.certs import read_info
-from cluster.security.tls import client_context
 from tests.cluster.cli_node import run
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import CLIENT, RealCluster
 from tests.real.test_certificate_role_real import FORWARD, HOOKS, MODULE, cli
 from tests.waiting import TIMEOUT_S, until
+from tremula.client import ClientOptions, open_client
+from tremula.errors import Unauthorized
+from tremula.net.tls import client_context
 
 
 async def get(port: int, path: str, tls: ssl.SSLContext, token: str = "") -> tuple[int, str]:

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import Forbidden, Rejected, Vetoed
 from tests.hooks.receiver import running_receiver
 from tests.real.processes import RealCluster
 from tests.real.test_stored_webhooks_real import OPENED, arrived
 from tests.waiting import until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import Forbidden, Rejected, Vetoed
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client import Client
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
 
 HOUR_S = 3600.0
 TTL_MS = 2_000

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from cluster.client import Client
-from cluster.errors import Rejected
-from pubsub.limits import EFFECT_HOPS_MAX
 from tests.hooks.process_state import is_alive
 from tests.real.harmful_handlers import GIANT_BYTES, LONG_TIMEOUT_MS, TIMEOUT_MS
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Rejected
+from tremula.limits.events import EFFECT_HOPS_MAX
 
 DAEMON = Path(__file__).with_name("daemon.py")
 SETTINGS = """

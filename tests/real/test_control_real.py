@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from cluster.client import Client
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
 
 SETTINGS = """
 [limits.hooks]

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.errors import DiskFull, NoLeader, Overloaded, Timeout
 from tests.real.load import open_load
 from tests.real.membership import add_learner, promote, remove, until_not_a_member
 from tests.real.processes import NAMES, RealCluster
 from tests.real.small_disk import DISK_BYTES, small_disk
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import DiskFull, NoLeader, Overloaded, Timeout
 
 NEEDLE = b"N" * 300
 RECOVERY = ("remove the node", "add it again")

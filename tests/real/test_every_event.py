@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client import Client
-from cluster.errors import Rejected
 from hooks.control.stage import Row, merge
-from hooks.events.catalogue import CATALOGUE
 from tests.real.all_events import EventScenario, reload, settings
 from tests.real.processes import NAMES
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Rejected
+from tremula.events.catalogue import CATALOGUE
 
 WRITERS = ("python", "command")  # the handlers that record their events
 LEADING = ("python-leading", "command-leading")

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client import Client
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
+from tremula.client import Client
 
 EXAMPLES = ROOT / "configs" / "examples"
 NAMES = (

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from cluster.access.operator_token import read_token
-from cluster.client import Client, ClientOptions, Entry, open_client
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client, ClientOptions, Entry, open_client
 
 EVENTS = 600
 HANDLER = """

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from pubsub.events import Event
 from tests.real.proof.bars import Bars
 from tests.real.proof.sample import sample_index
 from tests.real.proof_groups.consumer import HandledEvent
@@ -24,6 +23,7 @@ from tests.real.proof_groups.verify import (
     check_order,
     check_repeats,
 )
+from tremula.events.event import Event
 
 EVENTS = 5_000
 KEYS = {1: "k", 2: "other", 3: "k", 4: "k"}

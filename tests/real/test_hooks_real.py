@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from cluster.client import Client
 from hooks.limits import DEFAULT_LIMITS
 from tests.real.processes import RealCluster
 from tests.real.proof.verify import Change, check_runs, read_runs
 from tests.waiting import until
+from tremula.client import Client
 
 FAULTY_HANDLERS = ("loops", "blocks", "kills")
 SETTINGS = """

@@ -13,8 +13,8 @@ from typing import Any
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Sender
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import Sender
 from hooks.webhooks.verification import verification_problem
 from tests.hooks.receiver import LOOPBACK
 from tests.real.ports import free_ports

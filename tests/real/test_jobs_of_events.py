@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client import Client, Event
-from cluster.errors import TremulaError
 from tests.real.processes import RealCluster
 from tests.real.test_hooks_real import SETTINGS as HANDLERS
 from tests.waiting import until
+from tremula.client import Client, Event
+from tremula.errors import TremulaError
 
 SETTINGS = HANDLERS.replace("sample_handlers", "job_handlers")
 ROUNDS = 2

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.errors import NoLeader, Rejected
 from tests.real.load import open_load
 from tests.real.membership import add_learner, promote, roles, until_not_a_member
 from tests.real.ports import HOST
 from tests.real.processes import RealCluster, RealNode, make_ca, make_certificate
+from tremula.errors import NoLeader, Rejected
 
 
 async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> None:

@@ -8,10 +8,10 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.client import Client
-from cluster.errors import TremulaError
 from tests.real.load import open_load
 from tests.real.processes import RealCluster
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 READS = 50
 

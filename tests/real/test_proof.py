@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from pubsub.events import Event
 from tests.real.proof.bars import Bars
 from tests.real.proof.packages import (
     History,
@@ -31,6 +30,7 @@ from tests.real.proof.verify import (
     check_runs,
     check_values,
 )
+from tremula.events.event import Event
 
 RECORDS = 1_500
 # Reassign a dead member's partitions sooner than by default, because the test waits for it.

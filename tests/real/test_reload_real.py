@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.client import Client
-from hooks.events.publisher import payload
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.events.publisher import payload
 
 SETTINGS = """
 [limits.hooks]

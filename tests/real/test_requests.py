@@ -12,10 +12,10 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from cluster.client.results import Reply
 from tests.real.ports import HOST
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
+from tremula.client.results import Reply
 
 PAGE = ROOT / "docs/guides/request-reply.md"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.DOTALL)

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client, Group
-from cluster.errors import HistoryChanged, Rejected
 from cluster.forwarding.plan import CLOSED, POSITION_PREFIX
 from tests.hooks.receiver import Receiver, running_receiver
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster
 from tests.waiting import TIMEOUT_S, until
+from tremula.client import Client, Group
+from tremula.errors import HistoryChanged, Rejected
 
 JSON = "application/json"
 OUTSIDE = """

@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from cluster.client import Client
-from cluster.errors import Rejected, TremulaError
 from cluster.machine import state
 from cluster.machine.operations import VERSION
-from cluster.requests import REQUESTS, Kind
 from tests.fuzz.examples import prepare
 from tests.real.membership import add_learner, promote, remove
 from tests.real.ports import HOST, free_ports
 from tests.real.previous_release import ENTRY_VERSION, previous_release
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Rejected, TremulaError
+from tremula.requests import REQUESTS, Kind
 
 HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(ENTRY_VERSION)}
 NEVER_LEADS = {

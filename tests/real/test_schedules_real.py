@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from pubsub.events import Event
 from tests.real.proof.bars import Bars
 from tests.real.proof_schedules import Options, check, prove
+from tremula.events.event import Event
 
 
 @pytest.mark.slow

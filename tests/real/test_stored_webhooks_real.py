@@ -13,12 +13,12 @@ import pytest
 import trio
 from standardwebhooks import Webhook, WebhookAsymmetric, WebhookVerificationError
 
-from cluster.client import Client
-from cluster.errors import Malformed, Rejected
 from hooks.webhooks.signing import CHALLENGE, RESPONSE
 from tests.hooks.receiver import Received, Receiver, Responder, responding, running_receiver
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Malformed, Rejected
 
 OPENED = """
 [hooks.webhooks]

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from cluster import __version__
-from hooks.events.catalogue import CATALOGUE
-from hooks.events.publisher import payload
-from pubsub.events import Event
 from tests.real.processes import NAMES, RealCluster
 from tests.waiting import until
+from tremula.events.catalogue import CATALOGUE
+from tremula.events.event import Event
+from tremula.events.publisher import payload
 
 SMALL_LOG = "[raft]\nlog_entries_max = 1000\n"
 WRITES = 1_200  # sequential, so that each is its own entry

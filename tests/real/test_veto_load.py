@@ -9,10 +9,10 @@ from random import Random
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.errors import Malformed, Vetoed
-from hooks.effects import put
 from tests.real.processes import RealCluster
+from tremula.client import Client
+from tremula.effects import put
+from tremula.errors import Malformed, Vetoed
 
 MAIL = r'json.mail.matches("^\\w+@\\w+\\.\\w+$") && json.name.matches("^\\w+ \\w+$")'
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.errors import Vetoed
-from hooks.effects import put
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.effects import put
+from tremula.errors import Vetoed
 
 CODE = """
 [hooks]

@@ -5,11 +5,11 @@ from ssl import SSLContext
 
 import pytest
 
-from cluster.client.blocking import open_client
-from cluster.security.tls import client_context
 from tests.real.small_disk import small_disk
 from tests.runbooks.runbook import Step
 from tests.runbooks.site import Site
+from tremula.client.blocking import open_client
+from tremula.net.tls import client_context
 
 
 def admin_tls(site: Site) -> SSLContext:

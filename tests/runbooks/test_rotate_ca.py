@@ -7,12 +7,12 @@ import pytest
 import trio
 from trio.to_thread import run_sync as in_thread
 
-from cluster.client import Client, open_client
-from cluster.errors import TremulaError
-from cluster.security.tls import client_context
 from tests.runbooks.runbook import read_steps
 from tests.runbooks.site import Site
 from tests.waiting import until
+from tremula.client import Client, open_client
+from tremula.errors import TremulaError
+from tremula.net.tls import client_context
 
 
 @pytest.mark.slow

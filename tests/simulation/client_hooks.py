@@ -1,6 +1,7 @@
 """Hooks that use their client, for test_hook_client."""
 
-from hooks.registry import HookContext, hook
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 
 @hook("orders.placed", start="earliest")

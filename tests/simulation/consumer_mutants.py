@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from cluster.client.competing import CompetingIntake
-from cluster.client.consumer import Consumer
-from cluster.client.partitioned import PartitionedIntake
 from cluster.server.idle_groups import IdleGroups
 from hooks.execution.reader import EventReader
 from pubsub import retention
-from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.losses import LossCounter
+from pubsub.consumption import Consumption
 from pubsub.publishing import delayed
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET, WEBHOOKS
+from tremula.client.competing import CompetingIntake
+from tremula.client.consumer import Consumer
+from tremula.client.partitioned import PartitionedIntake
 
 PARTITIONED = {**QUIET, "safety_s": 4.0, "workloads": ("partitioned",)}
 COMPETING = {**QUIET, "workloads": ("competing",)}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from cluster.client import etcd_watch
 from cluster.etcd import history, operations
 from cluster.etcd.range_index import RangeIndex
 from cluster.etcd.watch_stream import StreamedWatch, WatchStream
 from cluster.etcd.watches import Watch
 from tests.simulation.lease_mutants import CALM
 from tests.simulation.mutant import Mutant, edit
+from tremula.client import etcd_watch
 
 ETCD = {**CALM, "workloads": ("etcd",), "think_s": 0.05}
 FAULTS = {**ETCD, "faults": {"crash": 1.0}, "fault_rate": 2.0}

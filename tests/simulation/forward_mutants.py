@@ -8,10 +8,10 @@ import pytest
 
 from cluster.forwarding import handler, plan
 from cluster.forwarding.plan import ForwardPosition
-from hooks import effects
-from hooks.delivery import Delivery
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
+from tremula import effects
+from tremula.handlers.delivery import Delivery
 
 FORWARDS = {**QUIET, "safety_s": 6.0, "workloads": ("forwards",)}
 

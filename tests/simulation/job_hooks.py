@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import trio
 
-from hooks.effects import Effect, put
-from hooks.registry import GiveUp, HookContext, hook, job
+from tremula.effects import Effect, put
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook, job
+from tremula.handlers.exceptions import GiveUp
 
 
 @hook("orders.placed", execution_mode="job", retry_count=5, start="earliest")

@@ -7,8 +7,6 @@ from typing import Any
 import pytest
 
 import cluster.storage.storage
-from cluster.client.jobs import JobHandle
-from cluster.client.jobs.worker import Work
 from cluster.jobs import waiting
 from hooks.execution import roster
 from hooks.execution.checkpoints import Checkpoints
@@ -18,12 +16,16 @@ from hooks.jobs.workers import Workers
 from hooks.schedules import file_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
-from pubsub.consumer_groups.competing_tables import CompetingGroup
-from pubsub.jobs import changes, fairness, moving, removing, submitting, unique_keys
-from pubsub.jobs.queue import Queue
+from pubsub.group_state import fairness
+from pubsub.group_state.competing_tables import CompetingGroup
+from pubsub.group_state.queue import Queue
+from pubsub.jobs import changes, moving, removing, submitting
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
 from tests.simulation.webhook_mutants import QUIET
+from tremula.client.jobs import JobHandle
+from tremula.client.jobs.worker import Work
+from tremula.jobs import unique_keys
 
 JOBS = {"workloads": ("jobs",)}
 EVENT_JOBS = {"workloads": ("event_jobs",)}

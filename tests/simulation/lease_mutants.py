@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from cluster.client.leases.lease import Lease
-from cluster.client.leases.renewer import Renewer
-from cluster.client.locks import Election
-from cluster.client.locks.held_lock import HeldLock
 from cluster.leases import operations, table
 from cluster.locks import queue
 from cluster.machine import kv
 from cluster.machine.machine import Machine
 from cluster.raft.clock import ClusterClock
 from tests.simulation.mutant import Mutant, edit
+from tremula.client.leases.lease import Lease
+from tremula.client.leases.renewer import Renewer
+from tremula.client.locks import Election
+from tremula.client.locks.held_lock import HeldLock
 
 CALM = {
     "faults": {}, "membership_rate": 0.0, "clients": 1, "think_s": 0.4, "safety_s": 3.0,

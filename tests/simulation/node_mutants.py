@@ -21,9 +21,9 @@ import pubsub.consumer_groups.checkpoint
 import pubsub.consumer_groups.competing
 import pubsub.consumer_groups.competing_leases
 import pubsub.consumer_groups.competing_settle
-import pubsub.consumer_groups.consumption
-import pubsub.consumer_groups.group_tables
 import pubsub.consumer_groups.membership
+import pubsub.consumption
+import pubsub.group_state.group_tables
 import pubsub.retention
 from cluster.machine import kv, transactions
 from cluster.machine.idempotency import run_and_record
@@ -32,25 +32,25 @@ from cluster.members.address_book import AddressBook
 from cluster.raft.clock import ClusterClock
 from cluster.raft.core import Core
 from cluster.raft.sqlite_log import SqliteLog
-from hooks.delivery import Delivery
-from hooks.execution.attempt import Failed, Succeeded
+from hooks.attempts.attempt import Failed, Succeeded
 from hooks.execution.partition import Item, PartitionWork
 from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.service import HookService
 from hooks.execution.work import HandlerWork
 from hooks.schedules import state as schedule_state
 from pubsub.apply import Apply
-from pubsub.consumer_groups.addressing import ADDRESSED
-from pubsub.consumer_groups.assignment import Partition, assign
-from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent
-from pubsub.limits import DELAYED_PUBLISHED_MAX
+from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
 from pubsub.publishing import delayed
-from pubsub.rejection import Rejection
 from pubsub.subscription import Subscription
 from pubsub.wall_clock import Correction
 from simulation.node.sqlite_disk import NodeDisk
 from tests.simulation import core_mutants
 from tests.simulation.mutant import Mutant, Plant, edit
+from tremula.events.addressing import ADDRESSED
+from tremula.groups.assignment import Partition, assign
+from tremula.handlers.delivery import Delivery
+from tremula.limits.events import DELAYED_PUBLISHED_MAX
+from tremula.values.rejection import Rejection
 
 
 def core(mutant: type[Core]) -> Plant:
@@ -455,7 +455,7 @@ def a_replay_goes_to_all_groups(patch: pytest.MonkeyPatch) -> None:
     def concerns(event: Any, group: str, pattern: Any) -> bool:
         return event.topic in ADDRESSED or bool(pattern.matches(event.topic))
 
-    patch.setattr(pubsub.consumer_groups.consumption, "is_for_group", concerns)
+    patch.setattr(pubsub.consumption, "is_for_group", concerns)
 
 
 def a_redriven_dead_letter_stays(patch: pytest.MonkeyPatch) -> None:
@@ -464,7 +464,7 @@ def a_redriven_dead_letter_stays(patch: pytest.MonkeyPatch) -> None:
     def keep(connection: Any, group_id: int, revision: int) -> bool:
         return True
 
-    patch.setattr(pubsub.consumer_groups.group_tables, "delete_dead_letter", keep)
+    patch.setattr(pubsub.group_state.group_tables, "delete_dead_letter", keep)
 
 
 def new_addresses_are_ignored(patch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,7 @@
 """Hooks for test_plugin.py whose module state is separate for each run of each node."""
 
-from hooks.registry import HookContext, hook
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 seen: list[str] = []
 

@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from cluster.errors import JobFailed, TremulaError
 from simulation.testing import Cluster, SimulatedCluster
 from tests.simulation import job_hooks
+from tremula.errors import JobFailed, TremulaError
 
 ORDERS = [f"order-{number}" for number in range(8)]
 

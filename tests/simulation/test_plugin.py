@@ -14,10 +14,11 @@ from types import ModuleType
 import pytest
 import trio
 
-from hooks.registry import HookContext, hook
-from pubsub.events import Event
 from simulation.testing import Cluster, SimulatedCluster, expectations
 from tests.simulation import remembering_hooks
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs" / "examples"

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from hooks.registry import HookContext, hook
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import Client, LockLost
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 DOCS = Path(__file__).parents[2] / "docs"
 FAULTS: dict[str, Callable[[Cluster], None]] = {

@@ -11,9 +11,9 @@ import pytest
 
 from cluster.node.node import Node
 from pubsub import wall_clock
-from pubsub.events import Event
 from simulation.node.workloads.retention import FREE, HELD, Follower, Rule
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 EVENTS = [
     Event(revision, topic, None, (b"",), None, None, None, 0, None, 100 * revision, 1, 0, 10)

@@ -7,9 +7,6 @@ from random import Random
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.errors import DiskFull, Rejected, Timeout
-from cluster.limits import INTEGER_MAX
 from cluster.machine import transactions
 from cluster.storage.disk_space import DiskSpace
 from simulation.node.machine import RESERVE_BYTES
@@ -17,6 +14,9 @@ from simulation.node.workloads.operator import Operator
 from simulation.node.world import World
 from simulation.violation import Violation
 from tests.simulation.scripted import Scripted, leader, until
+from tremula.client import Client
+from tremula.errors import DiskFull, Rejected, Timeout
+from tremula.limits.keys import INTEGER_MAX
 
 
 def test_node_joins_after_initial_members_were_replaced() -> None:

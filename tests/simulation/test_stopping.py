@@ -7,8 +7,9 @@ from typing import Any
 
 import trio
 
-from hooks.registry import HookContext, hook
 from simulation.testing import Cluster, SimulatedCluster
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 BUSY_S = 20.0
 GRACE_S = 3.0  # how long a supervisor waits before it kills the node

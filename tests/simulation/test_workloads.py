@@ -12,7 +12,6 @@ import cluster.machine.entry
 import cluster.machine.kv
 import cluster.machine.transactions
 from cluster.machine.registry import OPERATIONS
-from pubsub.rejection import Rejection
 from simulation.history import Outcome
 from simulation.node import world as node_world
 from simulation.node.workloads.publishers import Publishers
@@ -21,6 +20,7 @@ from simulation.node.workloads.transactions import Transactions
 from simulation.node.workloads.ttl import Ttl
 from simulation.node.world import World
 from simulation.violation import Violation
+from tremula.values.rejection import Rejection
 
 SEEDS_MAX = 20
 HOUR_MS = 3_600_000

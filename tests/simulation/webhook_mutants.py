@@ -4,29 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.client import Client
 from cluster.gateway.webhooks import incoming as incoming_webhooks
 from cluster.gateway.webhooks import incoming_events
 from cluster.gateway.webhooks.incoming_events import Published
 from cluster.webhooks import admin as webhook_admin
-from hooks.effects import Effect, put
+from hooks.configuration import webhook_settings
 from hooks.execution.reader import EventReader
 from hooks.execution.shaping import Shaping
 from hooks.execution.work import HandlerWork
-from hooks.replicated import waking
-from hooks.webhooks import (
-    abandoned,
-    failure_state,
-    formats,
-    incoming_signatures,
-    secret_files,
-    sending,
-)
-from hooks.webhooks import attempt_log as history
-from hooks.webhooks import settings as webhook_settings
+from hooks.replicated import abandoned, waking
+from hooks.replicated import attempt_log as history
+from hooks.webhooks import failure_state, formats, incoming_signatures, secret_files, sending
 from hooks.webhooks import state as webhook_state
-from pubsub.consumer_groups import group_settings, sleeping
+from pubsub.consumer_groups import sleeping
+from pubsub.group_state import group_settings
 from tests.simulation.mutant import Mutant, edit
+from tremula.client import Client
+from tremula.effects import Effect, put
 
 QUIET = {
     "faults": {}, "membership_rate": 0.0, "safety_s": 2.0, "clients": 1, "think_s": 0.1,

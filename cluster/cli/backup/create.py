@@ -15,6 +15,7 @@ import typer
 
 from cluster.backup.atomic_file import AtomicFile
 from cluster.blocking import in_thread
+from cluster.cli.backup.download import download_backup
 from cluster.cli.backup.files import (
     PassphraseFile,
     describe,
@@ -23,10 +24,9 @@ from cluster.cli.backup.files import (
 from cluster.cli.files import STDIN, output_path, show_progress
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
-from cluster.client.backups import download_backup
-from cluster.errors import OutcomeUnknown, Rejected, TremulaError
 from cluster.private_files import open_private
-from pubsub.sizes import format_size
+from tremula.errors import OutcomeUnknown, Rejected, TremulaError
+from tremula.values.sizes import format_size
 
 Destination = tuple[Callable[[bytes], object], Callable[[], None]]  # write, and commit
 

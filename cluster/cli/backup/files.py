@@ -15,7 +15,7 @@ from cluster.backup.archive import BackupError, Manifest, PassphraseError
 from cluster.cli.files import STDIN, open_input
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.times import show_time
-from pubsub.sizes import format_size
+from tremula.values.sizes import format_size
 
 PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"
 

@@ -18,9 +18,9 @@ from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.diagnosis import format_load_problem
-from cluster.errors import Rejected, TremulaError
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from pubsub.topics import Pattern, is_reserved, validate_topic
+from tremula.errors import Rejected, TremulaError
+from tremula.events.topics import Pattern, is_reserved, validate_topic
 
 LIST_COLUMNS = (
     "handler", "type", "pattern", "state", "members", "lag", "completed", "dead_letters_held",

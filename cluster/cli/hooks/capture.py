@@ -8,8 +8,8 @@ import typer
 
 from cluster.cli.quantities import show_size, size_option
 from cluster.cli.session import Cli, client_command
-from hooks.replicated.capture import FULL, MODES, TRUNCATED
-from pubsub.topics import did_you_mean
+from hooks.capture import FULL, MODES, TRUNCATED
+from tremula.events.topics import did_you_mean
 
 COLUMNS = ("prefix", "mode", "bytes")
 EVERY_KEY = "(every key)"

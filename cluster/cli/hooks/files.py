@@ -14,7 +14,7 @@ from cluster.cli.patterns import check_pattern
 from cluster.cli.quantities import count_of
 from cluster.cli.session import AsJson, run_command
 from cluster.config.validate import validate_path
-from hooks.events.catalogue import CATALOGUE, document
+from tremula.events.catalogue import CATALOGUE, document
 
 EVENT_COLUMNS = ("topic", "version", "what it says")
 

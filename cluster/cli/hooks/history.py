@@ -26,11 +26,11 @@ from cluster.cli.replays import (
     wait_for_replay,
 )
 from cluster.cli.session import Cli, Wide, client_command
-from cluster.client import Client
-from cluster.errors import Rejected, TremulaError
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import Verdict
-from pubsub.topics import did_you_mean
+from tremula.client import Client
+from tremula.errors import Rejected, TremulaError
+from tremula.events.topics import did_you_mean
 
 SHOWN_DEFAULT = 20
 RUN_TIMEOUT_MS = 60_000  # an attempt may take as long as its handler's timeout

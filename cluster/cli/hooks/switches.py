@@ -11,9 +11,9 @@ from cluster.cli.outcome import Failure
 from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.session import Cli, client_command
 from cluster.cli.start_position import START_HELP, parse_start
-from cluster.client import Client
 from cluster.diagnosis import format_load_problem
-from hooks.events.catalogue import publish_problem
+from tremula.client import Client
+from tremula.events.catalogue import publish_problem
 
 
 def register(hook: typer.Typer) -> None:

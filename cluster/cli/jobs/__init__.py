@@ -19,14 +19,14 @@ from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import count_of, duration_option, durations_option, with_durations
 from cluster.cli.session import BreakGlass, Cli, Wide, client_command
 from cluster.cli.times import show_time
-from cluster.client import Client
-from cluster.client.call import is_permanent
-from cluster.client.jobs import Filters, JobHandle
-from cluster.errors import JobFailed, Rejected, Timeout, TremulaError
-from pubsub.durations import format_duration
-from pubsub.jobs.options import REFUSE, REPLACE, RESCHEDULE, RETURN
-from pubsub.jobs.states import NAMES, PRIORITIES
-from pubsub.limits import JOBS_CHANGED_MAX
+from tremula.client import Client
+from tremula.client.call import is_permanent
+from tremula.client.jobs import Filters, JobHandle
+from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
+from tremula.jobs.states import NAMES, PRIORITIES
+from tremula.jobs.validation import REFUSE, REPLACE, RESCHEDULE, RETURN
+from tremula.limits.events import JOBS_CHANGED_MAX
+from tremula.values.durations import format_duration
 
 Command = Callable[..., Awaitable[None]]
 COLUMNS = (
@@ -464,7 +464,7 @@ def _text(result: object) -> str:
         return result.decode(errors="replace")
     if isinstance(result, str):
         return result
-    from pubsub import exact_json
+    from tremula.values import exact_json
 
     return exact_json.dumps(result, ensure_ascii=False)
 

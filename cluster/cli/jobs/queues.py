@@ -16,10 +16,10 @@ from cluster.cli.quantities import (
     with_durations,
 )
 from cluster.cli.session import Cli, Wide, client_command
-from pubsub.durations import format_duration
-from pubsub.jobs.options import QUEUE_OPTIONS
-from pubsub.limits import JOBS_CHANGED_MAX
-from pubsub.topics import did_you_mean
+from tremula.events.topics import did_you_mean
+from tremula.jobs.validation import QUEUE_OPTIONS
+from tremula.limits.events import JOBS_CHANGED_MAX
+from tremula.values.durations import format_duration
 
 COLUMNS = (
     "queue", "waiting", "running", "dead", "ended", "workers", "paused", "claimed", "size",

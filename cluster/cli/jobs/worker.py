@@ -19,18 +19,18 @@ import typer
 from cluster.cli.kept_command import KeptCommand, find_program
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
-from cluster.client.jobs.handle import Job
-from cluster.client.jobs.worker import MARGIN_S
-from cluster.errors import Rejected, TremulaError
 from cluster.tracing.export import exporting
-from hooks import tracing
-from hooks.handlers.command import describe_status
-from hooks.handlers.process_tree import GRACE_S
 from hooks.jobs import commands
 from hooks.jobs.progress_reports import ProgressReporter
-from hooks.registry import Snooze
-from pubsub import exact_json
-from pubsub.limits import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
+from hooks.processes.command import describe_status
+from hooks.processes.process_tree import GRACE_S
+from tremula.client.jobs.handle import Job
+from tremula.client.jobs.worker import MARGIN_S
+from tremula.errors import Rejected, TremulaError
+from tremula.handlers.exceptions import Snooze
+from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
+from tremula.tasks import tracing
+from tremula.values import exact_json
 
 
 def register(app: typer.Typer) -> None:

@@ -9,13 +9,13 @@ import typer
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.client import Client
-from cluster.client.call import is_permanent
-from cluster.client.leases.lease import UNKNOWN_LEASE, unknown_lease
-from cluster.client.leases.requests import TTL_MS_DEFAULT, ttl_of
-from cluster.errors import LeaseLost, TremulaError
-from pubsub.durations import format_duration, parse_duration
-from pubsub.lease_ids import format_lease_id, parse_lease_id
+from tremula.client import Client
+from tremula.client.call import is_permanent
+from tremula.client.leases.lease import UNKNOWN_LEASE, unknown_lease
+from tremula.client.leases.requests import TTL_MS_DEFAULT, ttl_of
+from tremula.errors import LeaseLost, TremulaError
+from tremula.values.durations import format_duration, parse_duration
+from tremula.values.lease_ids import format_lease_id, parse_lease_id
 
 RETRY_S: Final = 0.1
 LIST_LEASES_DEFAULT: Final = 1_000

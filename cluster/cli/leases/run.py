@@ -15,13 +15,13 @@ from cluster.cli.leases import TtlOption, renew_until_gone
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
 from cluster.cli.session import Cli, client_command
-from cluster.client import Client
-from cluster.client.call import is_permanent
-from cluster.client.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
-from cluster.client.leases.requests import ttl_of
-from cluster.errors import TremulaError
-from hooks.handlers.process_tree import GRACE_S
-from pubsub.lease_ids import format_lease_id
+from hooks.processes.process_tree import GRACE_S
+from tremula.client import Client
+from tremula.client.call import is_permanent
+from tremula.client.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
+from tremula.client.leases.requests import ttl_of
+from tremula.errors import TremulaError
+from tremula.values.lease_ids import format_lease_id
 
 RETRY_S: Final = 1.0
 

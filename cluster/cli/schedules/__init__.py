@@ -18,15 +18,15 @@ from cluster.cli.schedules.crontab import import_crontab
 from cluster.cli.schedules.zones import check_zone
 from cluster.cli.session import Cli, client_command
 from cluster.cli.times import parse_time
-from cluster.client import Client
-from cluster.errors import Rejected, TremulaError
-from hooks import effects
-from hooks.jobs.options import split_target
-from hooks.schedules import zone_data
+from hooks import zone_data
 from hooks.schedules.cron_syntax import step_warning
 from hooks.schedules.firing import LATEST, MISSED
 from hooks.schedules.timing import Timing, dst_remark, from_stored, parse
-from pubsub.durations import format_duration
+from tremula import effects
+from tremula.client import Client
+from tremula.errors import Rejected, TremulaError
+from tremula.jobs.options import split_target
+from tremula.values.durations import format_duration
 
 SLOTS_SHOWN: int = 5
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]

@@ -19,18 +19,15 @@ from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.schedules.zones import check_zone, local_zone
 from cluster.cli.session import Cli
-from cluster.client import Client
 from cluster.config import load
-from cluster.errors import Forbidden, Rejected
-from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.schedules.crontab import QUEUE, Crontab, read_crontab
-from hooks.schedules.crontab_handlers import (
+from hooks.crontabs.crontab import QUEUE, Crontab, read_crontab
+from hooks.crontabs.crontab_handlers import (
     file_problem,
     handlers_text,
     is_handler_of,
     within_limits,
 )
-from hooks.schedules.crontab_import import (
+from hooks.crontabs.crontab_import import (
     Imported,
     Plan,
     Step,
@@ -39,9 +36,12 @@ from hooks.schedules.crontab_import import (
     plan_import,
     submission,
 )
-from pubsub.encoding import decode
-from pubsub.limits import LEASE_MS_MAX
-from pubsub.topics import validate_topic
+from hooks.limits import DEFAULT_LIMITS, HookLimits
+from tremula.client import Client
+from tremula.errors import Forbidden, Rejected
+from tremula.events.topics import validate_topic
+from tremula.limits.events import LEASE_MS_MAX
+from tremula.values.encoding import decode
 
 COLUMNS = ("line", "schedule", "when", "zone", "result", "command")
 FILE_BYTES_MAX = 1 << 20  # a larger file is not a crontab

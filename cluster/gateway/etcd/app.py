@@ -15,7 +15,6 @@ from urllib.parse import parse_qs, unquote
 from starlette.routing import Router
 from starlette.types import Message, Receive, Scope, Send
 
-from cluster.errors import TremulaError, Unauthorized
 from cluster.gateway.etcd import errors, health, maintenance
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call, Peer
@@ -36,6 +35,7 @@ from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import hosting_clients
 from cluster.node.refusals import Limit
+from tremula.errors import TremulaError, Unauthorized
 
 PEER: Final = "peer"
 """The key of the connection's `Peer` in the state of an ASGI scope."""

@@ -6,10 +6,10 @@ every node and across restarts.
 
 from __future__ import annotations
 
-from cluster.errors import Unauthorized
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import AUTH_FAILED, AUTH_NOT_ENABLED, EtcdError
+from tremula.errors import Unauthorized
 
 
 async def authenticate(call: Call, request: pb.Message) -> pb.Message:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
-from cluster.errors import LimitExceeded, OutcomeUnknown, TremulaError
+from tremula.errors import LimitExceeded, OutcomeUnknown, TremulaError
 
 
 class Code(IntEnum):

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 
-from cluster.errors import Malformed, Rejected
 from cluster.etcd.keys import as_text
 from cluster.gateway.etcd import errors
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import EtcdError
-from cluster.limits import ETCD_TXN_LIST_MAX
-from cluster.protocol import LINEARIZABLE, LOCAL
+from tremula.errors import Malformed, Rejected
+from tremula.limits.keys import ETCD_TXN_LIST_MAX
+from tremula.protocol import LINEARIZABLE, LOCAL
 
 WRITE_BYTES_MAX: Final = 1536 * 1024
 """etcd's default for `--max-request-bytes`."""

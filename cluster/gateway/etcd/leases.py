@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from cluster.errors import Malformed
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, EtcdError
-from cluster.limits import LEASE_RENEW_IDS_MAX, TTL_MS_MAX
-from cluster.protocol import LOCAL
+from tremula.errors import Malformed
+from tremula.limits.keys import LEASE_RENEW_IDS_MAX, TTL_MS_MAX
+from tremula.protocol import LOCAL
 
 TTL_S_MIN: Final = 2
 """etcd's minimum with its default election timeout. A shorter TTL is raised to it."""

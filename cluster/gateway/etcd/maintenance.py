@@ -7,13 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from cluster.errors import Malformed
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import NO_LEADER, Code, EtcdError
 from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.service import Service
-from cluster.protocol import LOCAL
+from tremula.errors import Malformed
+from tremula.protocol import LOCAL
 
 VERSION: Final = {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
 """The etcd whose behavior the port follows. Clients parse these and enable features by them."""

@@ -25,10 +25,10 @@ from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import Heartbeat, run_server
-from cluster.net.network import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
-from cluster.security.identity import key_id_of
-from cluster.security.reloading import Reloader
-from cluster.security.tls import server_context, subject_of
+from tremula.net.dialer import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
+from tremula.net.identity import key_id_of
+from tremula.net.reloading import Reloader
+from tremula.net.tls import server_context, subject_of
 
 _PREFACE: Final = b"PRI "  # how HTTP/2 begins (RFC 9113, section 3.4)
 _KEEPALIVE: Final = (

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from cluster.limits import ETCD_TXN_PARTS_MAX
+from tremula.limits.keys import ETCD_TXN_PARTS_MAX
 
 REQUEST_VALUES_MAX: Final = 20 * ETCD_TXN_PARTS_MAX
 """Enough for the largest transaction with every field set."""

@@ -13,15 +13,15 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from cluster.client.etcd_watch import Watch, WatchStream
-from cluster.errors import Compacted, Forbidden, LimitExceeded, TremulaError
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import COMPACTED, PERMISSION_DENIED, Code, EtcdError
 from cluster.gateway.etcd.kv import key_value
 from cluster.gateway.etcd.watch_backlog import Backlog
 from cluster.gateway.trio_guest import SameThreadClient
-from cluster.protocol import LOCAL
+from tremula.client.etcd_watch import Watch, WatchStream
+from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError
+from tremula.protocol import LOCAL
 
 Send = Callable[[pb.Message], Awaitable[None]]
 

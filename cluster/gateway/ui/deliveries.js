@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { firstMissing, principal } from "./identity.js";
 import { ago, count, duration, formatTime, number, prettyJson, size } from "./text.js";
 
-const FAILURES_COUNTED_MAX = 100; // as in hooks/webhooks/attempt_log.py
+const FAILURES_COUNTED_MAX = 100; // as in hooks/replicated/attempt_log.py
 
 export const hasSucceeded = ({ status, error }) => !error && status >= 200 && status < 300;
 

@@ -18,9 +18,7 @@ from typing import Any, Final, NamedTuple
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from cluster.client.asyncio import AsyncioClient
 from cluster.config.gateway import Incoming
-from cluster.errors import LimitExceeded, OutcomeUnknown, QuotaExceeded, TremulaError, Unauthorized
 from cluster.gateway import problems
 from cluster.gateway.call import decode_body, json_response
 from cluster.gateway.callers import ANONYMOUS
@@ -32,15 +30,17 @@ from cluster.gateway.webhooks.incoming_events import (
     publish_once,
     remember_reply,
 )
-from cluster.limits import CONTENT_TYPE_BYTES_MAX, PAYLOAD_BYTES_MAX
 from cluster.node.counters import RateLimitedCounters
-from hooks.effects import Effect, emit, publish
 from hooks.webhooks import signing
 from hooks.webhooks.incoming_bodies import FORM, JSON, form_as_json
 from hooks.webhooks.incoming_providers import PROVIDERS, STANDARD, topic_of
 from hooks.webhooks.incoming_replies import format_reply
 from hooks.webhooks.incoming_signatures import Headers, signature_problem
-from pubsub.encoding import NotText, decode_secret
+from tremula.client.asyncio import AsyncioClient
+from tremula.effects import Effect, emit, publish
+from tremula.errors import LimitExceeded, OutcomeUnknown, QuotaExceeded, TremulaError, Unauthorized
+from tremula.limits.keys import CONTENT_TYPE_BYTES_MAX, PAYLOAD_BYTES_MAX
+from tremula.values.encoding import NotText, decode_secret
 
 log: Final = logging.getLogger("tremula.http")
 REPLY_MARGIN_MS: Final = 300

@@ -10,13 +10,13 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cluster.errors import Rejected
-from hooks.configuration.definition import INTERNAL_KEY_PREFIX
-from hooks.effects import Effect, compare, get, put
+from tremula.effects import Effect, compare, get, put
+from tremula.errors import Rejected
+from tremula.limits.keys import INTERNAL_KEY_PREFIX
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.asyncio import AsyncioClient
+    from tremula.client import Client
+    from tremula.client.asyncio import AsyncioClient
 
 RECEIVED_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}received/"
 """The prefix of the keys that record deliveries."""

@@ -17,17 +17,18 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.client.blocking import BlockingClient
-from cluster.client.client import Client, make_client
-from cluster.client.connector import Endpoint
-from cluster.client.lifetime import Lifetime
-from cluster.client.options import ClientOptions
-from cluster.client.portal import Portal
-from cluster.client.publishing import Meta
-from cluster.net.network import Dialer, Network, Session, TcpNetwork
-from cluster.security.reloading import ReloadingContext
-from hooks.ports import ClientFactory, Origin
-from hooks.registry import ClientUnavailable
+from cluster.net.network import Network, TcpNetwork
+from hooks.ports import ClientFactory
+from tremula.client.blocking import BlockingClient
+from tremula.client.client import Client, make_client
+from tremula.client.connector import Endpoint
+from tremula.client.lifetime import Lifetime
+from tremula.client.options import ClientOptions
+from tremula.client.portal import Portal
+from tremula.client.publishing import Meta
+from tremula.handlers.context import ClientUnavailable, Origin
+from tremula.net.dialer import Dialer, Session
+from tremula.net.reloading import ReloadingContext
 
 if TYPE_CHECKING:
     from cluster.config import NodeConfig

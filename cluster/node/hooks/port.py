@@ -21,7 +21,6 @@ from cluster.node.hooks.reload import HookReload
 from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from cluster.node.reporting import NodeReporter
-from cluster.protocol import prefix_range
 from cluster.server.fetching import Fetches
 from hooks.conditions.condition import load_warning, problem
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
@@ -31,13 +30,15 @@ from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
-from hooks.ports import ClientFactory, Clients, Spawn
+from hooks.ports import ClientFactory, Spawn
 from hooks.registry import Registry
-from hooks.webhooks import attempt_log
+from hooks.replicated import attempt_log
 from hooks.webhooks import state as webhook_state
 from pubsub.consumer_groups import idle_floors
-from pubsub.consumer_groups.effect_unit import TRACED_SINCE
-from pubsub.events import Event
+from pubsub.group_state.effect_unit import TRACED_SINCE
+from tremula.events.event import Event
+from tremula.handlers.context import Clients
+from tremula.protocol import prefix_range
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
 FILE_NOTES_SINCE = 4  # the newest entry version when handlers began to write file notes

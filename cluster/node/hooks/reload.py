@@ -22,12 +22,12 @@ from cluster.node.reporting import NodeReporter
 from hooks.conditions.evaluator import Evaluator, find_schema_problem
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import FileSettings
+from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.terms import Problem
 from hooks.execution import file_watch
 from hooks.execution.file_watch import Stamp
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.handlers.host import HostNotStarted
-from hooks.schedules.config import DeclaredSchedule
 
 SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
 """The sections of the configuration file that take effect only at the next start."""

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import apsw
 import trio
 
-from cluster.errors import NoLeader, Overloaded, Timeout
 from cluster.node.local_client import TIMEOUT_S
 from cluster.server import event_store
 from cluster.server.listings import page_size
@@ -25,13 +24,14 @@ from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
 from hooks.control import queries as control_queries
-from hooks.events import catalogue
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
-from pubsub.events import Event
-from pubsub.rejection import Rejection
+from tremula.errors import NoLeader, Overloaded, Timeout
+from tremula.events import catalogue
+from tremula.events.event import Event
+from tremula.values.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.node.node import Node

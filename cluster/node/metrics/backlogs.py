@@ -13,7 +13,6 @@ from typing import Final
 
 import apsw
 
-from cluster.errors import Overloaded
 from cluster.node.metrics import groups, jobs
 from cluster.node.metrics.groups import Values
 from cluster.node.metrics.handlers import shown_handlers
@@ -23,6 +22,7 @@ from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import backlog_counter
 from hooks.execution.runtime import HookRuntime
 from hooks.limits import HOOKS_MAX
+from tremula.errors import Overloaded
 
 HANDLER_LAG: Final = "tremula_handler_lag_events"
 Position = tuple[str, str, int]

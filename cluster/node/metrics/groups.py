@@ -19,10 +19,10 @@ from hooks.configuration.definition import group_name, handler_of
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
-from pubsub.consumer_groups.group_settings import is_stopped_sql
-from pubsub.consumer_groups.group_tables import ASLEEP, load_group
-from pubsub.jobs import tables
-from pubsub.jobs.options import QUEUE_PREFIX
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.group_settings import is_stopped_sql
+from pubsub.group_state.group_tables import ASLEEP, load_group
+from tremula.jobs.validation import QUEUE_PREFIX
 
 GROUPS_SHOWN_MAX: Final = 200
 WORST_SHOWN_MAX: Final = 100

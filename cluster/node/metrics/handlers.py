@@ -15,7 +15,7 @@ import trio
 from cluster.node.metrics.groups import OTHERS
 from cluster.node.metrics.registry import Counts, NodeMetrics
 from cluster.node.replica import Replica
-from hooks.control.metrics import DURATION_BUCKETS_MS, HandlerMetrics
+from hooks.attempts.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
 from hooks.execution.service import HookService
 from hooks.vetoes import state as veto_state

@@ -11,7 +11,8 @@ import apsw
 
 from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, OTHERS, WORST_SHOWN_MAX, Values
 from hooks.configuration.definition import group_name
-from pubsub.jobs import queues, tables
+from pubsub.group_state import job_tables as tables
+from pubsub.jobs import queues
 
 NAMES: Final = (
     "tremula_queue_jobs",

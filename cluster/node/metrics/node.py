@@ -17,9 +17,9 @@ from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.counters import LIMIT
 from cluster.storage.disk_space import DiskSpace
-from cluster.version import VERSION
 from pubsub import log, retention
 from pubsub.publishing import replies
+from tremula.version import VERSION
 
 Values = dict[tuple[str, ...], float]
 

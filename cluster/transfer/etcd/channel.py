@@ -17,8 +17,8 @@ from jh2.config import H2Configuration
 from jh2.connection import H2Connection
 from jh2.exceptions import H2Error
 
-from cluster.config import Address
-from hooks.connecting import open_stream
+from tremula.net.address import Address
+from tremula.net.connecting import open_stream
 
 RESPONSE_BYTES_MAX: Final = 1 << 31  # etcd sends no larger message
 WINDOW_BYTES: Final = 4 << 20

@@ -10,15 +10,15 @@ from typing import Final, NamedTuple
 import apsw
 
 from cluster.etcd.keys import as_text
-from cluster.limits import (
+from cluster.transfer.etcd.source import Source
+from cluster.transfer.exports import quoted
+from tremula.limits.keys import (
     KEY_BYTES_MAX,
     LEASE_BYTES_MAX,
     LEASE_KEYS_MAX,
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
-from cluster.transfer.etcd.source import Source
-from cluster.transfer.exports import quoted
 
 Progress = Callable[[int, int], None]  # takes the keys that are done, and all keys
 

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import trio
 
-from cluster.client import Client
-from cluster.errors import Rejected
-from cluster.limits import LEASE_RENEW_IDS_MAX, LEASES_MAX
 from cluster.transfer.batches import BATCH_BYTES_MAX
 from cluster.transfer.etcd.snapshot import Progress, Snapshot
-from hooks.effects import Effect, put
+from tremula.client import Client
+from tremula.effects import Effect, put
+from tremula.errors import Rejected
+from tremula.limits.keys import LEASE_RENEW_IDS_MAX, LEASES_MAX
 
 REVISION_MARGIN: Final = 10 * LEASES_MAX
 """Added to the source's revision, which its watchers see rise further as leases expire."""

@@ -18,11 +18,11 @@ import apsw
 from cluster.machine import state
 from cluster.machine.machine import Machine
 from cluster.node.timers import TIMERS
-from pubsub.events import Event, expand_meta
-from pubsub.rejection import Rejection
 from simulation.node.archive import Archive
 from simulation.node.cursors import as_settle
 from simulation.violation import Violation
+from tremula.events.event import Event, expand_meta
+from tremula.values.rejection import Rejection
 
 
 @dataclass(slots=True)

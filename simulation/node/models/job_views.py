@@ -9,13 +9,14 @@ from typing import Any, Final
 import apsw
 
 from pubsub.consumer_groups import competing
-from pubsub.jobs import listing, queues, tables
-from pubsub.jobs.states import NAMES
-from pubsub.rejection import Rejection
+from pubsub.group_state import job_tables as tables
+from pubsub.jobs import listing, queues
 from pubsub.wall_clock import correction_at
 from simulation.node.models import Step, expect, expect_timer
 from simulation.node.models.dispatch import Job, Queue
 from simulation.violation import Violation
+from tremula.jobs.states import NAMES
+from tremula.values.rejection import Rejection
 
 STATES: Final = tuple("ready" if name == "held" else name for name in NAMES)
 FILTERS: Final = ("key", "concurrency_key", "unique_key", "tenant")

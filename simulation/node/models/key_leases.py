@@ -14,10 +14,10 @@ import apsw
 
 from cluster.leases import table
 from cluster.machine import kv
-from cluster.protocol import prefix_range
-from pubsub.events import Event
 from simulation.node.models import Step, expect, expect_timer
 from simulation.violation import Violation
+from tremula.events.event import Event
+from tremula.protocol import prefix_range
 
 WRITE, DELETE, EXPIRED = (
     f"hooks.kv.{name}" for name in ("write_committed", "delete_committed", "ttl_expired")

@@ -12,10 +12,10 @@ from math import inf
 
 import apsw
 
-from pubsub.events import Event
 from simulation.node.models import Step, expect
 from simulation.node.models.key_leases import DELETE, EXPIRED, WRITE, LeaseModel, lease_in_key
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 ACQUIRED, RELEASED, LOST = (f"hooks.lock.{name}" for name in ("acquired", "released", "lost"))
 

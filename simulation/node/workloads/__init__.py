@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 import trio
 
 from hooks.registry import Registry
-from pubsub.events import Event
 from simulation.node.machine import Machine
 from simulation.node.models import Model
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import trio
 
-from cluster.errors import Compacted, DefiniteError, TremulaError
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads import Workload
 from simulation.violation import Violation
+from tremula.errors import Compacted, DefiniteError, TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.subscription import Subscription
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.subscription import Subscription
 
 W = TypeVar("W")
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgpack
 
-from cluster.errors import RIGHTS_CHANGED, VETO_REEVALUATE_CODES
 from cluster.machine import state
 from cluster.machine.machine import Machine
 from cluster.machine.operations import REGULAR
-from pubsub.rejection import Rejection
+from tremula.errors import RIGHTS_CHANGED, VETO_REEVALUATE_CODES
+from tremula.values.rejection import Rejection
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

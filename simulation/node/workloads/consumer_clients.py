@@ -17,10 +17,10 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from cluster.client.consumer import Consumer
-    from cluster.client.delivery import Delivery
-    from pubsub.events import Event
     from simulation.node.environment import Environment
+    from tremula.client.consumer import Consumer
+    from tremula.client.delivery import Delivery
+    from tremula.events.event import Event
 
 SLOW: Final = b"slow"
 """The payload of the event whose first delivery takes longer than a lease."""

@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from cluster.client.effects import publish
-from cluster.errors import TremulaError
 from pubsub import groups
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.consumer_groups.group_settings import COMPETING, PARTITIONED
-from pubsub.events import Event
+from pubsub.group_state.group_settings import COMPETING, PARTITIONED
 from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, log_of
 from simulation.violation import Violation
+from tremula.client.effects import publish
+from tremula.errors import TremulaError
+from tremula.events.event import Event
+from tremula.groups.assignment import partition_of
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.consumer import Consumer
-    from cluster.client.delivery import Delivery
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.consumer import Consumer
+    from tremula.client.delivery import Delivery
 
 MEMBERS = 3
 NUMBER_FROM = 600

@@ -13,8 +13,8 @@ import trio
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER: Final = 1_710
 """Chosen so that no other client has the same host."""

@@ -17,16 +17,16 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from cluster.raft.clock import DRIFT_MAX
-from pubsub.events import Event
 from pubsub.publishing import delayed
 from simulation.history import Outcome
 from simulation.node.models.delayed import DelayedModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 CLIENTS = 3
 NUMBER_FROM = 700

@@ -13,20 +13,20 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.client.etcd_watch import Watch, WatchStream
-from cluster.errors import Compacted, TremulaError
 from cluster.etcd.operations import declaration_of
 from cluster.machine.operations import pack
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.models import expect
 from simulation.node.models.key_history import Change, HistoryModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.client.etcd_watch import Watch, WatchStream
+from tremula.errors import Compacted, TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER_FROM = 3_100
 PREFIX = "etcd/"

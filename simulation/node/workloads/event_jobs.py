@@ -13,12 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from hooks import effects
 from hooks.configuration.definition import group_name
-from hooks.effects import Effect
 from hooks.ports import Unavailable
-from hooks.registry import HookContext, Registry, hook
-from pubsub.events import Event
+from hooks.registry import Registry
 from pubsub.jobs import queues
 from simulation.node.machine import Machine
 from simulation.node.models import expect
@@ -32,6 +29,11 @@ from simulation.node.workloads.handler_checks import (
     work,
 )
 from simulation.violation import Violation
+from tremula import effects
+from tremula.effects import Effect
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

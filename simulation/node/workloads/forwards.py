@@ -16,9 +16,7 @@ import trio
 
 from cluster.forwarding.handler import Forwarder as Runner
 from hooks.configuration.definition import HandlerType
-from hooks.effects import Effect, delete, emit, publish, put
 from hooks.registry import Registry
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -27,10 +25,12 @@ from simulation.node.workloads.health import wait_until
 from simulation.node.workloads.remote_cluster import POISON, Commit, RemoteClient, RemoteCluster
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.effects import Effect, delete, emit, publish, put
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER: Final = 1_600
 """Chosen so that no other client has the same host."""

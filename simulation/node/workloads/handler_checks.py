@@ -10,9 +10,9 @@ import trio
 
 from cluster.node.node import Node
 from pubsub import groups
-from pubsub.events import Event
 from simulation.node.machine import Machine
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 WRITES = "hooks.kv.write_committed"
 SELECTOR = {"pool": "main"}

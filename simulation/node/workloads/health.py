@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from cluster.errors import TremulaError
 from simulation.violation import Violation
+from tremula.errors import TremulaError
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

@@ -13,10 +13,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from hooks import effects
-from hooks.effects import Effect
-from hooks.registry import HookContext, Registry, hook
-from pubsub.events import Event
+from hooks.registry import Registry
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
@@ -27,6 +24,11 @@ from simulation.node.workloads.handler_checks import (
     work,
 )
 from simulation.violation import Violation
+from tremula import effects
+from tremula.effects import Effect
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

@@ -25,9 +25,7 @@ from starlette.responses import Response
 from cluster.config.gateway import Incoming, Settings
 from cluster.gateway.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
-from hooks.effects import Effect, respond
-from hooks.registry import HookContext, Registry, hook
-from pubsub.events import Event
+from hooks.registry import Registry
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_senders
@@ -41,10 +39,14 @@ from simulation.node.workloads.handler_checks import WRITES, work
 from simulation.node.workloads.health import Health
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.effects import Effect, respond
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER: Final = 1_200
 """The host of the gateways, chosen so that no other client has the same."""

@@ -14,11 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.client.jobs import worker as job_worker
-from hooks import effects
-from hooks.registry import GiveUp, HookContext, Registry, Snooze, job
-from pubsub.events import Event
-from pubsub.jobs import tables
+from hooks.registry import Registry
+from pubsub.group_state import job_tables as tables
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
@@ -26,11 +23,17 @@ from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.violation import Violation
+from tremula import effects
+from tremula.client.jobs import worker as job_worker
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import job
+from tremula.handlers.exceptions import GiveUp, Snooze
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.jobs.handle import Job
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.jobs.handle import Job
 
 PRODUCER, WORKERS = 930, (931, 932)
 ON_NODES, ON_CLIENTS = "handled", "worked"

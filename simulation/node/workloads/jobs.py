@@ -13,9 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.client.effects import publish, submit
-from cluster.errors import JobFailed, Rejected, TremulaError
-from pubsub.events import Event
 from pubsub.jobs import queues
 from simulation.history import Outcome
 from simulation.node.models import expect
@@ -23,11 +20,14 @@ from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats
 from simulation.violation import Violation
+from tremula.client.effects import publish, submit
+from tremula.errors import JobFailed, Rejected, TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.jobs.handle import Job
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.jobs.handle import Job
 
 NUMBER_FROM = 900
 """Chosen so that no other client has the same host."""

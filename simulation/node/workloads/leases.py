@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from cluster.errors import TremulaError
-from hooks import effects
-from pubsub.events import Event
 from simulation.node.models.key_leases import LeaseModel
 from simulation.node.workloads.clients import ClientsWorkload
 from simulation.node.workloads.faulty_clients import FaultyClient
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
+from tremula import effects
+from tremula.errors import TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.leases.lease import Lease
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.leases.lease import Lease
 
 CLIENTS = 3
 NUMBER_FROM = 1_100

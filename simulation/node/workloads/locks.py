@@ -15,9 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.errors import LockLost, LockTimeout, TremulaError
-from hooks import effects
-from pubsub.events import Event
 from simulation.node.models.key_leases import LeaseModel, lease_in_key
 from simulation.node.models.locks import LockModel
 from simulation.node.workloads.clients import ClientsWorkload
@@ -25,12 +22,15 @@ from simulation.node.workloads.faulty_clients import FaultyClient
 from simulation.node.workloads.health import Health
 from simulation.node.workloads.leases import has_leases
 from simulation.violation import Violation
+from tremula import effects
+from tremula.errors import LockLost, LockTimeout, TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.locks import Lock
-    from cluster.client.locks.held_lock import HeldLock
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.locks import Lock
+    from tremula.client.locks.held_lock import HeldLock
 
 CLIENTS = 3
 NUMBER_FROM = 1_200

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from cluster.client import Client
-from cluster.errors import Rejected, TremulaError
 from simulation.node.workloads import Workload
+from tremula.client import Client
+from tremula.errors import Rejected, TremulaError
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

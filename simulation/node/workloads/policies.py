@@ -13,12 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from hooks import effects
 from hooks.configuration.definition import group_name
-from hooks.registry import GiveUp, HookContext, Registry, hook
+from hooks.registry import Registry
 from pubsub import groups
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -27,9 +24,15 @@ from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.node.workloads.health import Health, wait_until
 from simulation.node.workloads.policy_checks import DONE, PARTITIONS, TOPIC, Call, HandlerCheck
 from simulation.node.workloads.policy_timing import ProbeCheck
+from tremula import effects
+from tremula.events.event import Event
+from tremula.groups.assignment import partition_of
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
+from tremula.handlers.exceptions import GiveUp
 
 if TYPE_CHECKING:
-    from cluster.client import Client
+    from tremula.client import Client
 
 NUMBER: Final = 1_500
 POLICIES: Final[dict[str, dict[str, Any]]] = {

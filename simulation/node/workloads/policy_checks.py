@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from itertools import combinations, pairwise
 from typing import Any, Final
 
-from cluster.client.hooks import Handled
-from hooks.registry import HookContext
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.events import Event
 from simulation.node.archive import Archive
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats
 from simulation.violation import Violation
+from tremula.client.hooks import Handled
+from tremula.events.event import Event
+from tremula.groups.assignment import partition_of
+from tremula.handlers.context import HookContext
 
 TOPIC: Final = "shaped.event"
 PARTITIONS: Final = 2

@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from cluster.protocol import IDEMPOTENT
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submissions
+from tremula.events.event import Event
+from tremula.protocol import IDEMPOTENT
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 PUBLISHERS = 3
 NUMBER_FROM = 500

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.errors import TremulaError
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.models import expect
 from simulation.node.models.quotas import NAME, QuotaModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from tremula.errors import TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER: Final = 1_700
 """Chosen so that no other client has the same host."""

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER: Final = 1_800
 """Chosen so that no other client has the same host."""

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from pubsub.events import Event
 from simulation.history import History, Kind, Outcome
 from simulation.linearizability import Linearizable, check
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 
 BURST_PROBABILITY = 0.3

@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import trio
 
-from cluster.client import Entry
-from cluster.client.results import Decided, Page
-from cluster.errors import Rejected
-from hooks.effects import Effect
+from tremula.client import Entry
+from tremula.client.results import Decided, Page
+from tremula.effects import Effect
+from tremula.errors import Rejected
 
 T = TypeVar("T")
 

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import trio
 
 from pubsub.consumer_groups import replays
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads import Workload, consumers
 from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.consumers import Consumers
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.delivery import Delivery
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.delivery import Delivery
 
 TOPIC = "work.again"
 REPLAYED = "hooks.group.event_replayed"

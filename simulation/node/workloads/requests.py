@@ -17,12 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from cluster.client.results import Reply
-from cluster.errors import TremulaError
-from hooks import effects
 from hooks.configuration.definition import group_name
-from hooks.registry import HookContext, Registry, hook
-from pubsub.events import Event
+from hooks.registry import Registry
 from pubsub.publishing import replies
 from simulation.history import Outcome
 from simulation.node.machine import Machine
@@ -41,11 +37,17 @@ from simulation.node.workloads.committed import (
 from simulation.node.workloads.handler_checks import floor_of, work
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
+from tremula import effects
+from tremula.client.results import Reply
+from tremula.errors import TremulaError
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.subscription import Subscription
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.subscription import Subscription
 
 NUMBER_FROM: Final = 1_100
 """Chosen so that no other client has the same host."""

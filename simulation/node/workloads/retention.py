@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
-from cluster.errors import TremulaError
 from cluster.machine import state
-from pubsub.events import Event
 from pubsub.wall_clock import newest_wall_ms
 from simulation.history import Outcome
 from simulation.node.workloads import Workload, consumers
@@ -24,12 +22,14 @@ from simulation.node.workloads.consumers import Consumers
 from simulation.node.workloads.handler_checks import floor_of, log_of
 from simulation.node.workloads.retention_cap import check_cap
 from simulation.violation import Violation
+from tremula.errors import TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.subscription import Subscription
     from cluster.node.node import Node
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.subscription import Subscription
 
 HELD, FREE = TOPICS = ["kept.held", "kept.free"]
 PATTERN = "kept.*"

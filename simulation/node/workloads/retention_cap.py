@@ -14,9 +14,9 @@ from cluster.machine import operations, state
 from cluster.machine.machine import Machine
 from pubsub import log, retention
 from pubsub.consumer_groups.losses import loss_of
-from pubsub.events import Event
 from simulation.node.models import expect
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 CAPPED: Final = "hooks.system.retention_capped"
 TOPIC: Final = "capped.unread"

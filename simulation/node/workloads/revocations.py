@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from cluster.errors import Unauthorized
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.hosts import client_host
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.errors import Unauthorized
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBERS: Final = range(4_200, 4_206, 2)
 """The hosts of the operators. Each one's holder has the next number."""

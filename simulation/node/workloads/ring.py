@@ -10,16 +10,16 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from cluster.protocol import LINEARIZABLE, LOCAL
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE, Submission, Submissions
 from simulation.violation import Violation
+from tremula.events.event import Event
+from tremula.protocol import LINEARIZABLE, LOCAL
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 CLIENTS = 3
 NUMBER_FROM = 300

@@ -17,10 +17,10 @@ import msgpack
 import trio
 
 from hooks.schedules import state as schedule_state
-from pubsub.events import Event
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
     import apsw

@@ -16,9 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.errors import TremulaError
 from hooks.schedules import firing, timing
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
@@ -27,10 +25,12 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.errors import TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBERS: Final = (800, 801)
 PREFIX: Final = "slots."

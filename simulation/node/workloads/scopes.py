@@ -9,11 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from hooks import effects
 from hooks.configuration.definition import group_name
-from hooks.effects import Effect
-from hooks.registry import HookContext, Registry, hook
-from pubsub.events import Event
+from hooks.registry import Registry
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
@@ -24,6 +21,11 @@ from simulation.node.workloads.handler_checks import (
     work,
 )
 from simulation.violation import Violation
+from tremula import effects
+from tremula.effects import Effect
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 NODE_HANDLER = "everywhere"
 LEADER_HANDLER = "leading"

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hooks.events.catalogue import HOOK_TOPIC_PREFIX
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.violation import Violation
+from tremula.events.catalogue import HOOK_TOPIC_PREFIX
+from tremula.events.event import Event
 
 Planned = tuple[str, str | None, bytes | None]
 """Topic, key, and value or payload.

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from pubsub.events import Event
 from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import FollowingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.subscription import Subscription
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.subscription import Subscription
 
 COUNT = 2
 NUMBER_FROM = 100

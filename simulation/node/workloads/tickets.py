@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from cluster.errors import TremulaError
+from tremula.errors import TremulaError
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 GRANT: Final = "topics.read:feed.>"
 PATTERN: Final = "feed.own"

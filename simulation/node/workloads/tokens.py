@@ -16,18 +16,18 @@ import trio
 
 from cluster.access import state as access_state
 from cluster.access.secrets import parse_token
-from cluster.errors import TremulaError
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads import tickets
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
+from tremula.errors import TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from cluster.server.caller import Caller
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER_FROM: Final = 1_000
 """Chosen so that no other client has the same host."""

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from pubsub.events import Event
 from simulation.history import History, Kind, Operation, Outcome
 from simulation.linearizability import Linearizable, check
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Submission, Submissions
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 CLIENTS = 3
 NUMBER_FROM = 200

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from cluster.raft.clock import DRIFT_MAX
-from pubsub.events import Event
 from simulation.node.workloads.clients import ClientsWorkload, FollowingClient, LoopingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.node.workloads.submissions import DELETE, WRITE, Submissions
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
-    from cluster.client.subscription import Subscription
     from simulation.node.environment import Environment
+    from tremula.client import Client
+    from tremula.client.subscription import Subscription
 
 CLIENTS = 3
 NUMBER_FROM = 400

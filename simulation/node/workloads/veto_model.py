@@ -12,10 +12,12 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from hooks import effects
-from hooks.effects import Effect
-from hooks.registry import HookContext, Veto, hook, job
-from pubsub.events import Event
+from tremula import effects
+from tremula.effects import Effect
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook, job
+from tremula.handlers.exceptions import Veto
 
 CODE_KEY: Final = "veto/code"
 KEYS: Final = ("veto/k0", "veto/k1", "veto/k2", "veto/a", "veto/b", CODE_KEY, "unruled/a")

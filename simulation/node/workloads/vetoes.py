@@ -18,12 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.errors import DefiniteError, Vetoed
-from hooks import effects
 from hooks.registry import Registry
 from hooks.vetoes.state import listing
 from pubsub.consumer_groups import dead_letters
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.models import expect
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -60,13 +57,16 @@ from simulation.node.workloads.veto_model import (
     veto_tolerant,
 )
 from simulation.violation import Violation
+from tremula import effects
+from tremula.errors import DefiniteError, Vetoed
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
     import apsw
 
-    from cluster.client import Client
     from simulation.node.environment import Environment
     from simulation.node.machine import Machine
+    from tremula.client import Client
 
 NUMBER_FROM: Final = 1_400
 UNEVALUATED: Final = "the rule cannot be evaluated"

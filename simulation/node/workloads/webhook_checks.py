@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Final
 
-from pubsub.events import Event
 from simulation.node.workloads.committed import CommittedEntry
 from simulation.node.workloads.webhook_model import (
     Version,
@@ -19,6 +18,7 @@ from simulation.node.workloads.webhook_model import (
 )
 from simulation.node.workloads.webhook_receiver import Receiver, Request
 from simulation.violation import Violation
+from tremula.events.event import Event
 
 ROUNDING_S: Final = 0.003
 """Nodes count in whole milliseconds."""

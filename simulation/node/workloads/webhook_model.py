@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from pubsub.events import Event
+from tremula.events.event import Event
 
 TOPICS: Final = (
     "shop.order.created", "shop.order.paid", "shop.refund.created", "shop.order.item.added",

@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import trio
 
-from cluster.errors import TremulaError
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import LoopingClient, RequestResult
@@ -31,10 +29,12 @@ from simulation.node.workloads.webhook_model import (
 )
 from simulation.node.workloads.webhook_receiver import MachineSender, Receiver, ReceiverNetwork
 from simulation.violation import Violation
+from tremula.errors import TremulaError
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 Step = Callable[["Client"], Awaitable[None]]
 PATTERNS: Final = ("shop.*.*", "shop.order.>", "shop.*.created", "shop.order.*")

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from hooks.registry import HookContext, Refused, TryAgain
-from hooks.webhooks.http_client import NotSent, Response, Sender
+from hooks.outgoing.http_client import NotSent, Response, Sender
 from hooks.webhooks.sending import Webhooks as Runner
 from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, challenge_response
+from tremula.handlers.context import HookContext
+from tremula.handlers.exceptions import Refused, TryAgain
 
 if TYPE_CHECKING:
     from simulation.node.environment import Environment

@@ -15,9 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from hooks.configuration.definition import HandlerType
-from hooks.effects import publish
 from hooks.registry import Registry
-from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_checks as checks
@@ -28,10 +26,12 @@ from simulation.node.workloads.webhook_model import TOPICS, Secret, State, Versi
 from simulation.node.workloads.webhook_owner import Owner
 from simulation.node.workloads.webhook_receiver import MachineSender, ReceiverNetwork, Request
 from simulation.violation import Violation
+from tremula.effects import publish
+from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.environment import Environment
+    from tremula.client import Client
 
 NUMBER_FROM: Final = 1_300
 """Chosen so that no other client has the same host."""

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 from simulation.history import Outcome
 
 if TYPE_CHECKING:
-    from cluster.client import Client
     from simulation.node.workloads.clients import RoundsClient
+    from tremula.client import Client
 
 DONE: Final = "worked.done"
 BYTES_MAX: Final = 1 << 20

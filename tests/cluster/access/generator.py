@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import msgpack
 
-from cluster.requests import REQUESTS, Request
-from hooks.events.catalogue import CATALOGUE
 from hooks.jobs.submission import EVENT_TYPE
 from tests.cluster.access.tenants import HOUR_MS, NEVER, VAULT_LEASE, Tenants
+from tremula.events.catalogue import CATALOGUE
+from tremula.requests import REQUESTS, Request
 
 GROUPS: Final = (
     "shop-own", "shop-kv", "shop-was", "shop-pending", "shop-gone", "shop-part", "shop-plain",

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cluster.access.identity_provider import IdentityProvider
 from cluster.access.jwt_keys import DISCOVERY_PATH
 from cluster.config.models import JwtSection
-from cluster.errors import Unreachable
 from cluster.logs import NodeLog
+from tremula.errors import Unreachable
 
 KEY: Final = ec.generate_private_key(ec.SECP256R1())
 OTHER_KEY: Final = ec.generate_private_key(ec.SECP256R1())

@@ -21,7 +21,7 @@ from cluster.config import load
 from cluster.logs import NodeLog
 from cluster.node.daemon import RealPorts
 from cluster.node.node import Node
-from hooks.webhooks.owners import namespace_of
+from hooks.replicated.owners import namespace_of
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import ERROR, OK
 from tests.hooks.receiver import Receiver, responding, running_receiver

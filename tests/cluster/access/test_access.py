@@ -9,9 +9,9 @@ import pytest
 
 from cluster.access import state as access_state
 from cluster.access.state import AccessSnapshot, TokenView
-from cluster.limits import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.limits.keys import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS
+from tremula.values.rejection import Rejection
 
 DAY_MS = 86_400_000
 TOKENS_MAX = 50  # in these tests

@@ -6,11 +6,11 @@ import pytest
 
 from cluster.machine import operations
 from cluster.machine.operations import REGULAR, pack, seal
-from cluster.requests import REQUESTS, Kind
 from hooks.replicated.reports import AUDITED_SINCE
-from pubsub.events import AUDIT_CHANGED, AUDIT_REFUSED, VETO_OVERRIDDEN
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.events.event import AUDIT_CHANGED, AUDIT_REFUSED, VETO_OVERRIDDEN
+from tremula.requests import REQUESTS, Kind
+from tremula.values.rejection import Rejection
 
 AUDIT_EXCEPTIONS = {
     "hook.settings": "audited by the state machine, which separates files from operators",

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from cluster.access.author_findings import orphan_findings
-from cluster.limits import TOKENS_KEPT_MS
 from hooks.schedules import state as schedule_state
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import arguments
+from tremula.limits.keys import TOKENS_KEPT_MS
 
 LATER_MS = 1 << 50
 

@@ -10,10 +10,10 @@ from cluster.access import state as access_state
 from cluster.access.grants import Grant
 from cluster.access.token_findings import certificate_role_finding
 from cluster.server.admission import Credentials, Rights
-from pubsub.rejection import Rejection
 from tests.cluster.client_cluster import cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, token_with
+from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from cluster.access import quota_table
-from cluster.limits import TOKENS_KEPT_MS
 from tests.cluster.access.test_authors import define
 from tests.cluster.access.test_quotas import CI, HASH, code, limited, used
 from tests.cluster.entries import Driver
+from tremula.limits.keys import TOKENS_KEPT_MS
 
 LONG_MS = 2 * TOKENS_KEPT_MS
 RECORDS_OF_THE_PAST = {"authors", "access_tokens", "event_batches"}

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.access.grants import ACTIONS, Grant, Need, first_missing, parse
-from cluster.errors import Malformed
-from cluster.protocol import prefix_range
-from pubsub.topics import Pattern, validate_pattern
+from tremula.errors import Malformed
+from tremula.events.topics import Pattern, validate_pattern
+from tremula.protocol import prefix_range
 
 LETTERS = ("a", "b", chr(0x10FFFF))
 KEYS = ["".join(text) for length in range(4) for text in product(LETTERS, repeat=length)]

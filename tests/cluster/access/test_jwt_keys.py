@@ -18,8 +18,6 @@ from cluster.access.jwt_keys import (
     REFRESH_S,
     RETRY_S,
 )
-from cluster.client import ClientOptions, open_client
-from cluster.errors import Unreachable
 from tests.cluster.access.providers import (
     KEY,
     OTHER_KEY,
@@ -31,6 +29,8 @@ from tests.cluster.access.providers import (
 )
 from tests.cluster.served_node import served
 from tests.waiting import until
+from tremula.client import ClientOptions, open_client
+from tremula.errors import Unreachable
 
 
 @pytest.fixture

@@ -13,9 +13,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from cluster.client import ClientOptions, open_client
 from cluster.config import ConfigError, load
-from cluster.errors import Forbidden, Unauthorized
 from tests.cluster.access.providers import (
     CLAIMS,
     KEY,
@@ -26,6 +24,8 @@ from tests.cluster.access.providers import (
     signed_token,
 )
 from tests.cluster.served_node import served
+from tremula.client import ClientOptions, open_client
+from tremula.errors import Forbidden, Unauthorized
 
 
 def provider(tmp_path: Path, **settings: Any) -> LoggingProvider:

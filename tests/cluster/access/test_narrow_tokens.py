@@ -13,8 +13,6 @@ from typing import Any, Final
 
 import pytest
 
-from cluster.errors import NodeFault
-from cluster.requests import REQUESTS, Kind, Request
 from tests.cluster.access.generator import RequestGenerator
 from tests.cluster.access.tenants import (
     HIDDEN_NAME,
@@ -27,6 +25,8 @@ from tests.cluster.access.tenants import (
     two_tenants,
 )
 from tests.cluster.served_node import ERROR
+from tremula.errors import NodeFault
+from tremula.requests import REQUESTS, Kind, Request
 
 SEEDS: Final = range(*map(int, os.environ.get("TREMULA_ACCESS_SEEDS", "0:2").split(":")))
 ROUNDS: Final = 12

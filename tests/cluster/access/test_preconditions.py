@@ -14,11 +14,7 @@ import pytest
 from cluster.access import preconditions
 from cluster.access.permissions import needs_of
 from cluster.access.targets import TARGETED
-from cluster.callback_result import Done
-from cluster.errors import DefiniteError, Vetoed
 from cluster.machine.operations import pack, unpack, unwrapped
-from cluster.requests import REQUESTS
-from pubsub.rejection import Rejection
 from tests.cluster.access.generator import RequestGenerator
 from tests.cluster.access.tenants import (
     HOUR_MS,
@@ -38,6 +34,10 @@ from tests.cluster.server.test_admission import apply, client_with, token_with
 from tests.cluster.vetoes.test_gate import rule
 from tests.cluster.vetoes.test_stale_state import commit_elsewhere, through_gate
 from tests.hooks.webhooks.test_state import arguments as webhook_arguments
+from tremula.errors import DefiniteError, Vetoed
+from tremula.requests import REQUESTS
+from tremula.tasks.callback_result import Done
+from tremula.values.rejection import Rejection
 
 NEED_NO_PRECONDITION = {
     "delayed.cancel": "an id keeps its topic, and an unknown one needs all topics",

@@ -11,16 +11,16 @@ import pytest
 
 from cluster.access import quota_table
 from cluster.access.quota_table import DAY_MS
-from cluster.client import ClientOptions
-from cluster.client.blocking import open_client
-from cluster.errors import QuotaExceeded, Rejected
 from cluster.machine import operations
 from cluster.machine.operations import EACH
-from pubsub.rejection import Rejection
 from tests.cluster.cli_node import run, running_node
 from tests.cluster.entries import Driver
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers
+from tremula.client import ClientOptions
+from tremula.client.blocking import open_client
+from tremula.errors import QuotaExceeded, Rejected
+from tremula.values.rejection import Rejection
 
 CI = "token:ci"
 HASH = b"h" * 32

@@ -11,11 +11,11 @@ from cluster.access.event_permissions import QUOTES, needs_for_pattern
 from cluster.access.grants import Grant
 from cluster.access.redaction import EFFECTS_CHECKED_BYTES_MAX, REDACTED, redact, redact_events
 from cluster.findings import Finding, QuotingDetail
-from cluster.requests import REQUESTS
-from hooks.events.catalogue import CATALOGUE
 from hooks.webhooks.failure_state import FAILED_FOR_LONG
-from pubsub.events import Event
 from tests.cluster.entries import Driver
+from tremula.events.catalogue import CATALOGUE
+from tremula.events.event import Event
+from tremula.requests import REQUESTS
 
 OBSERVE = (Grant("observe"),)
 DATA_FIELDS = {"key", "value", "payload", "data", "error", "about", "grant"}

@@ -13,15 +13,15 @@ from typing import Any
 import pytest
 
 from cluster.access.operator_token import FILE
-from cluster.client import ClientOptions
-from cluster.client.blocking import BlockingClient, open_client
-from cluster.client.effects import put
-from cluster.errors import Forbidden, JobFailed, Unauthorized
 from cluster.node.node import Node
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import gateway_process
 from tests.real.ports import free_port_numbers
 from tests.waiting import until_sync
+from tremula.client import ClientOptions
+from tremula.client.blocking import BlockingClient, open_client
+from tremula.client.effects import put
+from tremula.errors import Forbidden, JobFailed, Unauthorized
 
 HANDLER = '[[hooks.handlers]]\nname = "h"\npattern = "h.>"\ntype = "shell"\ncommand = "true"\n'
 

@@ -11,9 +11,7 @@ from cluster.access.group_permissions import HTTP_SESSION_MS
 from cluster.access.redaction import REDACTED
 from cluster.access.state import BUILT_IN_ROLES
 from cluster.gateway.workers import SESSION_MS
-from hooks.events import publisher
 from hooks.jobs.submission import EVENT_TYPE
-from pubsub.events import Event
 from tests.cluster.access.tenants import (
     HIDDEN_NAME,
     HOUR_MS,
@@ -25,6 +23,8 @@ from tests.cluster.access.tenants import (
 )
 from tests.cluster.served_node import ERROR
 from tests.waiting import until
+from tremula.events import publisher
+from tremula.events.event import Event
 
 
 @pytest.mark.slow

@@ -10,10 +10,10 @@ import pytest
 from cluster.access import secrets, tickets
 from cluster.access.grants import Grant
 from cluster.server.admission import Credentials
-from pubsub.rejection import Rejection
 from tests.cluster.client_cluster import Cluster, cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, token_with
+from tremula.values.rejection import Rejection
 
 LATER_MS = 2**50
 

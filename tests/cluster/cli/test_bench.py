@@ -34,14 +34,14 @@ from cluster.bench.workload import (
     Requests,
 )
 from cluster.cli.bench import choose_endpoints
-from cluster.client import Client
-from cluster.client.call import Done
-from cluster.errors import Timeout
-from hooks.execution.attempt import Succeeded
+from hooks.attempts.attempt import Succeeded
 from hooks.handlers.inprocess import InlineRunner
 from hooks.registry import Registry
-from pubsub.events import Event
 from tests.hooks.workbench import ListLog, attempt, definition
+from tremula.client import Client
+from tremula.client.call import Done
+from tremula.errors import Timeout
+from tremula.events.event import Event
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1, max_size=50), st.floats(0.1, 100.0))

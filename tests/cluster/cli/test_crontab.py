@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from cluster.cli.schedules.crontab import FILE_BYTES_MAX
-from cluster.client.blocking import BlockingClient, open_client
-from hooks.schedules.crontab import read_crontab
-from hooks.schedules.crontab_handlers import handlers_text
-from hooks.schedules.crontab_import import submission
+from hooks.crontabs.crontab import read_crontab
+from hooks.crontabs.crontab_handlers import handlers_text
+from hooks.crontabs.crontab_import import submission
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.waiting import until_sync
+from tremula.client.blocking import BlockingClient, open_client
 
 
 def _import(address: str, text: str, *options: str) -> CommandResult:

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client.blocking import open_client
 from tests.cluster.cli_node import run, running_node
 from tests.hooks.process_state import is_alive
 from tests.real.ports import free_ports
 from tests.waiting import TIMEOUT_S, until_sync
+from tremula.client.blocking import open_client
 
 CLUSTER = (sys.executable, "-m", "cluster.cli")
 LOCK = ("lock", "unit", "--ttl", "5s", "--")

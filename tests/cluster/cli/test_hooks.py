@@ -13,14 +13,14 @@ from cluster.cli.doctor import _show
 from cluster.cli.hooks.explain import _show_explanation
 from cluster.cli.output import Output
 from cluster.cli.session import Cli
-from cluster.client import blocking
-from cluster.client.connector import Endpoint
 from cluster.diagnosis import handler_findings
-from cluster.errors import Malformed, Rejected, Timeout, UnknownRequest
 from cluster.findings import Finding
-from cluster.requests import REQUESTS
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.trimmed import wait_until_trimmed
+from tremula.client import blocking
+from tremula.client.connector import Endpoint
+from tremula.errors import Malformed, Rejected, Timeout, UnknownRequest
+from tremula.requests import REQUESTS
 
 MODULE = """
 from hooks.effects import put

@@ -32,7 +32,7 @@ def test_a_short_command_imports_no_server(command: tuple[str, ...]) -> None:
     """Even the error for an unreachable node needs no large library."""
     nobody = f"127.0.0.1:{free_ports().client}"
     imported = _imported(*command, "--endpoints", nobody, "--timeout", "0.1")
-    assert "cluster.client.client" in imported
+    assert "tremula.client.client" in imported
     assert [name for name in SLOW if name in imported] == []
     assert len(imported) < MODULES_MAX
 

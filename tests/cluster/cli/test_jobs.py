@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client.blocking import open_client
-from cluster.client.jobs import JobHandle
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.waiting import until_sync
+from tremula.client.blocking import open_client
+from tremula.client.jobs import JobHandle
 
 ROOT = Path(__file__).parents[3]
 

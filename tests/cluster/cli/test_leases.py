@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from cluster.cli.health_checks import make_probes
-from cluster.client.blocking import open_client
 from tests.cluster.cli_node import run, running_node
 from tests.waiting import TIMEOUT_S, until_sync
+from tremula.client.blocking import open_client
 
 
 @pytest.fixture(scope="module")

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client.blocking import open_client
-from cluster.errors import LockTimeout, Timeout
 from tests.cluster.cli_node import CommandResult, run, running_node
+from tremula.client.blocking import open_client
+from tremula.errors import LockTimeout, Timeout
 
 
 @pytest.fixture(scope="module")

@@ -8,11 +8,11 @@ import pytest
 
 from cluster.cli.output import Output
 from cluster.cli.patterns import warn_if_unmatched, warn_if_unpublished
-from cluster.client import open_client
-from cluster.config.address import parse_address
-from pubsub.topics import Pattern
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.client_cluster import client_of, cluster_of
+from tremula.client import open_client
+from tremula.events.topics import Pattern
+from tremula.net.address import parse_address
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 

@@ -16,10 +16,10 @@ import pytest
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
-from cluster.client.blocking import open_client
-from cluster.limits import VALUE_BYTES_MAX
-from pubsub.encoding import shorten
 from tests.cluster.cli_node import run, running_node
+from tremula.client.blocking import open_client
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.values.encoding import shorten
 
 CLUSTER = [sys.executable, "-m", "cluster.cli"]
 

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from cluster.cli.quantities import show_size
-from cluster.client import open_client
-from cluster.config import parse_address
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.trimmed import wait_until_trimmed
+from tremula.client import open_client
+from tremula.net.address import parse_address
 
 
 @pytest.fixture(scope="module")

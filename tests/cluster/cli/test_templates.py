@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import ClientOptions, blocking, template_store
-from cluster.client.template_store import ClusterStore
+from cluster.cli import template_store
+from cluster.cli.template_store import ClusterStore
 from cluster.server.limits import ServerLimits
 from hooks.handlers.file_updater import RELOAD_TIMEOUTS_MAX
 from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
@@ -20,6 +20,7 @@ from hooks.templates.store import KEY, PREFIX, Query
 from tests.cluster.cli_node import run, running_node
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.waiting import TIMEOUT_S, until, until_sync
+from tremula.client import ClientOptions, blocking
 
 TEMPLATE = '{% for each in keys(key("app/active", "app/blue/")) %}{{ each.value }};{% endfor %}\n'
 CHECK = "! grep bad {file}"

@@ -21,12 +21,12 @@ from hypothesis import strategies as st
 
 from cluster.cli.app import app
 from cluster.cli.output import Output
-from cluster.client import blocking
 from cluster.logs import NodeLog
 from cluster.terminal import escape, escape_line, protect_streams
 from tests.cluster.cli_node import all_commands, run, running_node
 from tests.hooks.receiver import responding, running_receiver
 from tests.test_layers import ROOT
+from tremula.client import blocking
 
 EVIL = "\x9b2J\x1b]0;x\x07\x1b[5A\x7f\u202e\u2066\x08\r[/b]"
 ESCAPED = "\\u009b2J"

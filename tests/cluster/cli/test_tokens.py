@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from cluster.access.secrets import parse_token
-from cluster.client import ClientOptions, blocking
-from cluster.errors import Malformed
 from tests.cluster.cli_node import CommandResult, run, running_node
+from tremula.client import ClientOptions, blocking
+from tremula.errors import Malformed
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.cli.version import version_line
-from cluster.version import VERSION
+from tremula.version import VERSION
 
 
 def test_a_wheel_has_no_commit(tmp_path: Path) -> None:

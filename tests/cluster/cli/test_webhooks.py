@@ -11,11 +11,11 @@ from standardwebhooks import Webhook
 
 from cluster.cli.output import Output
 from cluster.cli.webhooks import COLUMNS, DELIVERY_COLUMNS, _delivery, _row, _settings
-from cluster.client.blocking import open_client
-from cluster.errors import Malformed
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.hooks.receiver import Receiver, responding, running_receiver
 from tests.waiting import until_sync
+from tremula.client.blocking import open_client
+from tremula.errors import Malformed
 
 OPENED = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\n'
 

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.client import asyncio as asyncio_client
-from cluster.client import blocking, open_client
-from cluster.client.effects import put
-from cluster.errors import Closed, JobFailed, Malformed
 from tests.cluster.cli_node import running_node
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, runnable
+from tremula.client import asyncio as asyncio_client
+from tremula.client import blocking, open_client
+from tremula.client.effects import put
+from tremula.errors import Closed, JobFailed, Malformed
 
 Functions = dict[str, Callable[[Any], Any]]
 

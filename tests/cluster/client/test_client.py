@@ -7,10 +7,16 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.client import ClientOptions, Entry, open_client
-from cluster.client.call import Call
-from cluster.client.window import SequenceWindow
-from cluster.errors import (
+from cluster.server import ServerLimits
+from tests.cluster.client_cluster import (
+    client_of,
+    cluster_of,
+)
+from tests.waiting import until
+from tremula.client import ClientOptions, Entry, open_client
+from tremula.client.call import Call
+from tremula.client.window import SequenceWindow
+from tremula.errors import (
     Closed,
     ConnectionLost,
     DefiniteError,
@@ -19,12 +25,6 @@ from cluster.errors import (
     Overloaded,
     Rejected,
 )
-from cluster.server import ServerLimits
-from tests.cluster.client_cluster import (
-    client_of,
-    cluster_of,
-)
-from tests.waiting import until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -13,12 +13,12 @@ import msgpack
 import pytest
 import trio
 
-from cluster.client import Client, backfill, collection, optimistic
-from cluster.client.collection import Collection
-from cluster.client.indexes import Index, UniqueViolation, Violation
-from cluster.client.tuples import pack
-from cluster.errors import Malformed, Rejected
 from tests.cluster.client_cluster import client_of, cluster_of
+from tremula.client import Client, backfill, collection, optimistic
+from tremula.client.collection import Collection
+from tremula.client.indexes import Index, UniqueViolation, Violation
+from tremula.client.tuples import pack
+from tremula.errors import Malformed, Rejected
 
 pytestmark = pytest.mark.idle_clock
 

@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.client.consumer import Consumer
-from cluster.client.effects import publish, put
-from cluster.errors import Fenced, Malformed, Rejected
-from pubsub.limits import REDELIVERY_DELAY_MS_MAX
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.waiting import until
+from tremula.client import Client
+from tremula.client.consumer import Consumer
+from tremula.client.effects import publish, put
+from tremula.errors import Fenced, Malformed, Rejected
+from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 
 pytestmark = pytest.mark.idle_clock
 

@@ -12,12 +12,12 @@ import trio
 
 import tremula
 from cluster.access.operator_token import read_token
-from cluster.client import connector, environment
-from cluster.client.connector import LOCAL_ENDPOINTS, parse_endpoints
-from cluster.client.environment import DEFAULT_ENDPOINTS, resolve_settings
-from cluster.client.token_source import TokenSource
 from tests.cluster.cli_node import run, running_node
 from tremula import Client, ClientOptions, Unauthorized, open_client
+from tremula.client import connector, environment
+from tremula.client.connector import LOCAL_ENDPOINTS, parse_endpoints
+from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
+from tremula.client.token_source import TokenSource
 
 
 @pytest.fixture(scope="module")

@@ -10,13 +10,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import NoLeader, NoMajority, Overloaded, Timeout
-from cluster.protocol import LOCAL
 from cluster.server import Server
 from tests.cluster.client_cluster import expire_sessions
 from tests.cluster.fake_node import FakeNode
 from tests.raft.memory_network import MemoryNetwork, MemorySession
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import NoLeader, NoMajority, Overloaded, Timeout
+from tremula.protocol import LOCAL
 
 OPTIONS = ClientOptions()
 BUSY = 3 * OPTIONS.mutations_in_flight_max  # more than can have a sequence number at once

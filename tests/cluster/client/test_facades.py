@@ -14,28 +14,28 @@ from pathlib import Path
 import pytest
 
 import tremula
-from cluster.client import Client, blocking
-from cluster.client import asyncio as in_asyncio
-from cluster.client.collection import Collection
-from cluster.client.connector import Endpoint
-from cluster.client.delivery import Delivery
-from cluster.client.effects import put
-from cluster.client.erasure import Erasures
-from cluster.client.group import Group
-from cluster.client.hooks import Hooks
-from cluster.client.jobs import JobHandle, Queue
-from cluster.client.jobs.consumer import Jobs
-from cluster.client.jobs.handle import Job
-from cluster.client.leases.requests import Leases
-from cluster.client.locks import Election, Lock
-from cluster.client.locks.facade import BlockingLock
-from cluster.client.options import ClientOptions
-from cluster.client.schedules import Schedules
-from cluster.client.tokens import Tokens
-from cluster.client.vetoes import Vetoes
-from cluster.errors import REGISTRY, Closed, Fenced, Rejected, Unreachable
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
+from tremula.client import Client, blocking
+from tremula.client import asyncio as in_asyncio
+from tremula.client.collection import Collection
+from tremula.client.connector import Endpoint
+from tremula.client.delivery import Delivery
+from tremula.client.effects import put
+from tremula.client.erasure import Erasures
+from tremula.client.group import Group
+from tremula.client.hooks import Hooks
+from tremula.client.jobs import JobHandle, Queue
+from tremula.client.jobs.consumer import Jobs
+from tremula.client.jobs.handle import Job
+from tremula.client.leases.requests import Leases
+from tremula.client.locks import Election, Lock
+from tremula.client.locks.facade import BlockingLock
+from tremula.client.options import ClientOptions
+from tremula.client.schedules import Schedules
+from tremula.client.tokens import Tokens
+from tremula.client.vetoes import Vetoes
+from tremula.errors import REGISTRY, Closed, Fenced, Rejected, Unreachable
 
 NOT_OFFERED = {
     "request_nowait", "dispatcher", "nursery", "random", "consumers",

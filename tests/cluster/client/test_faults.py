@@ -10,9 +10,22 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.client import open_client
-from cluster.client.call import REQUEST_TOO_OLD, RESULT_FORGOTTEN, Call, NextStep, after_error
-from cluster.errors import (
+from cluster.net.network import TcpNetwork
+from cluster.server import Server, ServerLimits
+from tests.cluster.certificates import CertificateAuthority
+from tests.cluster.client_cluster import (
+    LONG_BACKOFF,
+    QUICK,
+    client_of,
+    cluster_of,
+    expire_sessions,
+    outcome_of,
+)
+from tests.cluster.fake_node import FakeNode
+from tests.waiting import TIMEOUT_S, until
+from tremula.client import open_client
+from tremula.client.call import REQUEST_TOO_OLD, RESULT_FORGOTTEN, Call, NextStep, after_error
+from tremula.errors import (
     ConnectionLost,
     DefiniteError,
     DiskFull,
@@ -29,19 +42,7 @@ from cluster.errors import (
     Unreachable,
     VersionMismatch,
 )
-from cluster.net.network import Session, TcpNetwork
-from cluster.server import Server, ServerLimits
-from tests.cluster.certificates import CertificateAuthority
-from tests.cluster.client_cluster import (
-    LONG_BACKOFF,
-    QUICK,
-    client_of,
-    cluster_of,
-    expire_sessions,
-    outcome_of,
-)
-from tests.cluster.fake_node import FakeNode
-from tests.waiting import TIMEOUT_S, until
+from tremula.net.dialer import Session
 
 pytestmark = pytest.mark.idle_clock
 

@@ -7,13 +7,13 @@ from typing import Any, cast
 import trio
 import trio.testing
 
-from cluster.client.competing import CompetingIntake, leased_events
-from cluster.client.delivery import Delivery
-from cluster.client.dispatcher import Dispatcher
-from cluster.client.partitioned import UNCONFIRMED_MAX, PartitionedIntake
-from cluster.client.requesting import Requesting
-from cluster.errors import Malformed, Rejected, TremulaError
-from pubsub.consumer_groups.assignment import ASSIGNED
+from tremula.client.competing import CompetingIntake, leased_events
+from tremula.client.delivery import Delivery
+from tremula.client.dispatcher import Dispatcher
+from tremula.client.partitioned import UNCONFIRMED_MAX, PartitionedIntake
+from tremula.client.requesting import Requesting
+from tremula.errors import Malformed, Rejected, TremulaError
+from tremula.groups.assignment import ASSIGNED
 
 MORE = 50
 

@@ -16,15 +16,15 @@ from typing import Any
 
 import pytest
 
-from cluster.client import asyncio as in_asyncio
-from cluster.client import blocking
-from cluster.client.blocking import BlockingClient, BlockingJob
-from cluster.client.connector import Endpoint
-from cluster.client.effects import put, submit
-from cluster.errors import Closed, JobFailed
-from hooks.registry import GiveUp, Snooze
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S, until_sync
+from tremula.client import asyncio as in_asyncio
+from tremula.client import blocking
+from tremula.client.blocking import BlockingClient, BlockingJob
+from tremula.client.connector import Endpoint
+from tremula.client.effects import put, submit
+from tremula.errors import Closed, JobFailed
+from tremula.handlers.exceptions import GiveUp, Snooze
 
 ROOT = Path(__file__).parents[3]
 

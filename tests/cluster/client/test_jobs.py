@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import asyncio as in_asyncio
-from cluster.client import blocking
-from cluster.client import open_client as open_trio_client
-from cluster.client.connector import Endpoint
-from cluster.client.effects import put, submit
-from cluster.errors import Fenced, JobFailed, LimitExceeded, Malformed, Rejected, Timeout
 from tests.cluster.cli_node import running_node
 from tests.waiting import until_sync
+from tremula.client import asyncio as in_asyncio
+from tremula.client import blocking
+from tremula.client import open_client as open_trio_client
+from tremula.client.connector import Endpoint
+from tremula.client.effects import put, submit
+from tremula.errors import Fenced, JobFailed, LimitExceeded, Malformed, Rejected, Timeout
 
 
 @pytest.fixture(scope="module")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from cluster.client.effects import submit
 from tests.cluster.client_cluster import client_of, cluster_of
+from tremula.client.effects import submit
 
 pytestmark = pytest.mark.idle_clock
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client, open_client
-from cluster.client.connector import Endpoint
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
+from tremula.client import Client, open_client
+from tremula.client.connector import Endpoint
 
 
 @pytest.fixture(scope="module")

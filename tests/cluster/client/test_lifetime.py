@@ -13,15 +13,15 @@ import pytest
 import trio
 
 from cluster.cli.dev_nodes import FIRST_PORT
-from cluster.client import asyncio as in_asyncio
-from cluster.client import forks
-from cluster.client import open_client as open_trio_client
-from cluster.client.blocking import open_client
-from cluster.client.connector import LOCAL_ENDPOINTS, parse_endpoints
 from cluster.config.models import ListenSection
-from cluster.errors import Closed
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
+from tremula.client import asyncio as in_asyncio
+from tremula.client import forks
+from tremula.client import open_client as open_trio_client
+from tremula.client.blocking import open_client
+from tremula.client.connector import LOCAL_ENDPOINTS, parse_endpoints
+from tremula.errors import Closed
 
 FORKING = """
 import os, sys

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.client import DelayedEvent
-from cluster.errors import Malformed, Rejected
-from pubsub.limits import READ_ROWS_MAX
 from tests.cluster.client_cluster import client_of, cluster_of
+from tremula.client import DelayedEvent
+from tremula.errors import Malformed, Rejected
+from tremula.limits.events import READ_ROWS_MAX
 
 pytestmark = pytest.mark.idle_clock
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.client.delivery import Delivery, DeliveryOwner
-from cluster.client.redelivery_queue import RedeliveryQueue
-from pubsub.events import Event
+from tremula.client.delivery import Delivery, DeliveryOwner
+from tremula.client.redelivery_queue import RedeliveryQueue
+from tremula.events.event import Event
 
 KEYS = ("a", "b")
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import ClientOptions, open_client
-from cluster.errors import LeaseLost, Rejected
 from tests.cluster.cli_node import running_node
 from tests.waiting import until
+from tremula.client import ClientOptions, open_client
+from tremula.errors import LeaseLost, Rejected
 from tremula.testing import Cluster, SimulatedCluster
 
 

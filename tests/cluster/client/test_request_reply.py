@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 import trio
 
-from cluster.client import open_client
-from cluster.client.client import Client
-from cluster.client.effects import publish
-from cluster.client.results import Reply
-from cluster.errors import Malformed, Rejected, Timeout
 from tests.cluster.client_cluster import QUICK, Cluster, client_of, cluster_of
 from tests.waiting import until
+from tremula.client import open_client
+from tremula.client.client import Client
+from tremula.client.effects import publish
+from tremula.client.results import Reply
+from tremula.errors import Malformed, Rejected, Timeout
 
 pytestmark = pytest.mark.idle_clock
 

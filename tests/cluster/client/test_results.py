@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.client import ClientOptions
-from cluster.errors import Malformed
-from hooks.effects import compare, delete, get, publish, put
 from tests.cluster.client_cluster import client_of, cluster_of
+from tremula.client import ClientOptions
+from tremula.effects import compare, delete, get, publish, put
+from tremula.errors import Malformed
 
 pytestmark = pytest.mark.idle_clock
 

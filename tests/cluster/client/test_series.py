@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.client.call import Call
-from cluster.client.link import Link, Sink
-from cluster.errors import LimitExceeded, Malformed
-from cluster.limits import SERIES_BYTES_MAX, SERIES_CALLS_MAX
-from cluster.protocol import SERIES, SERIES_NAMES, decode_meta
 from cluster.server.series import Series
+from tremula.client.call import Call
+from tremula.client.link import Link, Sink
+from tremula.errors import LimitExceeded, Malformed
+from tremula.limits.keys import SERIES_BYTES_MAX, SERIES_CALLS_MAX
+from tremula.protocol import SERIES, SERIES_NAMES, decode_meta
 
 REQUEST_BYTES_MAX = SERIES_BYTES_MAX + 66
 Results = list[tuple[int, Any]]

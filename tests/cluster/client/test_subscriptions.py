@@ -5,12 +5,6 @@ from __future__ import annotations
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.errors import (
-    Closed,
-    Compacted,
-    Malformed,
-)
 from cluster.machine.operations import pack
 from cluster.server import ServerLimits
 from pubsub import retention
@@ -20,6 +14,8 @@ from tests.cluster.client_cluster import (
     cluster_of,
 )
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Closed, Compacted, Malformed
 
 pytestmark = pytest.mark.idle_clock
 

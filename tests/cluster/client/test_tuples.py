@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.access.grants import Grant, Need
-from cluster.client.tuples import Element, Subspace, pack, unpack
-from cluster.errors import Malformed
+from tremula.client.tuples import Element, Subspace, pack, unpack
+from tremula.errors import Malformed
 
 PINNED: list[tuple[tuple[Element, ...], str]] = [
     ((), ""),

@@ -10,7 +10,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config.address import Address, checked_address, parse_address
+from tremula.net.address import Address, checked_address, parse_address
 
 LABEL = "a" * 63
 

@@ -9,13 +9,14 @@ import tomli
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config import Address, ConfigError, NodeConfig, load
+from cluster.config import ConfigError, NodeConfig, load
 from cluster.config.gateway import Settings, settings_of
 from cluster.config.models import SECTIONS
 from cluster.config.reference import key_paths, render_reference
 from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.toml_lines import key_lines, line_of
+from tremula.net.address import Address
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 INCOMING = """

@@ -10,9 +10,9 @@ from cluster.access import state as access
 from cluster.deployment.initial_settings import OPERATION, TOKEN_NAME
 from cluster.machine import operations
 from pubsub import retention
-from pubsub.events import SYSTEM_NODE_STARTED
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.events.event import SYSTEM_NODE_STARTED
+from tremula.values.rejection import Rejection
 
 SETTINGS = (["admin"], "none", 1000, 4096)
 TOKEN_HASH = f"{'i' * 11}:sha256:{'ab' * 32}"

@@ -12,14 +12,14 @@ import pytest
 from cluster.erasure import scan, table
 from cluster.erasure.events import erased_data
 from cluster.machine import kv, operations
-from hooks.delivery import Delivery, to_delivery, to_redelivery
-from hooks.events import publisher
+from hooks.configuration.vetoes import parse_veto
 from hooks.jobs.submission import EVENT_TYPE, delivery_of
 from hooks.limits import ERASURE_PAUSE_MS
-from hooks.vetoes.config import parse_veto
 from pubsub import log, retention
-from pubsub.jobs import tables as job_tables
+from pubsub.group_state import job_tables
 from tests.cluster.entries import Driver, put
+from tremula.events import publisher
+from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
 
 SECRET = "s3cr3t"
 VALUE = SECRET.encode()

@@ -11,9 +11,9 @@ import pytest
 from cluster.etcd import history, queries
 from cluster.server.context import Postponed, ReadContext
 from cluster.server.limits import ServerLimits
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.cluster.etcd.model import FIELDS, Model, put, read, with_history
+from tremula.values.rejection import Rejection
 
 KEYS = [key.encode() for key in ("\0", "a", "a\0", "a/1", "a/2", "b", "¿", "¿x", "À")]
 ENDS = [b"", b"", b"\0", b"a0", b"b", b"\xc2\xc0", b"\xff"]

@@ -9,12 +9,12 @@ import pytest
 
 from cluster.etcd import history, ranges
 from cluster.etcd.operations import next_trim
-from cluster.limits import OLDER_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.machine.operations import is_exclusive, pack, reads_rows
-from pubsub import history as ancestry
 from tests.cluster.entries import Driver
 from tests.cluster.erasure.test_erasure_operations import VALUE, erase, tables_with_secret
 from tests.cluster.etcd.model import URL, put, with_history
+from tremula.events import ancestry
+from tremula.limits.keys import OLDER_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 
 HOUR_MS = 3_600_000
 DELETE_ALL = ["delete", b"\0", b"\0", False]

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from cluster.errors import Forbidden, QuotaExceeded, Vetoed
 from cluster.etcd import queries, ranges
 from cluster.growth import additions
 from cluster.server.limits import ServerLimits
-from pubsub.rejection import Rejection
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of, outcome_of
 from tests.cluster.etcd.model import URL, put
 from tests.cluster.server.test_admission import apply, client_with, token_with
 from tests.cluster.vetoes.test_gate import rule
 from tests.cluster.vetoes.test_stale_state import commit_elsewhere, through_gate
+from tremula.errors import Forbidden, QuotaExceeded, Vetoed
+from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock
 

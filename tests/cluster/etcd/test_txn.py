@@ -9,9 +9,9 @@ import pytest
 
 from cluster.etcd import txn
 from cluster.etcd.items import problem
-from cluster.limits import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.machine.operations import WITH_VERDICT, pack, reads_rows
 from tests.cluster.etcd.model import put, with_history
+from tremula.limits.keys import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 GET = ["range", b"a", b"", None]
 

@@ -10,13 +10,13 @@ import pytest
 import trio
 
 from cluster.access import secrets
-from cluster.client import Client, ClientOptions, open_client
-from cluster.client.etcd_watch import WINDOW_BYTES, Watch, WatchStream
-from cluster.errors import Compacted, Forbidden, LimitExceeded, TremulaError, Unauthorized
 from cluster.etcd import history, watches
 from cluster.machine.operations import pack
 from tests.cluster.served_node import ERROR, Port, served
 from tests.waiting import until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.client.etcd_watch import WINDOW_BYTES, Watch, WatchStream
+from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError, Unauthorized
 
 TOKEN = secrets.generate_token(bytes)
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.errors import Closed
 from cluster.forwarding.handler import TargetClients
-from hooks.registry import TryAgain
 from tests.real.ports import HOST, free_ports
 from tests.real.processes import make_ca
+from tremula.errors import Closed
+from tremula.handlers.exceptions import TryAgain
 
 
 @pytest.mark.parametrize(("renewed", "more"), [("token", "2"), ("ca.crt", "\n")])

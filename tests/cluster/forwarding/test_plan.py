@@ -13,13 +13,13 @@ import pytest
 
 from cluster.forwarding import plan
 from cluster.forwarding.plan import ORIGIN, PATH, Closed, ForwardPosition, Item
-from cluster.limits import HEADERS_MAX, PAYLOAD_BYTES_MAX
-from cluster.protocol import REPLY_UNTIL
-from hooks.delivery import Delivery
-from hooks.effects import Effect
-from pubsub.events import Event
-from pubsub.history import ClusterId
 from tests.hooks.workbench import write_event
+from tremula.effects import Effect
+from tremula.events.ancestry import ClusterId
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery
+from tremula.limits.keys import HEADERS_MAX, PAYLOAD_BYTES_MAX
+from tremula.protocol import REPLY_UNTIL
 
 NOW_MS = 1_700_000_000_000
 SEEDS = 50

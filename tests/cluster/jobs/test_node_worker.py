@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
-from cluster.client import open_client
-from cluster.client.jobs import JobHandle
 from hooks.jobs.submission import EVENT_TYPE
 from tests.cluster.cli_node import running_node
 from tests.waiting import until
+from tremula.client import open_client
+from tremula.client.jobs import JobHandle
 
 MODULE = """
 import time

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from cluster.leases import operations, table
-from cluster.limits import LEASE_BYTES_MAX, LEASE_KEYS_MAX, LEASE_RENEW_IDS_MAX
 from cluster.machine import kv
 from cluster.machine.operations import pack, reads_rows
-from hooks.events.publisher import payload
 from tests.cluster.entries import Driver
+from tremula.events.publisher import payload
+from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX, LEASE_RENEW_IDS_MAX
 
 
 def leased(key: str, lease: Any, value: bytes = b"v") -> list[Any]:

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from cluster.errors import Forbidden, Vetoed
 from cluster.server.key_rows import without_leases
 from tests.cluster.access.tenants import NEVER
 from tests.cluster.client_cluster import client_of, cluster_of, outcome_of
 from tests.cluster.server.test_admission import apply, client_with, token_with
 from tests.cluster.vetoes.test_gate import rule
+from tremula.errors import Forbidden, Vetoed
 
 pytestmark = pytest.mark.idle_clock
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client, blocking
-from cluster.client import asyncio as in_asyncio
-from cluster.client.effects import put
-from cluster.errors import LockLost, LockTimeout, Rejected, Vetoed
 from tests.cluster.cli_node import run, running_node
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.waiting import TIMEOUT_S, until, until_sync
 from tremula import testing
+from tremula.client import Client, blocking
+from tremula.client import asyncio as in_asyncio
+from tremula.client.effects import put
+from tremula.errors import LockLost, LockTimeout, Rejected, Vetoed
 
 
 def stored(cluster: Cluster, table: str = "lock_contenders") -> int:

@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from cluster.errors import LimitExceeded
 from cluster.server.cost import check_replaced_bytes
-from hooks.events import publisher
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.errors import LimitExceeded
+from tremula.events import publisher
+from tremula.values.rejection import Rejection
 
 TTL_MS = 1_000
 

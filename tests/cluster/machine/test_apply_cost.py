@@ -6,15 +6,20 @@ from typing import Any
 
 import pytest
 
-from cluster.limits import EXPIRED_BYTES_MAX, TXN_COMPARED_BYTES_MAX, TXN_ROWS_MAX, VALUE_BYTES_MAX
 from cluster.machine import kv, operations, transactions
 from cluster.machine.machine import UNCOMMITTED_BYTES_MAX
 from cluster.machine.operations import REGULAR
 from hooks.schedules import state as schedule_state
-from pubsub.consumer_groups import competing_tables, dead_letters, effect_unit, purging
-from pubsub.jobs import tables as job_tables
-from pubsub.limits import EXPIRE_MEMBERSHIPS_MAX, LEASES_EXPIRED_EVENTS_MAX
+from pubsub.consumer_groups import dead_letters, purging
+from pubsub.group_state import competing_tables, effect_unit, job_tables
 from tests.cluster.entries import Driver
+from tremula.limits.events import EXPIRE_MEMBERSHIPS_MAX, LEASES_EXPIRED_EVENTS_MAX
+from tremula.limits.keys import (
+    EXPIRED_BYTES_MAX,
+    TXN_COMPARED_BYTES_MAX,
+    TXN_ROWS_MAX,
+    VALUE_BYTES_MAX,
+)
 
 KEYS = 500
 LARGE = bytes(20_000)

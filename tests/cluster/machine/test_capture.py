@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from cluster.machine import operations
 from cluster.machine.operations import REGULAR
-from hooks.events.publisher import payload
-from hooks.replicated import capture
-from hooks.replicated.capture import Rule, Rules, cut
-from pubsub.limits import CAPTURE_BYTES_DEFAULT, CAPTURE_BYTES_MAX, CAPTURE_RULES_MAX
-from pubsub.rejection import Rejection
+from hooks import capture
+from hooks.capture import Rule, Rules, cut
 from tests.cluster.entries import Driver, put
+from tremula.events.publisher import payload
+from tremula.limits.events import CAPTURE_BYTES_DEFAULT, CAPTURE_BYTES_MAX, CAPTURE_RULES_MAX
+from tremula.values.rejection import Rejection
 
 VALUE = b"0123456789"
 DIGEST = sha256(VALUE).hexdigest()

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pubsub.limits import DELAYED_PUBLISHED_BYTES_MAX
 from pubsub.publishing import delayed
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.limits.events import DELAYED_PUBLISHED_BYTES_MAX
+from tremula.values.rejection import Rejection
 
 
 def publish_delayed(driver: Driver, payload: bytes, delay_ms: int, **options: Any) -> Any:

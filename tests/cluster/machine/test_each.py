@@ -11,15 +11,15 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.limits import INTEGER_MAX, SERIES_CALLS_MAX
 from cluster.machine import operations
 from cluster.machine.operations import EACH
 from cluster.server import ServerLimits
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.cluster.fake_node import FakeNode, requests_of
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, RESULTS, served
 from tests.waiting import until
+from tremula.limits.keys import INTEGER_MAX, SERIES_CALLS_MAX
+from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock
 

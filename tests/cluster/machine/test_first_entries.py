@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from cluster.machine import operations
 from cluster.machine.operations import REGULAR
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 EVENT: Final = ["orders.new", "k", b"e", None, None]
 DEFINED: Final = ["hook.audit", "orders.>", 1, "earliest", 1]

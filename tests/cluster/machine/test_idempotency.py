@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from cluster.limits import IDEMPOTENCY_EXPIRED_MAX, IDEMPOTENCY_RECORD_BYTES
 from cluster.machine import idempotency, operations
 from cluster.machine.sessions import FORGOTTEN
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.limits.keys import IDEMPOTENCY_EXPIRED_MAX, IDEMPOTENCY_RECORD_BYTES
+from tremula.values.rejection import Rejection
 
 DAY_MS = 86_400_000
 

@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from cluster.limits import (
+from cluster.machine import kv
+from tests.cluster.entries import Driver
+from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
     HEADERS_MAX,
     KEY_BYTES_MAX,
@@ -14,10 +16,8 @@ from cluster.limits import (
     TXN_RESULT_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from cluster.machine import kv
-from cluster.protocol import prefix_range
-from pubsub.rejection import Rejection
-from tests.cluster.entries import Driver
+from tremula.protocol import prefix_range
+from tremula.values.rejection import Rejection
 
 
 def code(result: Any) -> str:

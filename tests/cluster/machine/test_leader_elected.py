@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from cluster.machine import state
 from cluster.machine.machine import Machine
-from hooks.events.publisher import payload
 from pubsub import log
-from pubsub.events import Event
 from tests.cluster.entries import Driver
 from tests.raft.ensemble import Ensemble
+from tremula.events.event import Event
+from tremula.events.publisher import payload
 
 TOPIC = "hooks.cluster.leader_elected"
 FIRST_INDEX = 2  # entry 1 of every log is a no-op

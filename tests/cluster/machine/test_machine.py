@@ -13,16 +13,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.limits import DIGESTS_MAX
 from cluster.machine import kv, operations, state
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, NO_OP, REGULAR, VERSION, VERSION_MIN, UnsupportedEntry
 from cluster.machine.registry import OPERATIONS, Operation, by_version, operations_of
 from cluster.machine.results import Applied
 from pubsub import groups
-from pubsub.limits import MEMBERS_MAX
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver, dump, put
+from tremula.limits.events import MEMBERS_MAX
+from tremula.limits.keys import DIGESTS_MAX
+from tremula.values.rejection import Rejection
 
 MEMBERS = [["a", "uid-a", "a:1", "voter"], ["b", "uid-b", "b:1", "learner"]]
 

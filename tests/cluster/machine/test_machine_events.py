@@ -9,8 +9,8 @@ import pytest
 
 from cluster.machine import kv
 from pubsub import groups
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 MEMBERS = [["a", "uid-a", "a:1", "voter"], ["b", "uid-b", "b:1", "learner"]]
 

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.machine import kv, operations
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
     "=": eq,

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.limits import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX
 from cluster.machine import operations
-from pubsub.rejection import Rejection
+from tremula.limits.keys import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX
+from tremula.values.rejection import Rejection
 
 
 def test_an_operation_survives_packing() -> None:

@@ -9,15 +9,15 @@ import pytest
 
 from cluster.machine import operations
 from pubsub import groups
-from pubsub.limits import (
+from pubsub.publishing import message_ids
+from tests.cluster.entries import Driver
+from tremula.limits.events import (
     DELAY_MS_MAX,
     MESSAGE_ID_BYTES_MAX,
     MESSAGE_ID_WINDOW_MS,
     SCHEMA_VERSION_BYTES_MAX,
 )
-from pubsub.publishing import message_ids
-from pubsub.rejection import Rejection
-from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 
 def publish(driver: Driver, topic: str, payload: bytes = b"", **options: Any) -> Any:

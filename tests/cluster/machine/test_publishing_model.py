@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.machine import operations
-from pubsub.limits import MESSAGE_ID_WINDOW_MS
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.limits.events import MESSAGE_ID_WINDOW_MS
+from tremula.values.rejection import Rejection
 
 REFUSED = "refused"
 

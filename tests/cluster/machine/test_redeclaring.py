@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import arguments
+from tremula.values.rejection import Rejection
 
 EFFECTS = [["put", ["k", b"v"]]]
 RATE = {"rate_jobs": 1, "rate_ms": 60_000, "keep_ms": 5_000, "max_attempts": 2}

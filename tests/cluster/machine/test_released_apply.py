@@ -16,14 +16,14 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.limits import SESSION_BYTES_MAX
 from cluster.machine import state
-from cluster.requests import REQUESTS
 from tests.cluster.entries import Driver
 from tests.cluster.machine.test_released_wording import EFFECTS
 from tests.fuzz.examples import EXAMPLES, Id
 from tests.fuzz.values import damage, encode
 from tests.real.previous_release import previous_release
+from tremula.limits.keys import SESSION_BYTES_MAX
+from tremula.requests import REQUESTS
 
 APPLY = """
 import sys, msgpack

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from cluster.machine import operations
-from pubsub import limits
-from pubsub.limits import REPLY_KEPT_MS
 from pubsub.publishing import replies
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.limits import events as limits
+from tremula.limits.events import REPLY_KEPT_MS
+from tremula.values.rejection import Rejection
 
 
 def send_request(driver: Driver, timeout_ms: int = 500, **options: Any) -> Any:

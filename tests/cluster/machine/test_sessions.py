@@ -9,7 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.limits import (
+from cluster.machine import operations, sessions, state
+from cluster.machine.sessions import NEW, Sessions
+from tests.cluster.entries import Driver, put
+from tremula.limits.keys import (
     SESSION_BYTES_MAX,
     SESSION_GAPS_MAX,
     SESSION_IDLE_MS,
@@ -18,10 +21,7 @@ from cluster.limits import (
     SESSION_RESULTS_SLACK,
     SESSION_TOUCH_MS,
 )
-from cluster.machine import operations, sessions, state
-from cluster.machine.sessions import NEW, Sessions
-from pubsub.rejection import Rejection
-from tests.cluster.entries import Driver, put
+from tremula.values.rejection import Rejection
 
 EXPIRED = "session_expired"
 LIFETIME_MS = SESSION_IDLE_MS + SESSION_TOUCH_MS

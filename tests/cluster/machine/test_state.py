@@ -8,13 +8,13 @@ from pathlib import Path
 import apsw
 import pytest
 
-from cluster.limits import VALUE_BYTES_MAX
 from cluster.machine import kv, state
 from cluster.machine.corruption import CorruptState, UnsupportedState
 from cluster.machine.machine import Machine
 from cluster.machine.operations import VERSION_MIN
 from cluster.raft.log import StorageFailed
 from tests.cluster.entries import Driver, dump
+from tremula.limits.keys import VALUE_BYTES_MAX
 
 PAGE = state.PAGE_BYTES
 OLDER = ("PRAGMA user_version = 1", "UPDATE entry_format SET version = 2")

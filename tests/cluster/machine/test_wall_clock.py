@@ -6,9 +6,9 @@ from pathlib import Path
 
 from cluster.machine import kv, operations
 from cluster.machine.operations import REGULAR
-from pubsub.events import KV_TTL_EXPIRED, SYSTEM_TOPICS
 from pubsub.publishing import delayed
 from tests.cluster.entries import Driver
+from tremula.events.event import KV_TTL_EXPIRED, SYSTEM_TOPICS
 
 HOUR_MS = 3_600_000
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.config import parse_address
 from cluster.members.address_book import ADDRESSES_MAX, AddressBook
+from tremula.net.address import parse_address
 
 
 def book(name: str = "a", *own: str) -> AddressBook:

@@ -7,7 +7,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.errors import DefiniteError, LeaderChanged, NoLeader, NotLeader, Rejected
 from cluster.members.administration import Administration
 from cluster.members.health import check_stop
 from cluster.raft import messages
@@ -15,6 +14,7 @@ from cluster.raft.consensus import Timing
 from cluster.raft.peers import GROUP, Hello
 from cluster.raft.stock import Message
 from tests.raft.ensemble import Ensemble
+from tremula.errors import DefiniteError, LeaderChanged, NoLeader, NotLeader, Rejected
 
 
 class AdminCluster:

@@ -1,10 +1,11 @@
 """Tests for how a node tracks the client addresses of the other members."""
 
-from cluster.config import parse_address
 from cluster.members.client_addresses import NODES_MAX, ClientAddresses
 from cluster.raft.membership import Member
-from hooks.registry import HookContext, hook
 from simulation.testing import Cluster, SimulatedCluster
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
+from tremula.net.address import parse_address
 
 MEMBERS = [Member(name, f"uid-{name}", f"{name}.example:7471", "voter") for name in "abc"]
 

@@ -9,9 +9,10 @@ import subprocess
 
 import trio
 
-from cluster.net.keepalive import POLL_INTERVAL_S
-from cluster.net.network import Session, TcpNetwork
+from cluster.net.network import TcpNetwork
 from tests.waiting import until
+from tremula.net.dialer import Session
+from tremula.net.keepalive import POLL_INTERVAL_S
 
 HOST, PORT = "127.0.0.1", 7000
 DROP_ALL_PACKETS = b"table ip t { chain c { type filter hook input priority 0; drop; }; }"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.net.keepalive import SilenceDetector
+from tremula.net.keepalive import SilenceDetector
 
 TCP_THIN_LINEAR_TIMEOUTS, TCP_RTO_MIN_US = 16, 45
 

@@ -14,11 +14,12 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.errors import Malformed
-from cluster.net.network import Listener, Session, TcpNetwork
-from cluster.protocol import server_refusal
+from cluster.net.network import Listener, TcpNetwork
 from tests.cluster.certificates import CertificateAuthority
 from tests.waiting import TIMEOUT_S, until
+from tremula.errors import Malformed
+from tremula.net.dialer import Session
+from tremula.protocol import server_refusal
 
 LOOPBACK = "127.0.0.1"
 

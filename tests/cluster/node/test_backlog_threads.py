@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cluster.errors import Overloaded
 from tests.fuzz.session import open_session
+from tremula.errors import Overloaded
 
 LAG = b'tremula_group_lag_events{group="g"} '
 

@@ -12,10 +12,10 @@ import pytest
 from cluster.blocking import in_thread
 from cluster.config import ConfigError, load
 from cluster.node.hooks.reload import HookReload
+from hooks.capture import Rule
 from hooks.conditions import schema
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
-from hooks.replicated.capture import Rule
 from tests.hooks.workbench import ListLog
 
 NODE = '[node]\nname = "a"\ndata_dir = "d"\n'

@@ -11,8 +11,8 @@ import trio
 from cluster.net.network import TcpNetwork
 from cluster.node.http import REQUEST_BYTES_MAX, HttpPages
 from cluster.node.metrics.registry import NodeMetrics
-from cluster.security.tls import server_context
 from tests.cluster.certificates import CertificateAuthority
+from tremula.net.tls import server_context
 
 
 class Server:

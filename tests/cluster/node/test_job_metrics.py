@@ -8,13 +8,13 @@ from urllib.request import urlopen
 
 import pytest
 
-from cluster.client.blocking import open_client
-from cluster.client.effects import submit
 from cluster.node.metrics import jobs
 from tests.cluster.cli_node import running_node
 from tests.cluster.entries import Driver
 from tests.hooks.receiver import responding, running_receiver
 from tests.waiting import until_sync
+from tremula.client.blocking import open_client
+from tremula.client.effects import submit
 
 
 def test_the_age_of_a_job_excludes_its_delay() -> None:

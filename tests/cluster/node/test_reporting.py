@@ -11,16 +11,16 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.errors import LeaderChanged, NoLeader
 from cluster.logs import NodeLog
 from cluster.members.reachability import HEALTHY_AFTER_S, UNREACHABLE_AFTER_S
 from cluster.node.local_client import ATTEMPT_TIMEOUT_S, LocalClient
 from cluster.node.reporting import POLL_INTERVAL_S, SNAPSHOT_EVERY_S, STOP_TIMEOUT_S, NodeReporter
-from hooks.events.publisher import payload
-from hooks.replicated import capture
-from hooks.replicated.capture import Rule
-from pubsub.limits import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX
+from hooks import capture
+from hooks.capture import Rule
 from tests.cluster.entries import Driver
+from tremula.errors import LeaderChanged, NoLeader
+from tremula.events.publisher import payload
+from tremula.limits.events import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX
 
 Done = Callable[[object], None]
 

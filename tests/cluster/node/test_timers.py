@@ -9,7 +9,6 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.errors import NotLeader
 from cluster.machine.operations import pack, unpack
 from cluster.node.local_client import LocalClient
 from cluster.node.timers import (
@@ -19,9 +18,10 @@ from cluster.node.timers import (
     SLICE,
     LeaderTimers,
 )
-from pubsub.limits import MESSAGE_ID_WINDOW_MS
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver, put
+from tremula.errors import NotLeader
+from tremula.limits.events import MESSAGE_ID_WINDOW_MS
+from tremula.values.rejection import Rejection
 
 Done = Callable[[object], None]
 

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from cluster.errors import LimitExceeded, Malformed
-from cluster.protocol import ERROR, OK
-from cluster.requests import REQUESTS, Kind
-from cluster.requests.reference import render_markdown
-from cluster.requests.schema import schemas_of
+from cluster.api.reference import render_markdown
+from cluster.api.schema import schemas_of
 from cluster.server.arguments import checked
 from tests.fuzz.session import CALLERS, open_session
 from tests.strict_schema import StrictSchemas
 from tests.waiting import until
+from tremula.errors import LimitExceeded, Malformed
+from tremula.protocol import ERROR, OK
+from tremula.requests import REQUESTS, Kind
 
 ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.INTERNAL]
 UNANSWERED = {"member.add", "member.promote", "member.remove", "leader.transfer", "hook.forget"}

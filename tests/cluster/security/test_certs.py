@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from cluster.security import certs, tls
-from cluster.security.identity import CertificateError, Kind
+from cluster.security import certs
 from cluster.security.self_check import certificate_problems
 from tests.cluster.certificates import CertificateAuthority
+from tremula.net import tls
+from tremula.net.identity import CertificateError, Kind
 
 NOW = datetime.datetime.now(datetime.UTC)
 

@@ -9,7 +9,7 @@ from cluster.config import load
 from cluster.findings import Finding
 from cluster.security import certs
 from cluster.security.credentials import Credentials
-from cluster.security.identity import Kind
+from tremula.net.identity import Kind
 
 NOW = datetime.now(UTC)
 FILE = """

@@ -10,10 +10,10 @@ import pytest
 
 from cluster.security import certs
 from cluster.security.ca_directory import CaDirectory
-from cluster.security.identity import Kind
 from cluster.security.node_files import NodeFiles, watch_node_files
-from cluster.security.reloading import Reloader, ReloadingContext
-from cluster.security.tls import client_context
+from tremula.net.identity import Kind
+from tremula.net.reloading import Reloader, ReloadingContext
+from tremula.net.tls import client_context
 
 NOW = datetime.now(UTC)
 NAMES = ("ca.crt", "a.crt", "a.key")

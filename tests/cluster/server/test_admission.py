@@ -10,9 +10,14 @@ import pytest
 from cluster.access import secrets
 from cluster.access.grants import ACTIONS, Grant
 from cluster.access.permissions import needs_of
-from cluster.callback_result import await_callback
-from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import (
+from cluster.machine.operations import pack
+from cluster.server.admission import Credentials, Rights
+from cluster.server.connection import Connection
+from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
+from tests.cluster.entries import Driver
+from tests.waiting import until
+from tremula.client import Client, ClientOptions, open_client
+from tremula.errors import (
     Forbidden,
     LimitExceeded,
     Malformed,
@@ -22,13 +27,8 @@ from cluster.errors import (
     Unauthorized,
     UnknownRequest,
 )
-from cluster.machine.operations import pack
-from cluster.requests import REQUESTS, Kind
-from cluster.server.admission import Credentials, Rights
-from cluster.server.connection import Connection
-from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
-from tests.cluster.entries import Driver
-from tests.waiting import until
+from tremula.requests import REQUESTS, Kind
+from tremula.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 

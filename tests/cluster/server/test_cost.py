@@ -8,18 +8,18 @@ import pytest
 import trio
 
 from cluster.cli.bulk import write_all
-from cluster.client import ClientOptions
-from cluster.errors import LimitExceeded, NoLeader, PartlyApplied, Rejected
-from cluster.requests import REQUESTS
 from cluster.server import cost
 from cluster.server.splitting import SplitRequest
-from hooks.effects import delete, submit
-from pubsub.consumer_groups import effect_unit, group_tables
-from pubsub.consumer_groups.cursor import CheckpointBudget, Verdict
-from pubsub.consumer_groups.lease import LeasedEvents
-from pubsub.rejection import Rejection
+from pubsub.group_state import effect_unit, group_tables
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.served_node import ERROR, served
+from tremula.client import ClientOptions
+from tremula.effects import delete, submit
+from tremula.errors import LimitExceeded, NoLeader, PartlyApplied, Rejected
+from tremula.groups.cursor import CheckpointBudget, Verdict
+from tremula.groups.lease import LeasedEvents
+from tremula.requests import REQUESTS
+from tremula.values.rejection import Rejection
 
 PUTS = [["put", "k", b""]] * 1_000
 JOBS = [["job.submit", "q", "n", b"", None, None, {"tags": [*"abcdefghijklmnop"]}]] * 1_000

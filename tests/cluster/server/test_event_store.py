@@ -10,8 +10,6 @@ from typing import Any
 import apsw
 import pytest
 
-from cluster.client import Client
-from cluster.errors import Malformed
 from cluster.server import ServerLimits
 from cluster.storage import indexing
 from cluster.storage.indexing import IndexView
@@ -20,6 +18,8 @@ from pubsub.index import event_index, event_query
 from pubsub.index.event_terms import RecentIndex
 from pubsub.log import Columns
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of, outcome_of
+from tremula.client import Client
+from tremula.errors import Malformed
 
 pytestmark = pytest.mark.idle_clock
 

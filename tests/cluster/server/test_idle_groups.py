@@ -10,13 +10,13 @@ import apsw
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.client.consumer import Consumer
 from cluster.machine.operations import pack
 from cluster.server import idle_groups
 from pubsub import groups
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.waiting import until
+from tremula.client import Client
+from tremula.client.consumer import Consumer
 
 pytestmark = pytest.mark.idle_clock
 both_modes = pytest.mark.parametrize("mode", ["partitioned", "competing"])

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from cluster.callback_result import await_callback
-from cluster.requests import REQUESTS
 from cluster.server import Server
 from cluster.server import dispatch as server_dispatch
 from tests.cluster.certificates import CertificateAuthority
 from tests.cluster.fake_node import FakeNode
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, served
 from tests.waiting import until
+from tremula.requests import REQUESTS
+from tremula.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 

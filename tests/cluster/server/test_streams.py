@@ -12,12 +12,12 @@ import trio.testing
 from cluster.machine.operations import pack
 from cluster.server import ServerLimits
 from cluster.server.streams import LEADERLESS_S, SubscriptionStream
-from pubsub.events import Event
 from pubsub.log import Tail
-from pubsub.topics import Pattern
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, EVENTS, NO_SESSION, OK, Port, served
 from tests.waiting import TIMEOUT_S, until
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
 
 pytestmark = pytest.mark.idle_clock
 

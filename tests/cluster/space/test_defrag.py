@@ -9,8 +9,6 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.client import Client
-from cluster.errors import TremulaError
 from cluster.node.node import Node
 from cluster.storage.disk_space import Disk
 from cluster.storage.scan import scan_stopped
@@ -18,6 +16,8 @@ from tests.cluster.cli_node import run, running_node
 from tests.real.load import open_load
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 MIB = 1 << 20
 SECRET = b"a value that was deleted;"

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from cluster.errors import DiskFull, Overloaded
 from cluster.logs import NodeLog
 from cluster.machine.operations import pack
 from cluster.raft.membership import Membership
 from cluster.storage.disk_space import REPORT_TTL_S, Disk, DiskSpace, grows
+from tremula.errors import DiskFull, Overloaded
 
 MEMBERS = Membership.decode([[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"])
 RESERVE = 1_000

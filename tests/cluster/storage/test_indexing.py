@@ -23,10 +23,10 @@ from pubsub import log
 from pubsub.index import event_index, event_query
 from pubsub.index.event_query import Filter, RecentSource, RunSource
 from pubsub.index.event_terms import RUN_EVENTS, RecentIndex
-from pubsub.limits import INDEX_LAG_EVENTS_MAX
 from pubsub.log import Columns
-from pubsub.topics import Pattern
 from tests.waiting import until
+from tremula.events.topics import Pattern
+from tremula.limits.events import INDEX_LAG_EVENTS_MAX
 
 
 class FakeLog:

@@ -18,11 +18,11 @@ from cluster.storage.datadir import RESTORING, DataDir, DataDirError
 from cluster.storage.recovery import EPOCH_MS, Plan
 from hooks.vetoes import state as veto_state
 from pubsub import groups, history
-from pubsub.consumer_groups.group_settings import protected_floors
+from pubsub.group_state.group_settings import protected_floors
 from pubsub.index.backlog import backlog
-from pubsub.limits import BACKLOG_COUNTED_MAX
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.limits.events import BACKLOG_COUNTED_MAX
+from tremula.values.rejection import Rejection
 
 NOW_MS = EPOCH_MS + 10**10
 MANIFEST = Manifest(

@@ -16,7 +16,6 @@ import msgpack
 import pytest
 import trio
 
-from cluster.errors import Overloaded
 from cluster.machine import kv, operations, state
 from cluster.machine.corruption import CorruptState
 from cluster.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX
@@ -27,6 +26,7 @@ from cluster.storage import storage
 from cluster.storage.datadir import DataDir
 from cluster.storage.storage import Storage
 from tests.cluster.entries import dump, put
+from tremula.errors import Overloaded
 
 INITIAL_MEMBERS = [["a", "uid-a", "a:1", "voter"], ["b", "uid-b", "b:1", "voter"]]
 CHUNK = 1500

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.limits import VALUE_BYTES_MAX
 from cluster.transfer.exports import ExportReader, detect
 from cluster.transfer.lines import LINE_BYTES_MAX, BadRecord, decode_chunks
 from cluster.transfer.records import read_json
+from tremula.limits.keys import VALUE_BYTES_MAX
 
 CONSUL = """[
 	{

@@ -11,14 +11,14 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.client import Entry
-from cluster.limits import TTL_MS_MAX
 from cluster.transfer import progress as state
 from cluster.transfer.batches import BATCH_BYTES_MAX, batches
 from cluster.transfer.events import read_events
 from cluster.transfer.importer import Importer
 from cluster.transfer.lines import BadRecord
 from cluster.transfer.records import Record
+from tremula.client import Entry
+from tremula.limits.keys import TTL_MS_MAX
 
 NOW_MS = 1_700_000_000_000
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from cluster.errors import Rejected
-from hooks.effects import put
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
+from tremula.effects import put
+from tremula.errors import Rejected
 
 pytestmark = pytest.mark.idle_clock
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client.blocking import open_client
-from cluster.errors import Vetoed
 from tests.cluster.cli_node import running_node
+from tremula.client.blocking import open_client
+from tremula.errors import Vetoed
 
 RULES = """
 from tremula import Veto, hook

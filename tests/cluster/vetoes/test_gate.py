@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from cluster.access import secrets
-from cluster.client import Client
-from cluster.errors import Malformed, Rejected, Vetoed
 from cluster.machine.operations import pack
-from cluster.requests import REQUESTS
 from cluster.vetoes.operations import OPERATIONS
-from hooks.effects import publish, put, submit
-from hooks.vetoes.config import parse_veto
+from hooks.configuration.vetoes import parse_veto
 from hooks.vetoes.state import listing
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, client_with
+from tremula.client import Client
+from tremula.effects import publish, put, submit
+from tremula.errors import Malformed, Rejected, Vetoed
+from tremula.requests import REQUESTS
 
 pytestmark = pytest.mark.idle_clock
 

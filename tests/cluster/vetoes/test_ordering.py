@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.errors import Vetoed
-from hooks.effects import delete, put
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.vetoes.test_gate import rule
+from tremula.effects import delete, put
+from tremula.errors import Vetoed
 
 pytestmark = pytest.mark.idle_clock
 

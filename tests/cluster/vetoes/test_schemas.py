@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from cluster.access import secrets
-from cluster.callback_result import await_callback
-from cluster.errors import Malformed, Vetoed
 from cluster.machine.operations import pack
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.server.test_admission import client_with
 from tests.cluster.vetoes.test_gate import rule
+from tremula.errors import Malformed, Vetoed
+from tremula.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 

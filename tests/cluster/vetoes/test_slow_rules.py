@@ -8,17 +8,17 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from cluster.errors import LimitExceeded, Overloaded, Vetoed
 from cluster.machine.operations import EACH, pack
 from cluster.vetoes import gate as gate_module
 from cluster.vetoes.gate import OwnRules
 from hooks.conditions import evaluator
 from hooks.conditions.evaluation import Evaluation
-from hooks.effects import put
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.server.test_admission import apply
 from tests.cluster.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
 from tests.waiting import until
+from tremula.effects import put
+from tremula.errors import LimitExceeded, Overloaded, Vetoed
 
 pytestmark = pytest.mark.idle_clock
 

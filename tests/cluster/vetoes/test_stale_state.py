@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.callback_result import await_callback
-from cluster.errors import Malformed, Vetoed
 from cluster.machine.operations import pack
 from cluster.vetoes.evaluation import Rules, Verdict
 from cluster.vetoes.gate import OwnRules
 from cluster.vetoes.proposed_changes import Item, effects_of
-from hooks.effects import delete, put
 from hooks.vetoes.state import listing
-from pubsub.rejection import Rejection
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.server.test_admission import apply
 from tests.cluster.vetoes.test_gate import rule, stored
 from tests.waiting import until
+from tremula.effects import delete, put
+from tremula.errors import Malformed, Vetoed
+from tremula.tasks.callback_result import await_callback
+from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock
 

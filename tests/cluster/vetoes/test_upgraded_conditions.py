@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 
 from cluster.config.validate import validate_path
-from cluster.errors import Malformed, Vetoed
 from hooks.conditions import condition
-from hooks.effects import put
-from hooks.registry import HookContext, hook
 from simulation.testing import Cluster, SimulatedCluster
+from tremula.effects import put
+from tremula.errors import Malformed, Vetoed
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 UNSUPPORTED = 'duration(json.ttl) < duration("1d")'
 RULE = {"name": "ttl", "keys": "orders/", "require": UNSUPPORTED}

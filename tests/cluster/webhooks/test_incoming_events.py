@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from cluster.client import Client, open_client
 from cluster.gateway.webhooks.incoming_events import Published, publish_once, remember_reply
-from hooks.effects import publish, put
 from tests.cluster.client_cluster import QUICK, client_of, cluster_of
+from tremula.client import Client, open_client
+from tremula.effects import publish, put
 
 pytestmark = pytest.mark.idle_clock
 

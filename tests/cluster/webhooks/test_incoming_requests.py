@@ -19,15 +19,15 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.client import Client
 from cluster.config.gateway import Incoming, Settings
-from cluster.errors import NoLeader
 from cluster.gateway.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from hooks.webhooks.incoming_bodies import FORM, FORM_FIELDS_MAX, JSON, form_as_json
-from pubsub.events import Event
 from simulation.node.workloads.webhook_senders import draw_secret, headers_of, line_of
 from tests.cluster.client_cluster import client_of, cluster_of
+from tremula.client import Client
+from tremula.errors import NoLeader
+from tremula.events.event import Event
 
 pytestmark = pytest.mark.idle_clock
 

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from cluster.client import requesting
-from cluster.errors import Malformed
 from cluster.node.metrics import groups as group_metrics
 from cluster.node.metrics import jobs as job_metrics
-from cluster.requests import REQUESTS
 from cluster.server import caller as server_caller
 from tests.cluster.access.tenants import SECRET, Tenants, two_tenants
+from tremula.client import requesting
+from tremula.errors import Malformed
+from tremula.requests import REQUESTS
 
 LISTS = [row for row in REQUESTS.values() if row.paged_by]
 

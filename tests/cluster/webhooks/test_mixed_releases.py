@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.errors import Malformed
 from cluster.webhooks import admin
-from hooks.registry import HookContext, hook
 from simulation.testing import Cluster, SimulatedCluster
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
+from tremula.errors import Malformed
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 WEBHOOK = {"url": "https://shop.invalid/", "pattern": "orders.new"}
 

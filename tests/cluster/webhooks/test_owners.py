@@ -12,14 +12,14 @@ from urllib.parse import quote
 import pytest
 
 from cluster.access.operator_token import FILE
-from cluster.client import ClientOptions
-from cluster.client.blocking import BlockingClient, open_client
-from cluster.errors import Forbidden, Malformed, Rejected, TremulaError
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.signing import CHALLENGE, RESPONSE, challenge_response
 from tests.cluster.cli_node import running_node
 from tests.hooks.receiver import responding, running_receiver
 from tests.waiting import until_sync
+from tremula.client import ClientOptions
+from tremula.client.blocking import BlockingClient, open_client
+from tremula.errors import Forbidden, Malformed, Rejected, TremulaError
 
 NETWORKS = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\nowner_networks = ["127.0.0.1/32"]\n'
 URL = "http://127.0.0.1:9/unused"

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from trio.lowlevel import checkpoint
 
-from cluster.errors import NoLeader, PartlyApplied, Rejected, partly_applied_if
 from cluster.webhooks import admin
-from pubsub.rejection import format_hint
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import add
+from tremula.errors import NoLeader, PartlyApplied, Rejected, partly_applied_if
+from tremula.values.rejection import format_hint
 
 
 async def pass_challenge(*_: object) -> None:

@@ -10,12 +10,12 @@ from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from cluster.client.blocking import Client, open_client
 from cluster.node.node import Node
 from tests.cluster.cli_node import running_node
 from tests.real.ports import free_port_numbers
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
+from tremula.client.blocking import Client, open_client
 
 HOST: Final = "127.0.0.1"
 TIMEOUT_S: Final = 30

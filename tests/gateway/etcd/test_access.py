@@ -13,16 +13,16 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.client import ClientOptions, open_client
-from cluster.errors import Unauthorized
 from cluster.gateway.etcd import messages as pb
 from cluster.security.certs import create_ca, issue
-from cluster.security.identity import Kind, key_id_of
-from cluster.security.tls import client_context
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
 from tests.real.processes import RealCluster, make_certificate
 from tests.waiting import until_sync
+from tremula.client import ClientOptions, open_client
+from tremula.errors import Unauthorized
+from tremula.net.identity import Kind, key_id_of
+from tremula.net.tls import client_context
 
 pytestmark = pytest.mark.slow
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.errors import DiskFull
 from cluster.gateway.etcd import messages as pb
 from tests.gateway.etcd.grpc_client import GrpcClient
 from tests.gateway.etcd.ports import LivePort
+from tremula.errors import DiskFull
 
 NO_SPACE = 8, "etcdserver: mvcc: database space exceeded"
 

@@ -11,10 +11,10 @@ import pytest
 
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch import FRAGMENT_BYTES
-from hooks import effects
 from tests.gateway.etcd.ports import LivePort
 from tests.gateway.etcd.streams import WatchCall
 from tests.waiting import until_sync
+from tremula import effects
 
 
 @pytest.fixture

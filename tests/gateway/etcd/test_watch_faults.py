@@ -12,13 +12,13 @@ import trio
 
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch_backlog import WATCH_BACKLOG_BYTES_MAX
-from cluster.limits import VALUE_BYTES_MAX
-from hooks import effects
 from tests.gateway.etcd.ports import HOST, JsonClient, add_etcd_ports, live_port
 from tests.gateway.etcd.streams import WatchCall
 from tests.peers.grpc_wire import CallFailed, GrpcConnection
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
+from tremula import effects
+from tremula.limits.keys import VALUE_BYTES_MAX
 
 KEYS = [b"k/a", b"k/b", b"k/c"]
 

@@ -20,8 +20,8 @@ from hooks.conditions.library import EvaluationError, Program
 from hooks.conditions.patterns import _matcher, regex_problem
 from hooks.conditions.schema import schema_problem
 from hooks.conditions.variables import TooCostly
+from hooks.configuration.vetoes import KEYS, parse_veto
 from hooks.limits import CONDITION_ERROR_BYTES_MAX
-from hooks.vetoes.config import KEYS, parse_veto
 from tests.hooks.conditions.test_conditions import written
 
 SEEDS = range(*map(int, os.environ.get("TREMULA_FUZZ_SEEDS", "0:2").split(":")))

@@ -10,10 +10,10 @@ import pytest
 
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.schema import Schema, schema_problem
-from hooks.delivery import Delivery
+from hooks.configuration.vetoes import parse_veto
 from hooks.limits import CONDITION_JSON_BYTES_MAX, SCHEMA_BYTES_MAX
-from hooks.vetoes.config import parse_veto
-from pubsub.events import Event
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery
 
 PRICE = {
     "type": "object",

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from hooks.capture import Rule
 from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.config import parse_hooks
-from hooks.replicated.capture import Rule
-from pubsub.limits import CAPTURE_BYTES_DEFAULT, CAPTURE_RULES_MAX
+from tremula.limits.events import CAPTURE_BYTES_DEFAULT, CAPTURE_RULES_MAX
 
 
 def test_rules_are_read() -> None:

@@ -12,11 +12,11 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import Renderer
 from hooks.configuration.keys import KEYS
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope
-from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
+from hooks.configuration.webhook_settings import Form, Template
 from hooks.limits import HookLimits
-from hooks.webhooks.settings import Form, Template
-from pubsub.topics import Pattern
 from tests.hooks.workbench import write_event
+from tremula.events.topics import Pattern
+from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
 
 SHELL = {"name": "h", "pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"name": "h", "pattern": "hooks.kv.*", "type": "in_process", "handler_id": "f"}

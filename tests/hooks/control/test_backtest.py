@@ -6,13 +6,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from hooks import effects
 from hooks.control import backtest
-from hooks.execution.attempt import DRY_RUN_TOKEN
-from hooks.registry import HookContext
-from pubsub.rejection import Rejection
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
 from tests.waiting import until
+from tremula import effects
+from tremula.handlers.context import DRY_RUN_TOKEN, HookContext
+from tremula.values.rejection import Rejection
 
 
 async def run_backtest(

@@ -10,11 +10,11 @@ from trio.testing import MockClock
 from hooks.control import explain as explanations
 from hooks.control.stage import merge
 from hooks.execution.service import HookService
-from hooks.registry import HookContext
-from pubsub.events import Event
-from pubsub.rejection import Rejection
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
 from tests.waiting import until
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.values.rejection import Rejection
 
 
 async def never(context: HookContext) -> None:

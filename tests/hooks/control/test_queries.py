@@ -8,10 +8,10 @@ from trio.testing import MockClock
 
 from hooks.control import queries as control_queries
 from hooks.control.failing import FAILURES_MIN, failing_events
-from hooks.registry import HookContext
-from pubsub.rejection import Rejection
 from tests.hooks.fleet import returns_immediately, running_fleet
 from tests.waiting import until
+from tremula.handlers.context import HookContext
+from tremula.values.rejection import Rejection
 
 
 async def test_a_trigger_runs_once_per_cluster_and_matching_handler(clock: MockClock) -> None:

@@ -9,11 +9,11 @@ from trio.testing import MockClock
 
 from hooks.control import group_state, waiting
 from hooks.control.waiters import Waiters
-from hooks.registry import HookContext
-from pubsub.consumer_groups.addressing import REPLAYED
-from pubsub.events import Event
-from pubsub.rejection import Rejection
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet, takes_10_ms
+from tremula.events.addressing import REPLAYED
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.values.rejection import Rejection
 
 
 async def fails(context: HookContext) -> None:

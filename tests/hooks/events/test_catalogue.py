@@ -3,10 +3,10 @@
 import json
 from typing import Any
 
-from hooks.events import catalogue
-from hooks.events.catalogue import CATALOGUE
-from pubsub.events import SYSTEM_TOPICS
 from tests.hooks.events.test_publisher import SYSTEM_DATA
+from tremula.events import catalogue
+from tremula.events.catalogue import CATALOGUE
+from tremula.events.event import SYSTEM_TOPICS
 
 # The released version and fields of each type. Fields are only ever appended. Doing so raises the
 # versions of the type and of the catalogue, so update all three here together.

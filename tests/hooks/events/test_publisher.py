@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
-from hooks.events.catalogue import CATALOGUE, pattern_problem
-from hooks.events.publisher import binary_cloud_event, cloud_event, payload
-from pubsub.cloudevents import timestamp
-from pubsub.events import Event
+from tremula.events.catalogue import CATALOGUE, pattern_problem
+from tremula.events.cloudevents import timestamp
+from tremula.events.event import Event
+from tremula.events.publisher import binary_cloud_event, cloud_event, payload
 
 SYSTEM_DATA: dict[str, tuple[Any, ...]] = {
     "hooks.kv.write_committed": (b"v", 3, 2, 5, None),

@@ -5,18 +5,18 @@ from typing import Any
 
 from trio.testing import MockClock
 
-from hooks.delivery import to_delivery
-from hooks.effects import put
-from hooks.events.publisher import payload
-from hooks.execution.attempt import Failed, FailureKind, Succeeded
+from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
-from hooks.registry import HookContext
-from pubsub.limits import EXECUTED_MAX
 from tests.hooks.execution.test_shaping import FAILURE, one_partition, read, take_all
 from tests.hooks.fleet import Fleet, returns_immediately, running_fleet, takes_10_ms
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tests.waiting import until
+from tremula.effects import put
+from tremula.events.publisher import payload
+from tremula.handlers.context import HookContext
+from tremula.handlers.delivery import to_delivery
+from tremula.limits.events import EXECUTED_MAX
 
 EXECUTED = "hooks.hook.executed"
 

@@ -3,14 +3,14 @@
 import pytest
 from trio.testing import MockClock
 
-from hooks import effects
+from hooks.attempts.history import History
 from hooks.control import queries as control_queries
-from hooks.effects import Effect
-from hooks.execution.history import History
 from hooks.limits import HookLimits
-from hooks.registry import HookContext
 from tests.hooks.fleet import Fleet, Node, running_fleet
 from tests.waiting import until
+from tremula import effects
+from tremula.effects import Effect
+from tremula.handlers.context import HookContext
 
 
 async def returns_refused_effect(context: HookContext) -> list[Effect]:

@@ -3,13 +3,13 @@
 import trio
 from trio.testing import MockClock
 
-from hooks import effects
-from hooks.effects import Effect
-from hooks.registry import HookContext
 from pubsub.consumer_groups import dead_letters
-from pubsub.rejection import Rejection
 from tests.hooks.fleet import assert_in_order, running_fleet
 from tests.waiting import until
+from tremula import effects
+from tremula.effects import Effect
+from tremula.handlers.context import HookContext
+from tremula.values.rejection import Rejection
 
 
 async def test_failing_event_is_retried_and_then_dead_lettered(clock: MockClock) -> None:

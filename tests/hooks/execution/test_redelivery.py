@@ -4,12 +4,12 @@ from typing import Any
 
 from trio.testing import MockClock
 
-from hooks.delivery import Delivery, to_redelivery
-from hooks.effects import put
-from hooks.registry import HookContext
-from pubsub.consumer_groups.addressing import REDRIVEN, REPLAYED
-from pubsub.events import Event
 from tests.hooks.fleet import returns_immediately, running_fleet
+from tremula.effects import put
+from tremula.events.addressing import REDRIVEN, REPLAYED
+from tremula.events.event import Event
+from tremula.handlers.context import HookContext
+from tremula.handlers.delivery import Delivery, to_redelivery
 
 
 def event(revision: int, topic: str, data: tuple[Any, ...], key: str | None = "k") -> Event:

@@ -6,7 +6,6 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from hooks.registry import HookContext
 from hooks.replicated import registrations
 from tests.hooks.fleet import (
     Fleet,
@@ -17,6 +16,7 @@ from tests.hooks.fleet import (
 )
 from tests.hooks.workbench import definition
 from tests.waiting import until
+from tremula.handlers.context import HookContext
 
 
 async def writing(fleet: Fleet, events: int, keys: int = 50, pause: float = 0.002) -> None:

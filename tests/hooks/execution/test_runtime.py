@@ -16,11 +16,13 @@ from hooks.control.queries import list_handlers
 from hooks.execution.generation import HookEnvironment, problems_by_name
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
-from hooks.registry import HookContext, Registry, hook
+from hooks.registry import Registry
 from pubsub import groups
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.process_state import is_alive
 from tests.waiting import TIMEOUT_S, until
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 SAMPLES = "tests.hooks.sample_handlers"
 LIMITS = HookLimits(

@@ -3,7 +3,6 @@
 import trio
 from trio.testing import MockClock
 
-from hooks.registry import HookContext
 from hooks.replicated import registrations
 from tests.hooks.fleet import (
     Fleet,
@@ -13,6 +12,7 @@ from tests.hooks.fleet import (
     takes_10_ms,
 )
 from tests.waiting import until
+from tremula.handlers.context import HookContext
 
 
 def members(fleet: Fleet, handler: str) -> list[str]:

@@ -3,11 +3,11 @@
 import trio
 from trio.testing import MockClock
 
-from hooks.registry import HookContext
 from pubsub import groups
-from pubsub.topics import Pattern
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.waiting import until
+from tremula.events.topics import Pattern
+from tremula.handlers.context import HookContext
 
 
 async def test_every_event_runs_once_in_the_cluster_in_order_per_key(clock: MockClock) -> None:

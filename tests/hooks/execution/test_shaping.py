@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from hooks.delivery import to_delivery
-from hooks.effects import put
-from hooks.execution.attempt import Failed, FailureKind, Succeeded
+from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import HoldReason, Item
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
+from tremula.effects import put
+from tremula.handlers.delivery import to_delivery
 
 GROUP = "hook.h"
 LIMITS = replace(TIGHT_LIMITS, unsettled_events_max=12)

@@ -4,9 +4,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from hooks.registry import HookContext
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.waiting import until
+from tremula.handlers.context import HookContext
 
 KEYS = [f"k{number}" for number in range(12)]
 

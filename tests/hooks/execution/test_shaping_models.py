@@ -6,9 +6,8 @@ from fractions import Fraction
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hooks.attempts.attempt import Succeeded
 from hooks.configuration.terms import Rate
-from hooks.delivery import to_delivery
-from hooks.execution.attempt import Succeeded
 from hooks.execution.breaker import Breaker
 from hooks.execution.partition import Item
 from hooks.execution.rates import KeyRate, RecentKeys, SharedRate
@@ -16,6 +15,7 @@ from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import definition, write_event
+from tremula.handlers.delivery import to_delivery
 
 Started = tuple[int, list[int], int]  # start time, revisions, number of coalesced events
 

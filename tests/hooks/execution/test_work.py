@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from hooks.delivery import to_delivery
-from hooks.execution.attempt import Failed, FailureKind, Succeeded
+from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import Item, State
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
 from pubsub import groups, log
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.rejection import Rejection
 from tests.hooks.workbench import TIGHT_LIMITS, definition
 from tests.pubsub.small_machine import SmallMachine
+from tremula.groups.assignment import partition_of
+from tremula.handlers.delivery import to_delivery
+from tremula.values.rejection import Rejection
 
 GROUP = "hook.h"
 PARTITIONS = 4

@@ -2,16 +2,17 @@
 
 import pytest
 
-from hooks.delivery import to_delivery
-from hooks.effects import check, put, txn
-from hooks.execution.attempt import Failed, FailureKind, Succeeded
+from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
+from hooks.handlers.inprocess import check_effects
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
-from pubsub.limits import CHECKPOINT_STEPS_MAX
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
+from tremula.effects import put, txn
+from tremula.handlers.delivery import to_delivery
+from tremula.limits.events import CHECKPOINT_STEPS_MAX
 
 GROUP = "hook.h"
 LIMITS = TIGHT_LIMITS
@@ -213,4 +214,4 @@ def test_a_huge_transaction_fails_the_attempt() -> None:
     """A transaction is one effect, but each of its items is a step."""
     limits = HookLimits()
     with pytest.raises(ValueError, match="effect_steps_max"):
-        check(txn([], [put("k", b"")] * limits.effect_steps_max), limits)
+        check_effects(txn([], [put("k", b"")] * limits.effect_steps_max), limits)

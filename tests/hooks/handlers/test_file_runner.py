@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from hooks.execution.attempt import Failed, Outcome, Succeeded
+from hooks.attempts.attempt import Failed, Outcome, Succeeded
 from hooks.handlers.file_runner import FileRunner
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort

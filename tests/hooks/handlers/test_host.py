@@ -10,14 +10,14 @@ import pytest
 import trio
 import trio.testing
 
-from hooks.effects import put
-from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
-from hooks.execution.runner import Tasks
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.runner import Tasks
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.limits import HookLimits
 from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until
+from tremula.effects import put
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 TIMED_OUT = Failed(FailureKind.TIMEOUT, "killed at its timeout: it did not return")

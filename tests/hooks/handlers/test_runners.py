@@ -8,10 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from hooks.delivery import to_delivery
-from hooks.effects import put
-from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
-from hooks.execution.runner import Runner
+from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.runner import Runner
 from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
@@ -20,6 +18,8 @@ from hooks.registry import Registry
 from tests.hooks import sample_clients, sample_handlers
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S
+from tremula.effects import put
+from tremula.handlers.delivery import to_delivery
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 KINDS = ("inline", "host")

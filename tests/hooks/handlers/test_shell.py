@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 import trio
 
+from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.configuration.sections import ShellRules
-from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
-from hooks.execution.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.handlers.shell import BASE_ENVIRONMENT, ShellRunner
 from hooks.limits import HookLimits
-from pubsub.events import Event
 from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until
+from tremula.events.event import Event
+from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
 
 LIMITS = HookLimits(shell_grace_ms=200)
 

@@ -7,15 +7,15 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.limits import HEADERS_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX
+from hooks.attempts.attempt import Attempt
 from hooks.configuration.config import parse_handler
-from hooks.delivery import Delivery, to_delivery
-from hooks.execution.attempt import Attempt
 from hooks.jobs.submission import EVENT_TYPE, delivery_of, submission
-from pubsub.events import Event
-from pubsub.jobs.tables import event_of
+from pubsub.group_state.job_tables import event_of
 from tests.cluster.entries import Driver
 from tests.hooks.workbench import CLUSTER_ID, write_event
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery, to_delivery
+from tremula.limits.keys import HEADERS_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX
 
 TABLE = {
     "name": "notify", "pattern": ">", "type": "shell", "command": "x", "execution_mode": "job",

@@ -9,10 +9,10 @@ import pytest
 from cluster.machine import operations
 from cluster.machine.operations import REGULAR
 from pubsub import groups
-from pubsub.consumer_groups.group_tables import truncate_error
-from pubsub.limits import EFFECT_HOPS_MAX, ERROR_BYTES_MAX, EXECUTED_MAX, SKIPPED_MAX
-from pubsub.rejection import Rejection
+from pubsub.group_state.group_tables import truncate_error
 from tests.cluster.entries import Driver
+from tremula.limits.events import EFFECT_HOPS_MAX, ERROR_BYTES_MAX, EXECUTED_MAX, SKIPPED_MAX
+from tremula.values.rejection import Rejection
 
 MEMBER = "a/2f"
 REFUSED = ["put", ["guarded", b"", None, 99]]

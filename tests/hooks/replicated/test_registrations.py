@@ -15,8 +15,8 @@ from hooks.replicated import registrations
 from hooks.replicated.registrations import LoadProblem, Registration
 from hooks.replicated.trigger import matching_handlers
 from pubsub import groups
-from pubsub.topics import Pattern
 from tests.cluster.entries import Driver
+from tremula.events.topics import Pattern
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 

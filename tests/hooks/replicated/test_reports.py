@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hooks.replicated import reports
 from hooks.replicated.reports import HEALTHY, UNREACHABLE
 from pubsub.apply import Apply
-from pubsub.events import (
+from tremula.events.event import (
     SYSTEM_CONFIG_RELOADED,
     SYSTEM_HEALTH_CHANGED,
     SYSTEM_NODE_STARTED,
@@ -23,8 +23,8 @@ from pubsub.events import (
     array_header,
     decode,
 )
-from pubsub.limits import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX, REPORTING_NODES_MAX
-from pubsub.rejection import Rejection
+from tremula.limits.events import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX, REPORTING_NODES_MAX
+from tremula.values.rejection import Rejection
 
 STARTED = (SYSTEM_NODE_STARTED, "a", 77, 1, ["0.1.0", "00ff"])
 

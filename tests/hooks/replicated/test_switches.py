@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from pubsub import groups
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.hooks.replicated.test_registrations import define, policy, register
+from tremula.values.rejection import Rejection
 
 
 def reasons(driver: Driver, group: str = "hook.audit") -> tuple[bool, bool]:

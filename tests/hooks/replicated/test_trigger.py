@@ -7,12 +7,18 @@ from typing import Any
 import pytest
 
 from hooks.conditions.condition import condition
-from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, payload_bytes, to_delivery
-from hooks.events import publisher
-from pubsub.events import Event
 from tests.cluster.entries import Driver
 from tests.hooks.replicated.test_registrations import define, policy, register
 from tests.hooks.workbench import CLUSTER_ID
+from tremula.events import publisher
+from tremula.events.event import Event
+from tremula.handlers.delivery import (
+    TRIGGER_HEADER,
+    TRIGGER_TOPIC,
+    Delivery,
+    payload_bytes,
+    to_delivery,
+)
 
 PAYLOADS = [
     (b'{"total": 5}', "application/json"),

@@ -9,8 +9,8 @@ import pytest
 
 from hooks.configuration.config import assemble, parse_hooks
 from hooks.configuration.discovery import read_directory
+from hooks.configuration.schedules import SCHEDULES
 from hooks.limits import DEFAULT_LIMITS
-from hooks.schedules.config import SCHEDULES
 
 GOOD: dict[str, Any] = {"name": "nightly", "when": "30 2 * * *", "publish": "reports.due"}
 

@@ -12,9 +12,9 @@ import pytest
 import tomli
 
 from hooks.configuration.config import parse_hooks
+from hooks.crontabs.crontab import Crontab, program_of, read_crontab
+from hooks.crontabs.crontab_handlers import handlers_text, is_handler_of, script
 from hooks.handlers.shell import BASE_ENVIRONMENT
-from hooks.schedules.crontab import Crontab, program_of, read_crontab
-from hooks.schedules.crontab_handlers import handlers_text, is_handler_of, script
 
 DEBIAN = """\
 # /etc/crontab: system-wide crontab

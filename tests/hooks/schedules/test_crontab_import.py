@@ -9,10 +9,10 @@ import tomli
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from hooks import effects
-from hooks.schedules.crontab import Entry, read_crontab
-from hooks.schedules.crontab_handlers import handlers_text, script
-from hooks.schedules.crontab_import import Plan, plan_import, submission
+from hooks.crontabs.crontab import Entry, read_crontab
+from hooks.crontabs.crontab_handlers import handlers_text, script
+from hooks.crontabs.crontab_import import Plan, plan_import, submission
+from tremula import effects
 
 PURGE = "0 3 * * * cd /srv/shop && php artisan purge"
 MAIL = "*/5 * * * * cd /srv/shop && php artisan mail"

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from hooks.schedules import file_state
 from hooks.schedules import state as schedule_state
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 NODES = ("a", "b", "c")
 OLD, NEW = "old", "new"

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from hooks.effects import submit
-from hooks.jobs.options import JobOptions
 from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import firings, moves
 from hooks.schedules.timing import local_time_ms, parse
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.effects import submit
+from tremula.jobs.options import JobOptions
+from tremula.values.rejection import Rejection
 
 SECOND = 1_000
 PUBLISH = ["publish", ["ticks", None, b"x"]]

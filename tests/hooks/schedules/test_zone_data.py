@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import tzdata
 
-from hooks.schedules import zone_data
+from hooks import zone_data
 
 
 @pytest.fixture

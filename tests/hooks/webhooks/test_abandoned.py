@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hooks.webhooks import abandoned
+from hooks.replicated import abandoned
 from pubsub import groups
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_sleeping import GROUP, publish

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hooks.webhooks.address_guard import is_allowlisted, networks, refusal
+from hooks.outgoing.address_guard import is_allowlisted, networks, refusal
 
 INTERNAL = (
     "127.0.0.1", "127.9.9.9", "10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1",

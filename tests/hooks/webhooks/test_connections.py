@@ -13,10 +13,10 @@ from functools import partial
 import pytest
 import trio
 
-from hooks.execution.attempt import Succeeded
-from hooks.webhooks import http_client
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import NotSent, Sender
+from hooks.attempts.attempt import Succeeded
+from hooks.outgoing import http_client
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import NotSent, Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver
 from tests.hooks.webhooks.test_sending import running, sent, webhook
 from tests.waiting import until

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Forbidden, NotSent, Sender
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import Forbidden, NotSent, Sender
 from tests.hooks.receiver import running_receiver
 
 ALLOWED = networks(["127.0.0.1/32"])

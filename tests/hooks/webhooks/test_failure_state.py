@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from hooks.execution.attempt import Failed, FailureKind, Succeeded
+from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.replicated import registrations
 from hooks.webhooks.failure_reports import REPORTS_PER_PERIOD, FailureReporter
 from hooks.webhooks.failure_state import is_failing

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from hooks.delivery import Delivery, to_delivery
+from hooks.configuration.webhook_settings import Template
 from hooks.webhooks import formats, templating
 from hooks.webhooks.secret_files import BUILT_IN_TEMPLATES
-from hooks.webhooks.settings import Template
-from pubsub import cloudevents
-from pubsub.events import Event
 from tests.hooks.workbench import CLUSTER_ID, definition, write_event
+from tremula.events import cloudevents
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery, to_delivery
 
 HOSTILE = '<!channel> "}] {token} <at>all</at> *b* \n\u2028'
 

@@ -7,7 +7,7 @@ import pytest
 from hooks.webhooks import signing
 from hooks.webhooks.incoming_bodies import form_as_json
 from hooks.webhooks.incoming_providers import PROVIDERS, topic_of
-from pubsub.topics import validate_topic
+from tremula.events.topics import validate_topic
 
 ODD = (
     b"", b"\xff\x00", b"[" * 100_000, b'{"id":' * 50_000, b"[]", b"7", b'{"id": "\\ud800"}',

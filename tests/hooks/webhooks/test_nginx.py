@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from hooks.execution.attempt import Failed, Succeeded
+from hooks.attempts.attempt import Failed, Succeeded
 from tests.hooks.webhooks.test_sending import running, sent, webhook
 from tests.waiting import until
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.client.token_source import read_token
 from hooks.webhooks import secret_files
+from tremula.client.token_source import read_token
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])

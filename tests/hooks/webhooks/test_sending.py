@@ -18,21 +18,21 @@ import pytest
 import tomli
 import trio
 
+from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.configuration.config import parse_handler, parse_hooks
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import WebhookRules
-from hooks.delivery import to_delivery
-from hooks.execution.attempt import Failed, FailureKind, Outcome, Succeeded
+from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
 from hooks.execution.work import HandlerWork
 from hooks.handlers.host import Host
 from hooks.handlers.requirements import missing_requirement
 from hooks.limits import HookLimits
 from hooks.webhooks import signing
 from hooks.webhooks.loader import webhook_factory
-from hooks.webhooks.settings import SCHEDULE_MS, is_final
 from pubsub.groups import Assignment
 from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.workbench import ListLog, attempt, write_event
+from tremula.handlers.delivery import to_delivery
 
 SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
 EXAMPLES = Path(__file__).parents[3] / "configs" / "webhooks"

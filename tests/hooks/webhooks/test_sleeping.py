@@ -13,11 +13,12 @@ from hooks.configuration.definition import HandlerType
 from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, retention
-from pubsub.consumer_groups import group_settings, sleeping
-from pubsub.limits import RETENTION_SLICE_GROUPS_MAX
-from pubsub.rejection import Rejection
+from pubsub.consumer_groups import sleeping
+from pubsub.group_state import group_settings
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import add, arguments
+from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX
+from tremula.values.rejection import Rejection
 
 GROUP = "hook.ep_shop"
 

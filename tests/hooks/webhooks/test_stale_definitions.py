@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import trio
 
+from hooks import authors
+from hooks.attempts.attempt import Attempt, Outcome, Succeeded
+from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerType
-from hooks.execution.attempt import Attempt, Outcome, Succeeded
-from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
-from hooks.replicated import authors
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from tests.cluster.entries import Driver

@@ -14,14 +14,13 @@ from hooks.limits import (
     DELIVERIES_KEPT_MAX,
     WEBHOOK_SECRETS_BYTES_MAX,
 )
-from hooks.replicated import registrations
-from hooks.webhooks import attempt_log
+from hooks.replicated import attempt_log, registrations
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import UNVERIFIED
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import groups
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 CONTENTS = {"secret_file": [[SECRET, None]]}

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from cluster.security.certs import create_ca, issue
-from cluster.security.identity import Kind
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import NotSent, Sender
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import NotSent, Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver
+from tremula.net.identity import Kind
 
 
 def serving(folder: Path, host: str) -> ssl.SSLContext:

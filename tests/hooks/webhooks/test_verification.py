@@ -7,9 +7,9 @@ from http.server import BaseHTTPRequestHandler
 
 import pytest
 
+from hooks.outgoing.address_guard import networks
+from hooks.outgoing.http_client import Sender
 from hooks.webhooks import verification
-from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Sender
 from hooks.webhooks.signing import CHALLENGE, RESPONSE, challenge_response
 from hooks.webhooks.verification import verification_problem
 from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import trio
 
-from cluster.client import Client
 from tests.peers.compare import server_cpu_seconds
 from tests.peers.leases.connection import Lock, System
 from tests.real.processes import RealCluster
+from tremula.client import Client
 
 
 @asynccontextmanager

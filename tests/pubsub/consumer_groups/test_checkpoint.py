@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, limits
-from pubsub.rejection import Rejection
+from pubsub import groups
 from tests.pubsub.small_machine import SmallMachine
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 TTL = 10_000
 

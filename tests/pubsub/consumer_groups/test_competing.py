@@ -4,11 +4,13 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, limits, retention
-from pubsub.consumer_groups import competing, dead_letters, failures
-from pubsub.events import GROUP_EVENT_REPLAYED
-from pubsub.rejection import Rejection
+from pubsub import groups, retention
+from pubsub.consumer_groups import competing, dead_letters
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import GROUP_EVENT_REPLAYED
+from tremula.groups import failures
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 TTL = 100_000
 LEASE = 30_000
@@ -299,7 +301,7 @@ def test_an_ack_applies_effects_atomically() -> None:
 
 def test_a_full_list_of_dead_letters_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the dead-letter list is full, a dead event keeps its error and holds back the floor."""
-    monkeypatch.setattr("pubsub.consumer_groups.competing_tables.DEAD_LETTERS_MAX", 1)
+    monkeypatch.setattr("pubsub.group_state.competing_tables.DEAD_LETTERS_MAX", 1)
     machine = make("k", "l")
     fetch(machine)
     settle(machine, (1, 1, "dead", "one"), (2, 1, "dead", "two"))

@@ -15,10 +15,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from pubsub import groups
-from pubsub.consumer_groups import competing, competing_tables
-from pubsub.consumer_groups.event_summaries import SummaryCache
-from pubsub.rejection import Rejection
+from pubsub.consumer_groups import competing
+from pubsub.event_summaries import SummaryCache
+from pubsub.group_state import competing_tables
 from tests.pubsub.small_machine import SmallMachine
+from tremula.values.rejection import Rejection
 
 TTL = 3_000
 LEASE = 600

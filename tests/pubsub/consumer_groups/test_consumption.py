@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, limits, log
-from pubsub.consumer_groups.assignment import partition_of
-from pubsub.consumer_groups.consumption import Consumption, PumpOutput
-from pubsub.events import Event
+from pubsub import groups, log
+from pubsub.consumption import Consumption, PumpOutput
 from pubsub.log import Compacted
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import Event
+from tremula.groups.assignment import partition_of
+from tremula.limits import events as limits
 
 TTL = 10_000
 

@@ -15,12 +15,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from pubsub import groups, log
 from pubsub.consumer_groups import split_batches
-from pubsub.consumer_groups.assignment import ASSIGNED, RELEASING
-from pubsub.consumer_groups.consumption import Consumption
-from pubsub.consumer_groups.cursor import CheckpointBudget, Cursor
-from pubsub.rejection import Rejection
+from pubsub.consumption import Consumption
 from tests.pubsub.consumer_groups.test_consumption import Source, items_of
 from tests.pubsub.small_machine import SmallMachine
+from tremula.groups.assignment import ASSIGNED, RELEASING
+from tremula.groups.cursor import CheckpointBudget, Cursor
+from tremula.values.rejection import Rejection
 
 MEMBERS = st.sampled_from(["a", "b", "c"])
 TTL = 10_000

@@ -14,8 +14,8 @@ from hypothesis.stateful import (
     rule,
 )
 
-from pubsub.consumer_groups.cursor import CheckpointBudget, Cursor, Verdict
-from pubsub.limits import CHECKPOINT_STEPS_MAX, COMPLETIONS_MAX
+from tremula.groups.cursor import CheckpointBudget, Cursor, Verdict
+from tremula.limits.events import CHECKPOINT_STEPS_MAX, COMPLETIONS_MAX
 
 LARGE_BUDGET = 1 << 20
 

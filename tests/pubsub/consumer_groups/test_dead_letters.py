@@ -4,19 +4,16 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, limits, log, retention
+from pubsub import groups, log, retention
 from pubsub.apply import Apply
-from pubsub.consumer_groups import (
-    addressing,
-    checkpoint,
-    dead_letter_copies,
-    dead_letters,
-    membership,
-)
-from pubsub.events import Event
-from pubsub.rejection import Rejection
-from pubsub.topics import Pattern
+from pubsub.consumer_groups import checkpoint, dead_letters, membership
+from pubsub.group_state import dead_letter_copies
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events import addressing
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub import limits, log
-from pubsub.consumer_groups import event_summaries
-from pubsub.consumer_groups.addressing import recipient
-from pubsub.consumer_groups.event_summaries import SummaryCache, summarize
-from pubsub.events import SYSTEM_TOPICS, array_header, decode
+from pubsub import event_summaries, log
+from pubsub.event_summaries import SummaryCache, summarize
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.addressing import recipient
+from tremula.events.event import SYSTEM_TOPICS, array_header, decode
+from tremula.limits import events as limits
 
 values = st.recursive(st.none() | st.integers(0, 9) | st.binary(max_size=5), st.lists, max_leaves=5)
 topics = st.sampled_from(["orders.created", "a", *SYSTEM_TOPICS, 99])

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, limits
+from pubsub import groups
 from pubsub.groups import Assignment
-from pubsub.rejection import Rejection
 from tests.pubsub.small_machine import SmallMachine
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 TTL = 10_000
 

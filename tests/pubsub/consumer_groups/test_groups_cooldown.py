@@ -5,9 +5,9 @@ from typing import Any
 from hypothesis import given
 
 from pubsub import groups
-from pubsub.consumer_groups.assignment import assign
 from tests.pubsub.consumer_groups.test_assignment import groups as assignments
 from tests.pubsub.small_machine import SmallMachine
+from tremula.groups.assignment import assign
 
 TTL = 3_600_000
 COOLDOWN = 1_000

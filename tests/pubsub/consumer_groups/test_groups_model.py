@@ -13,8 +13,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from pubsub import groups
 from pubsub.groups import Assignment
-from pubsub.rejection import Rejection
 from tests.pubsub.small_machine import SmallMachine
+from tremula.values.rejection import Rejection
 
 PARTITIONS = 4
 TTL = 1_000

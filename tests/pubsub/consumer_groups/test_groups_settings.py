@@ -4,12 +4,13 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, limits
+from pubsub import groups
 from pubsub.consumer_groups import competing
-from pubsub.consumer_groups.assignment import partition_of
 from pubsub.groups import Assignment
-from pubsub.rejection import Rejection
 from tests.pubsub.small_machine import SmallMachine
+from tremula.groups.assignment import partition_of
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 TTL = 10_000
 COMPETING = {"mode": "competing"}

@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub import groups
-from pubsub.consumer_groups.assignment import Partition, assign
 from pubsub.groups import Assignment
-from pubsub.rejection import Rejection
 from tests.pubsub.small_machine import SmallMachine
+from tremula.groups.assignment import Partition, assign
+from tremula.values.rejection import Rejection
 
 TTL = 10_000
 MEMBERS = ("a", "b", "c")

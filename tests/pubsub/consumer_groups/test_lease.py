@@ -4,8 +4,8 @@ from math import inf
 
 import pytest
 
-from pubsub.consumer_groups.cursor import Verdict
-from pubsub.consumer_groups.lease import (
+from tremula.groups.cursor import Verdict
+from tremula.groups.lease import (
     LINGER_S,
     QUICK_S,
     SETTLE_BYTES_MAX,

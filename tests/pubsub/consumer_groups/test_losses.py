@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from pubsub import groups, retention
-from pubsub.consumer_groups.assignment import partition_of
 from tests.pubsub.small_machine import SmallMachine
+from tremula.groups.assignment import partition_of
 
 
 def machine_with_groups() -> SmallMachine:

@@ -6,9 +6,15 @@ from random import Random
 import pytest
 
 from pubsub import log
-from pubsub.consumer_groups.packed_events import PackedEvents, pack
-from pubsub.events import GROUP_EVENT_REDRIVEN, GROUP_EVENT_REPLAYED, KV_DELETE_COMMITTED, Event
+from pubsub.consumer_groups.packing import pack
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import (
+    GROUP_EVENT_REDRIVEN,
+    GROUP_EVENT_REPLAYED,
+    KV_DELETE_COMMITTED,
+    Event,
+)
+from tremula.events.packed_events import PackedEvents
 
 
 def with_batches(*sizes: int) -> SmallMachine:

@@ -6,11 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub import groups, limits, log, retention
+from pubsub import groups, log, retention
 from pubsub.apply import Apply
-from pubsub.consumer_groups import addressing, replays
-from pubsub.rejection import Rejection
+from pubsub.consumer_groups import replays
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events import addressing
+from tremula.limits import events as limits
+from tremula.values.rejection import Rejection
 
 ALL = limits.REPLAY_STEP_EVENTS_MAX
 

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from pubsub import groups, log
-from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.split_batches import SplitBatches
-from pubsub.events import GROUP_EVENT_REPLAYED, KV_DELETE_COMMITTED, Event
+from pubsub.consumption import Consumption
 from tests.pubsub.consumer_groups.test_consumption import TTL, Source, items_of
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import GROUP_EVENT_REPLAYED, KV_DELETE_COMMITTED, Event
 
 
 def with_backlog(random: Random) -> SmallMachine:

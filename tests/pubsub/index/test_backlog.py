@@ -8,13 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pubsub import log
-from pubsub.events import GROUP_EVENT_REPLAYED
 from pubsub.index import event_index, event_query
 from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog
 from pubsub.index.event_query import Source
 from pubsub.index.event_terms import RecentIndex
-from pubsub.topics import Pattern
 from tests.pubsub.small_machine import SmallMachine
+from tremula.events.event import GROUP_EVENT_REPLAYED
+from tremula.events.topics import Pattern
 
 TOPICS = ["orders.made", "orders.paid", "logs.web"]
 

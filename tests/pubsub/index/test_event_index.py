@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pubsub import history, log
-from pubsub.events import Event
 from pubsub.index import event_index, event_merge, event_query, event_terms
 from pubsub.index.event_merge import Merger
 from pubsub.index.event_query import Filter, Source
 from pubsub.index.event_terms import RecentIndex
-from pubsub.topics import Pattern
+from tremula.events.event import Event
+from tremula.events.topics import Pattern
 
 HIGHEST = 1 << 62
 TOPICS = ("a", "a.b", "a.c", "b.c.d", "hooks.kv.write_committed")

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub.events import Event
 from pubsub.index.trace import Branch, lines, tree
+from tremula.events.event import Event
 
 
 def event(revision: int, causation_id: int | str | None = None) -> Event:

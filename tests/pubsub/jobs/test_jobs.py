@@ -8,9 +8,10 @@ import pytest
 
 from cluster.machine import operations
 from pubsub import groups
-from pubsub.jobs import listing, tables
-from pubsub.rejection import Rejection
+from pubsub.group_state import job_tables as tables
+from pubsub.jobs import listing
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 GROUP = "job.mail"
 WORKER = "w1"

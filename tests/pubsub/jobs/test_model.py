@@ -10,8 +10,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from pubsub.jobs.states import DEAD, HELD, NAMES, READY, RUNNING, SCHEDULED, TRANSITIONS
 from tests.cluster.entries import Driver
+from tremula.jobs.states import DEAD, HELD, NAMES, READY, RUNNING, SCHEDULED, TRANSITIONS
 
 QUEUES = ("q", "p")
 WORKERS = ("w1", "w2")

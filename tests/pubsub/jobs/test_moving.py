@@ -8,8 +8,8 @@ import pytest
 
 from pubsub import groups
 from pubsub.jobs import listing
-from pubsub.rejection import Rejection
 from tests.pubsub.jobs.test_jobs import WORKER, Queue
+from tremula.values.rejection import Rejection
 
 OTHER = "job.urgent"
 

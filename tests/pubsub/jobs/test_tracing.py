@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
+from tremula.values.rejection import Rejection
 
 ATTEMPT = f"00-{'1' * 32}-{'2' * 16}-01"
 PUT = [["put", ["k", b"v"]]]

@@ -5,8 +5,8 @@ from hashlib import sha256
 import pytest
 
 from cluster.machine import operations
-from pubsub.jobs.unique_keys import derive_key
 from tests.cluster.entries import Driver
+from tremula.jobs.unique_keys import derive_key
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from typing import Final
 import trio
 
 from hooks.limits import HOOKS_MAX
-from pubsub.limits import GROUPS_MAX
 from tests.cleanup import scratch_folder
 from tests.real.bench_endpoints.scenarios import (
     FAILOVER,
@@ -24,6 +23,7 @@ from tests.real.bench_endpoints.scenarios import (
     Row,
 )
 from tests.real.bench_endpoints.site import Population, open_site
+from tremula.limits.events import GROUPS_MAX
 
 NONE: Final = Population()
 ADDED_S_MAX: Final = 2

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 
 import trio
 
-from cluster.client import Client
 from tests.peers.queues.servers import tree_cpu_seconds
 from tests.real.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula.client import Client
 
 TIMEOUT_S: Final = 300
 MEMBERS_PER_CONNECTION: Final = 50

@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
-from cluster.client import Client
 from tests.real.proof.packages import History, digest
 from tests.waiting import until
+from tremula.client import Client
 
 PREFIX: Final = "churn/"
 KEYS: Final = 20

@@ -15,10 +15,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from cluster.cli.session import unwrap_error
-from cluster.errors import TremulaError
 from tests.real.proof.bars import Bars, open_bars
 from tests.real.proof.packages import PackageIndexNotFound
 from tests.real.proof.run import Outcome
+from tremula.errors import TremulaError
 
 Proof = Callable[[Path, Bars], Awaitable[Outcome]]
 

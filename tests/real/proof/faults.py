@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import trio
 
-from cluster.client import Client
-from cluster.errors import TremulaError
 from tests.cleanup import kill_at_exit
 from tests.real.processes import RealCluster
 from tests.waiting import POLL_S_MAX, until
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 FIRST_KILL: Final = 0.25
 SECOND_KILL: Final = 0.6

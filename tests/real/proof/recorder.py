@@ -9,7 +9,8 @@ import time
 from functools import lru_cache
 from pathlib import Path
 
-from hooks.registry import HookContext, hook
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import hook
 
 NAME = "recorder"
 

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import trio
 
-from cluster.client import Client
 from hooks.limits import DEFAULT_LIMITS
 from tests.real.processes import RealCluster
 from tests.real.proof import recorder
@@ -28,6 +27,7 @@ from tests.real.proof.verify import (
     read_runs,
 )
 from tests.waiting import until
+from tremula.client import Client
 
 SHELL: Final = "deletes"
 SETTINGS: Final = f"""\

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from pubsub.events import Event
 from tests.real.proof.packages import History, digest
+from tremula.events.event import Event
 
 WRITE: Final = "hooks.kv.write_committed"
 DELETE: Final = "hooks.kv.delete_committed"

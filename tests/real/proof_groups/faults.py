@@ -9,12 +9,12 @@ from typing import Final
 
 import trio
 
-from cluster.client import Client
-from cluster.errors import TremulaError
 from tests.real.processes import RealCluster
 from tests.real.proof.faults import Progress
 from tests.real.proof_groups.programs import Program
 from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import TremulaError
 
 EXPIRY_TIMEOUT_S: Final = 60.0  # for a 10 s session to expire on a busy machine
 REQUEST_TIMEOUT_MS: Final = 1_000

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import trio
 
-from cluster.client import Client
 from tests.real.proof_groups.lines import TOPIC
 from tests.real.proof_groups.reach import client_from_settings
+from tremula.client import Client
 
 TIMEOUT_MS: Final = 120_000  # far longer than an election or a restart
 

@@ -7,8 +7,8 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
-from cluster.client import Client, open_client
-from cluster.security.tls import client_context
+from tremula.client import Client, open_client
+from tremula.net.tls import client_context
 
 
 def client_from_settings(settings: dict[str, Any]) -> AbstractAsyncContextManager[Client]:

@@ -14,10 +14,6 @@ from typing import Any, Final
 import trio
 
 from cluster.cli.groups import summary
-from cluster.client import Client
-from cluster.client.consumer import MEMBER_TTL_MS
-from cluster.client.partitioned import UNCONFIRMED_MAX
-from cluster.errors import TremulaError
 from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.faults import Progress
@@ -39,6 +35,10 @@ from tests.real.proof_groups.verify import (
     check_repeats,
 )
 from tests.waiting import until
+from tremula.client import Client
+from tremula.client.consumer import MEMBER_TTL_MS
+from tremula.client.partitioned import UNCONFIRMED_MAX
+from tremula.errors import TremulaError
 
 PARTITIONED: Final = "partitioned"
 COMPETING: Final = "competing"

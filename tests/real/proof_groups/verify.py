@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from pubsub.events import Event
 from tests.real.proof.verify import Check
 from tests.real.proof_groups.consumer import HandledEvent
 from tests.real.proof_groups.lines import TOPIC, Chain
+from tremula.events.event import Event
 
 EXAMPLES_MAX: Final = 3  # examples in the message of a failed check
 ABSENT: Final = 0  # no key number, or no pid

@@ -22,12 +22,12 @@ from typing import Final
 
 import trio
 
-from cluster.errors import unwrap_single
 from tests.cleanup import scratch_folder
 from tests.real.proof_soak import resources
 from tests.real.proof_soak.features import FEATURES
 from tests.real.proof_soak.resources import Sample
 from tests.real.proof_soak.site import Site, open_site
+from tremula.errors import unwrap_single
 
 GROWTH_MINUTES_MIN: Final = 30
 SAMPLE_INTERVAL_S: Final = 10

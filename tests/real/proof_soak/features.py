@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from cluster.client import Client
-from cluster.errors import Vetoed
-from hooks.effects import compare, get, publish, put
 from tests.real.collector import decode_spans
 from tests.real.proof_soak.site import SECRET, Site, unique
+from tremula.client import Client
+from tremula.effects import compare, get, publish, put
+from tremula.errors import Vetoed
 
 Use = Callable[[Site, Client, int], Awaitable[None]]
 """Gets the site, the client of one of the nodes in turn, and the number of this use."""

@@ -14,11 +14,11 @@ from typing import Final
 import httpx
 import trio
 
-from cluster.client import Client
 from tests.hooks.receiver import Receiver, responding, running_receiver
 from tests.real.collector import exporter_environment
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import NAMES, RealCluster
+from tremula.client import Client
 
 SECRET: Final = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 KEPT_MS: Final = 60_000

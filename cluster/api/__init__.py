@@ -1,0 +1,1 @@
+"""Validation, JSON Schemas and the reference, derived from the request table."""

@@ -1,0 +1,1 @@
+from tremula.client.asyncio import *  # noqa: F403

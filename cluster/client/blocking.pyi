@@ -1,0 +1,1 @@
+from tremula.client.blocking import *  # noqa: F403

@@ -1,0 +1,1 @@
+from tremula.client.effects import *  # noqa: F403

@@ -1,0 +1,172 @@
+"""The recent attempts and the counters of each handler on one node.
+
+The history is a debugging aid, so it is kept in memory. It outlives the node's hook services and
+therefore survives a reload. The replicated state of an event is in its consumer group. Rejected
+effects and coalesced events are recorded here once their checkpoint is confirmed. This module does
+no I/O.
+"""
+
+from collections import deque
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from hooks.attempts.attempt import Attempt, Failed, Outcome, Postponed
+from hooks.attempts.metrics import HandlerMetrics
+from hooks.limits import HookLimits
+from tremula.events.event import ERASED_TEXT
+from tremula.values.encoding import keep_tail
+
+IDLE_HANDLERS_MAX: Final = 200
+RECENT_S: Final = 60
+DONE: Final = "done"
+CANCELLED: Final = "cancelled"  # stopped because its partition or the session was lost
+POSTPONED: Final = "not_yet"  # the job was postponed
+EFFECTS_REFUSED: Final = "effects_refused"  # it succeeded, but its effects were rejected
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PastAttempt:
+    """A finished attempt."""
+
+    revisions: tuple[int, ...]  # its events in order; several for a batch
+    attempt: int  # starts at 1
+    started_ms: int  # wall-clock time
+    duration_ms: int
+    outcome: str  # DONE, CANCELLED, NOT_YET, EFFECTS_REFUSED, or a FailureKind
+    error: str | None
+    output: str  # the tail of a command's output
+
+    @property
+    def revision(self) -> int:
+        """The revision that identifies the attempt. For a batch, this is the newest event's."""
+        return self.revisions[-1]
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the form used in API responses."""
+        own = {name: getattr(self, name) for name in self.__slots__}
+        return {"revision": self.revision, "events": len(self.revisions), **own}
+
+
+class History:
+    """Keeps the most recent attempts and the counters of each handler."""
+
+    def __init__(self, limits: HookLimits) -> None:
+        self._limits = limits
+        self._past: dict[str, deque[PastAttempt]] = {}
+        self._coalesced: dict[str, dict[int, int]] = {}  # handler -> revision -> newer revision
+        self._metrics: dict[str, HandlerMetrics] = {}
+        self._idle: dict[str, None] = {}  # handlers without a lane, the most recent last
+        self.failed_attempts = 0  # of all handlers together, without jobs
+        self._failures: deque[list[int]] = deque(maxlen=RECENT_S + 1)  # [second, count] of those
+        self.erased_to = 0  # events up to this revision may have been erased since they were read
+
+    def metrics_of(self, handler: str) -> HandlerMetrics:
+        """Return a handler's counters since the node started."""
+        return self._metrics.setdefault(handler, HandlerMetrics())
+
+    def peek_metrics(self, handler: str) -> HandlerMetrics:
+        """Like `metrics_of`, but store nothing for a handler that has never had a lane."""
+        return self._metrics.get(handler) or HandlerMetrics()
+
+    def counted(self) -> list[str]:
+        """Return the handlers that have counters."""
+        return list(self._metrics)
+
+    def record(
+        self, attempt: Attempt, outcome: Outcome | None, started_ms: int, duration_ms: int
+    ) -> None:
+        """Record an attempt. An `outcome` of None means that it was stopped, not that it failed."""
+        limits = self._limits
+        failed = outcome if isinstance(outcome, Failed) else None
+        kind = CANCELLED if outcome is None else DONE if failed is None else failed.kind.value
+        if isinstance(outcome, Postponed):
+            kind = POSTPONED
+        if failed is not None and attempt.handler.queue is None:
+            self._count_failure(started_ms + duration_ms)
+        past = self._past.get(attempt.handler.name)
+        if past is None:
+            past = self._past[attempt.handler.name] = deque(maxlen=limits.history_attempts_max)
+        past.append(
+            PastAttempt(
+                revisions=tuple(delivery.revision for delivery in attempt.deliveries),
+                attempt=attempt.number,
+                started_ms=started_ms,
+                duration_ms=duration_ms,
+                outcome=kind,
+                error=None if failed is None else keep_tail(failed.error, limits.error_bytes_max),
+                output="" if outcome is None else keep_tail(outcome.output, limits.error_bytes_max),
+            )
+        )
+
+    def recent_failures(self, wall_ms: int) -> int:
+        """Return how many of `failed_attempts` ended in the last RECENT_S seconds."""
+        now_s = wall_ms // 1000
+        return sum(count for second, count in self._failures if abs(now_s - second) <= RECENT_S)
+
+    def _count_failure(self, wall_ms: int) -> None:
+        self.failed_attempts += 1
+        # Attempts end in order, but their times are rounded separately.
+        if not self._failures or wall_ms // 1000 - self._failures[-1][0] not in (0, -1):
+            self._failures.append([wall_ms // 1000, 0])
+        self._failures[-1][1] += 1
+
+    def record_refused(self, handler: str, revision: int, reason: str) -> None:
+        """Record that the cluster rejected the effects of the latest attempt for an event."""
+        past = self._past.get(handler, deque())
+        for index in range(len(past) - 1, -1, -1):
+            if revision in past[index].revisions:
+                if past[index].outcome == DONE:
+                    error = keep_tail(reason, self._limits.error_bytes_max)
+                    past[index] = replace(past[index], outcome=EFFECTS_REFUSED, error=error)
+                    self._count_failure(past[index].started_ms + past[index].duration_ms)
+                return
+
+    def record_coalesced(self, handler: str, revision: int, newer: int) -> None:
+        """Record that an event was checkpointed without running, because `newer` replaced it."""
+        known = self._coalesced.setdefault(handler, {})
+        known[revision] = newer
+        if len(known) > self._limits.history_coalesced_max:
+            del known[next(iter(known))]
+
+    def replaced_by(self, handler: str, revision: int) -> int | None:
+        """Return the revision that replaced a coalesced event, or None if none is recorded.
+
+        That event may itself have been replaced by one that is still in flight.
+        """
+        known = self._coalesced.get(handler, {})
+        newer = known.get(revision)
+        while newer in known:
+            newer = known[newer]
+        return newer
+
+    def of(self, handler: str) -> list[PastAttempt]:
+        """Return a handler's recorded attempts, newest first."""
+        return list(reversed(self._past.get(handler, ())))
+
+    def note_erasure(self, revision: int) -> None:
+        """Drop all errors and output, which may quote a value that was erased up to `revision`."""
+        self.erased_to = revision
+        for past in self._past.values():
+            for index, each in enumerate(list(past)):
+                if each.output or each.error not in (None, ERASED_TEXT):
+                    past[index] = replace(each, error=each.error and ERASED_TEXT, output="")
+
+    def note_idle(self, handler: str) -> None:
+        """Note that a handler has no lane now. Only the most recent such ones keep attempts."""
+        self._idle.pop(handler, None)
+        self._idle[handler] = None
+        if len(self._idle) > IDLE_HANDLERS_MAX:
+            del self._idle[oldest := next(iter(self._idle))]
+            self._past.pop(oldest, None)
+            self._coalesced.pop(oldest, None)
+
+    def forget(self, handler: str) -> None:
+        """Drop the history of a handler that was deleted."""
+        for table in (self._past, self._coalesced, self._metrics):
+            table.pop(handler, None)
+
+    def forget_all_but(self, handlers: set[str]) -> None:
+        """Drop the history of handlers that this node no longer has."""
+        for table in (self._past, self._coalesced, self._metrics):
+            for name in [name for name in table if name not in handlers]:
+                del table[name]

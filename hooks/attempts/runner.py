@@ -1,0 +1,67 @@
+"""The interface that runs attempts for one handler type, and the tasks that they run in."""
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+import trio
+
+from hooks.attempts.attempt import Attempt, Outcome
+from hooks.configuration.definition import HandlerDefinition
+from tremula.handlers.delivery import Delivery
+
+OnEnd = Callable[[Outcome | None], None]
+"""Called once with an attempt's outcome, or with None if the attempt was stopped."""
+Stop = Callable[[], None]
+"""Stops an attempt, as far as its handler type allows. Does nothing after the attempt has ended."""
+_Execute = Callable[[Attempt], Awaitable[Outcome]]
+
+
+class Tasks:
+    """Starts attempts in the order of the calls to `start`, which the caller makes by priority.
+
+    Trio schedules new tasks in arbitrary order, so each task takes the oldest waiting attempt.
+    """
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._waiting: deque[tuple[_Execute, Attempt, trio.CancelScope, OnEnd]] = deque()
+
+    def start(self, execute: _Execute, attempt: Attempt, on_end: OnEnd) -> Stop:
+        """Run an attempt in its own task."""
+        scope = trio.CancelScope()
+        self._waiting.append((execute, attempt, scope, on_end))
+        self._nursery.start_soon(self._run_next)
+        return scope.cancel
+
+    async def _run_next(self) -> None:
+        await trio.lowlevel.checkpoint()  # let an attempt that was just stopped end first
+        execute, attempt, scope, on_end = self._waiting.popleft()
+        outcome: Outcome | None = None
+        with scope:
+            outcome = await execute(attempt)
+        on_end(outcome)
+
+
+class Runner(Protocol):
+    """Runs attempts.
+
+    Python handlers share one process, the handler host. If that is killed because of another
+    attempt, the runner retries the interrupted ones internally and reports no failure for them.
+    """
+
+    async def execute(self, attempt: Attempt) -> Outcome:
+        """Run an attempt. Cancelling the call stops it."""
+        ...
+
+    def prepare(self) -> None:
+        """Start what the runner would otherwise start for its first attempt."""
+        return None
+
+    def ignores(self, handler: HandlerDefinition, delivery: Delivery) -> bool:
+        """Return whether an event does not change the data that a handler's template reads."""
+        return False
+
+    def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
+        """Start an attempt after all earlier ones. Never calls `on_end` synchronously."""
+        return tasks.start(self.execute, attempt, on_end)

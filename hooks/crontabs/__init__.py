@@ -1,0 +1,1 @@
+"""Convert a crontab to schedules and handlers."""

@@ -1,0 +1,1 @@
+"""The send path of all outgoing HTTP requests, with its address guard."""

@@ -1,0 +1,1 @@
+"""Run child processes, and terminate all their descendants."""

@@ -1,0 +1,183 @@
+"""Apply an effect unit: the operations that were returned for one event, all of them or none.
+
+Both ways to complete an event apply its effects here: the checkpoint of a partitioned group, and
+the ack of a competing group.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from itertools import starmap
+from typing import Any, Final
+
+from pubsub.apply import Apply
+from pubsub.lookup import batch_bytes
+from tremula.events.event import compress_meta, expand_meta
+from tremula.groups.steps import OUTCOME_STEPS_MAX, completion_steps, operation_steps
+from tremula.limits.events import EFFECT_HOPS_MAX, EFFECT_OPERATIONS_MAX, REPLACED_BYTES_MAX
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection, split_hint
+from tremula.values.traceparent import normalized
+
+EFFECTS_REFUSED_PREFIX: Final = "effects refused: "
+"""The start of the error of a dead letter whose effects were rejected. Stored: do not reword it."""
+NO_HINTS_SINCE: Final = 10
+"""The first entry version (`Apply.version`) in which a rejected effect has no "did you mean" hint.
+
+Its error is stored in a dead letter or a schedule, whose readers may have no grant for the
+suggested name.
+"""
+STORED_BYTES_SINCE: Final = 10
+"""The first entry version that limits the stored data that effects and failures touch."""
+TRACED_SINCE: Final = 10
+"""The first entry version in which a unit may end with the traceparent of its attempt, and in
+which the event that ends a job has a traceparent."""
+_UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX // (3 << 19)  # a value has up to 1.5 MiB
+_NESTING: Final = frozenset(("batch", "txn"))
+_LISTS: Final = (list, tuple)  # faster than a union
+
+
+def check_cost(
+    apply: Apply,
+    units: Mapping[int, Any],
+    verdicts: Mapping[int, int],
+    dead: Set[int],
+    reported: Iterable[int] = (),
+) -> Rejection | None:
+    """Reject the outcomes of several events that together take too many steps, or touch too much
+    stored data. The sender splits a rejected request.
+
+    `units` are the effects by revision, and `verdicts` the steps of the other work for each event.
+    `dead` are the new dead letters, and `reported` the events that are reported as skipped or
+    executed. These and the events with effects are read from the log, and `dead` ones are copied.
+    """
+    if apply.version < STORED_BYTES_SINCE or len(units.keys() | verdicts.keys()) < 2:
+        return None
+    valid = [unit for unit in units.values() if validate_operations(unit) is None]
+    operations = [each for unit in valid for each in unit]
+    steps = sum(verdicts.values()) + sum(map(completion_steps, map(len, valid)))
+    steps += sum(starmap(operation_steps, operations))
+    if steps > OUTCOME_STEPS_MAX:
+        return too_costly(f"these outcomes take {steps} steps", OUTCOME_STEPS_MAX)
+    looked_up = {*units, *dead, *reported}
+    if len(looked_up) < 2:
+        return None
+    # Reading a byte of the log costs about twice as much as freeing one, and so does copying it.
+    read, copied = batch_bytes(apply.connection, looked_up), batch_bytes(apply.connection, dead)
+    size = apply.replaced_bytes(operations) + 2 * (read + copied)
+    if size <= REPLACED_BYTES_MAX:
+        return None
+    return too_costly(f"these outcomes touch {size} stored bytes", REPLACED_BYTES_MAX)
+
+
+def too_costly(cost: str, limit: int) -> Rejection:
+    """Return the rejection for a request that has to be split."""
+    return Rejection("too_costly", f"{cost}, and the limit is {limit}: send fewer in one request")
+
+
+def apply_unit(
+    apply: Apply, revision: int, operations: Any, hop: int = 1, traceparent: str | None = None
+) -> Any:
+    """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
+
+    `hop` is added to the cause's hop count, which limits chains of effects. Jobs pass 0.
+    `traceparent` replaces that of the cause.
+    """
+    meta = apply.meta
+    result = _apply_unit(apply, revision, operations, hop, traceparent)
+    apply.meta = meta
+    return result
+
+
+def _apply_unit(
+    apply: Apply, revision: int, operations: Any, hop: int, traceparent: str | None
+) -> Any:
+    problem = validate_operations(operations)
+    if problem is not None:
+        return problem
+    # None if retention has deleted the event: the log's size cap does not wait for groups.
+    cause = apply.event_at(revision)
+    hops = hop + (cause.hops if cause else 0)
+    if hops > EFFECT_HOPS_MAX:
+        return Rejection("hops_exceeded", f"a chain of more than {EFFECT_HOPS_MAX} effects")
+    correlation_id = cause.correlation_id if cause else None
+    apply.meta = compress_meta(
+        expand_meta(apply.meta)[0],
+        revision if correlation_id is None else correlation_id,
+        revision,
+        hops,
+        traceparent or (cause.traceparent if cause else None),
+    )
+    return run_atomically(apply, operations)
+
+
+def is_traced(apply: Apply, unit: Sequence[Any], length: int) -> bool:
+    """Return whether a unit has `length` items, of which the last is a valid traceparent."""
+    if len(unit) != length or apply.version < TRACED_SINCE:
+        return False
+    return unit[-1] is not None and normalized(unit[-1]) == unit[-1]
+
+
+def operations_of(unit: Any) -> Any:
+    """Return the operations in `[revision, operations]` of an ack, or in `[partition, revision,
+    operations, ...]` of a checkpoint."""
+    return unit[_position_in(unit)]
+
+
+def replace_operations(unit: Any, operations: list[Any]) -> None:
+    """Replace the operations of a unit."""
+    unit[_position_in(unit)] = operations
+
+
+def _position_in(unit: Any) -> int:
+    return 2 if isinstance(unit[1], int) else 1
+
+
+def validate_operations(operations: Any) -> Rejection | None:
+    """Validate the shape and the number of operations."""
+    if not isinstance(operations, _LISTS) or not all(map(_is_operation, operations)):
+        return malformed("an effect is a list of [operation, arguments]")
+    if len(operations) > EFFECT_OPERATIONS_MAX:
+        return Rejection("limit_exceeded", f"at most {EFFECT_OPERATIONS_MAX} operations per event")
+    return None
+
+
+def run_atomically(apply: Apply, operations: Sequence[Sequence[Any]]) -> Any:
+    """Apply operations atomically. A Rejection changed nothing."""
+    if problem := _replaced_problem(apply, operations):
+        return problem
+    if len(operations) == 1:
+        result = apply.run(*operations[0])  # a single rejected operation needs no savepoint
+    else:
+        result = apply.atomically(lambda: _run_all(apply, operations))
+    if result.__class__ is Rejection and apply.version >= NO_HINTS_SINCE:
+        return Rejection(result.code, split_hint(result.detail)[0])
+    return result
+
+
+def _replaced_problem(apply: Apply, operations: Sequence[Any]) -> Rejection | None:
+    """Reject effects that replace too many stored bytes. Hot path."""
+    is_small = len(operations) <= _UNMEASURED_OPERATIONS_MAX and _NESTING.isdisjoint(
+        dict(operations)
+    )
+    if is_small or apply.version < STORED_BYTES_SINCE:
+        return None
+    if (size := apply.replaced_bytes(operations)) <= REPLACED_BYTES_MAX:
+        return None
+    detail = f"the effects replace {size} stored bytes, and the limit is {REPLACED_BYTES_MAX}"
+    return Rejection("limit_exceeded", detail)
+
+
+def _run_all(apply: Apply, operations: Sequence[Sequence[Any]]) -> Rejection | None:
+    for name, args in operations:
+        result = apply.run(name, args)
+        if isinstance(result, Rejection):
+            return result
+    return None
+
+
+def _is_operation(value: Any) -> bool:
+    return (
+        isinstance(value, _LISTS)
+        and len(value) == 2
+        and isinstance(value[0], str)
+        and isinstance(value[1], _LISTS)
+    )

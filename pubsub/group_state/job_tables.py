@@ -1,0 +1,421 @@
+"""The tables of jobs, and basic reads and writes on them.
+
+A queue is a consumer group whose members are its workers. They lease, settle and lose jobs as the
+members of a competing group do with events (pubsub/consumer_groups/competing.py). Job contents are
+stored here and not in the log, so that no job holds back retention.
+
+A job's id is the revision of its submission event, which is the cause of all its later events.
+"""
+
+import json
+from collections.abc import Iterable
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgpack
+
+from tremula.events.event import Event, Meta, compress_meta, expand_meta
+from tremula.groups.failures import Failure
+from tremula.jobs.states import (
+    CANCELLED,
+    COMPLETED,
+    HELD,
+    NAMES,
+    PRIORITIES,
+    READY,
+    RUNNING,
+    SCHEDULED,
+)
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import JOBS_CHANGED_MAX, JOBS_DELETED_BYTES_MAX, NAME_BYTES_MAX
+
+SLICED_BY_BYTES_SINCE: Final = 10
+SUMMARIZED_FROM_BYTES: Final = 16 * 1024
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS job_queues(
+    group_id INTEGER PRIMARY KEY,
+    jobs INTEGER NOT NULL,           -- rows of the queue in jobs
+    bytes INTEGER NOT NULL,          -- of their contents
+    ended INTEGER NOT NULL,          -- completed or cancelled jobs
+    claimed INTEGER NOT NULL,        -- total number of dispatches
+    keep_ms INTEGER NOT NULL,        -- how long an ended job is kept
+    losses_max INTEGER NOT NULL,     -- how often a job may lose its worker
+    rate_jobs INTEGER NOT NULL,      -- at most this many jobs start ...
+    rate_ms INTEGER NOT NULL,        -- ... in this time; 0: no rate limit
+    full_us INTEGER NOT NULL         -- when a full burst is allowed again, on the elapsed clock
+) STRICT;
+CREATE TABLE IF NOT EXISTS jobs(
+    id INTEGER PRIMARY KEY,          -- the revision of its submission
+    group_id INTEGER NOT NULL,
+    name TEXT NOT NULL,
+    state INTEGER NOT NULL,          -- tremula/jobs/states.py
+    priority INTEGER NOT NULL,       -- 0 is critical
+    turn INTEGER NOT NULL,           -- the order within a priority; ties go by id
+    due_ms INTEGER,                  -- on the steady clock: its start time, or its deletion time
+    size_bytes INTEGER NOT NULL,     -- of its content
+    attempt INTEGER NOT NULL,        -- attempts that count towards the maximum
+    losses INTEGER NOT NULL,         -- attempts that ended without an outcome
+    is_cancelling INTEGER NOT NULL,  -- its worker has been asked to stop
+    tenant TEXT,
+    order_key TEXT,                  -- one job at a time, in order
+    leads INTEGER NOT NULL,          -- it holds its order key, from when it may start until it ends
+    limit_key TEXT,                  -- at most limit_jobs at a time
+    limit_jobs INTEGER NOT NULL,
+    held_by TEXT,                    -- the key that blocks it, prefixed with = or #
+    unique_key TEXT,
+    correlation ANY,                 -- of its submission; NULL: it starts a new trace
+    hops INTEGER NOT NULL,           -- of its submission: its effects continue that chain
+    submitted_ms INTEGER NOT NULL,   -- on the wall clock, as the next two
+    started_ms INTEGER,              -- its last attempt
+    ended_ms INTEGER
+) STRICT;
+CREATE INDEX IF NOT EXISTS jobs_by_state ON jobs(group_id, state, priority, turn, id);
+CREATE INDEX IF NOT EXISTS jobs_by_due ON jobs(due_ms, id) WHERE due_ms IS NOT NULL;
+CREATE INDEX IF NOT EXISTS jobs_by_unique ON jobs(group_id, unique_key, ended_ms)
+    WHERE unique_key IS NOT NULL;
+-- The job that holds each order key, and the jobs running under a concurrency key.
+CREATE INDEX IF NOT EXISTS jobs_by_order ON jobs(group_id, order_key)
+    WHERE order_key IS NOT NULL AND leads = 1;
+CREATE INDEX IF NOT EXISTS jobs_by_limit ON jobs(group_id, limit_key)
+    WHERE limit_key IS NOT NULL AND state = 3;
+CREATE INDEX IF NOT EXISTS jobs_held ON jobs(group_id, held_by, priority, turn, id)
+    WHERE held_by IS NOT NULL;
+CREATE TABLE IF NOT EXISTS job_contents(
+    id INTEGER PRIMARY KEY,
+    content BLOB NOT NULL            -- msgpack [payload, content type, headers, policy, meta]
+) STRICT;
+CREATE TABLE IF NOT EXISTS job_summaries(
+    id INTEGER PRIMARY KEY,          -- of a large job
+    content BLOB NOT NULL            -- as above, without the payload and long headers
+) STRICT;
+CREATE TABLE IF NOT EXISTS job_ready_times(
+    id INTEGER PRIMARY KEY,          -- of a job that was delayed or retried
+    ready_ms INTEGER NOT NULL        -- when it last became ready, on the wall clock
+) STRICT;
+CREATE TABLE IF NOT EXISTS job_tags(
+    tag TEXT NOT NULL,
+    id INTEGER NOT NULL,
+    PRIMARY KEY(tag, id)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS job_tags_by_job ON job_tags(id);
+CREATE TABLE IF NOT EXISTS job_turns(
+    group_id INTEGER NOT NULL,
+    priority INTEGER NOT NULL,
+    tenant TEXT NOT NULL,
+    turn INTEGER NOT NULL,           -- of the tenant's next job
+    PRIMARY KEY(group_id, priority, tenant)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS job_notes(
+    id INTEGER PRIMARY KEY,
+    progress INTEGER,                -- per cent
+    log TEXT NOT NULL,               -- the output of the current or last attempt
+    result ANY                       -- text: JSON
+) STRICT;
+CREATE TABLE IF NOT EXISTS job_failures(
+    id INTEGER NOT NULL,
+    number INTEGER NOT NULL,         -- counts all attempts that failed
+    started_ms INTEGER,
+    ended_ms INTEGER NOT NULL,
+    error TEXT NOT NULL,
+    log TEXT NOT NULL,
+    PRIMARY KEY(id, number)
+) STRICT;
+CREATE TABLE IF NOT EXISTS job_moves(
+    id INTEGER NOT NULL,
+    queue TEXT NOT NULL,             -- a previous queue, through which it can still be found
+    PRIMARY KEY(id, queue)
+) STRICT, WITHOUT ROWID;
+"""
+TABLES_BY_GROUP: Final = ("job_queues", "job_turns")
+TABLES_BY_JOB: Final = (
+    "job_contents", "job_summaries", "job_ready_times", "job_tags", "job_notes", "job_failures",
+    "job_moves", "jobs",
+)  # fmt: skip
+
+COLUMNS: Final = (
+    "id, name, state, priority, due_ms, size_bytes, attempt, losses, is_cancelling, tenant,"
+    " order_key, limit_key, limit_jobs, held_by, unique_key, submitted_ms, started_ms, ended_ms"
+)
+
+
+class Job(NamedTuple):
+    """A job without its content, as listings show it."""
+
+    id: int
+    name: str
+    state: int
+    priority: int
+    due_ms: int | None  # on the steady clock
+    size_bytes: int
+    attempt: int
+    losses: int
+    is_cancelling: int
+    tenant: str | None
+    order_key: str | None
+    limit_key: str | None
+    limit_jobs: int
+    held_by: str | None
+    unique_key: str | None
+    submitted_ms: int
+    started_ms: int | None
+    ended_ms: int | None
+
+    def describe(self, offset_ms: int) -> dict[str, Any]:
+        """Return the fields for clients.
+
+        `offset_ms` converts the steady clock to the wall clock.
+        """
+        fields = self._asdict()
+        due_ms = fields.pop("due_ms")
+        fields["state"] = NAMES[self.state]
+        fields["priority"] = PRIORITIES[self.priority]
+        fields["is_cancelling"] = bool(self.is_cancelling)
+        fields["limit_jobs"] = self.limit_jobs if self.limit_key is not None else None
+        ended = self.ended_ms is not None
+        fields["due_ms"] = None if due_ms is None or ended else due_ms + offset_ms
+        fields["forgotten_ms"] = due_ms + offset_ms if due_ms is not None and ended else None
+        return fields
+
+
+def running_state(connection: apsw.Connection, job_id: int) -> tuple[bool, bool]:
+    """Return whether a leased job is still running, and whether it is being cancelled."""
+    row: Any = connection.execute(
+        "SELECT state = ?, is_cancelling FROM jobs WHERE id = ?", (RUNNING, job_id)
+    ).fetchone()
+    return (False, False) if row is None else (bool(row[0]), bool(row[1]))
+
+
+def waiting_names(connection: apsw.Connection, group: str) -> list[str]:
+    """Return the names of a sample of the jobs that wait in a queue."""
+    rows = connection.execute(
+        "SELECT DISTINCT name FROM (SELECT * FROM (SELECT j.name FROM jobs AS j"
+        "  JOIN consumer_groups AS g ON g.id = group_id WHERE g.name = ?1 AND state = ?2 LIMIT ?4)"
+        " UNION ALL SELECT * FROM (SELECT j.name FROM jobs AS j"
+        "  JOIN consumer_groups AS g ON g.id = group_id WHERE g.name = ?1 AND state = ?3 LIMIT ?4))"
+        " ORDER BY 1",
+        (group, SCHEDULED, READY, JOBS_CHANGED_MAX),
+    )
+    return [str(name) for (name,) in rows]
+
+
+class Backlog(NamedTuple):
+    """The jobs of a queue that are due but have not started."""
+
+    ready: int
+    held: int
+    oldest_ms: int  # the longest wait so far, without delays and backoff
+
+
+def backlog_of(connection: apsw.Connection, queue: str, wall_ms: int) -> Backlog:
+    """Measure a queue's backlog. This reads every job in it."""
+    row: Any = connection.execute(
+        "SELECT count(*) FILTER (WHERE state = ?1), count(*) FILTER (WHERE state = ?2),"
+        " max(0, ?3 - coalesce(min(coalesce(ready_ms, submitted_ms)), ?3))"
+        " FROM jobs LEFT JOIN job_ready_times USING(id) WHERE state IN (?1, ?2)"
+        " AND group_id = (SELECT id FROM consumer_groups WHERE name = ?4)",
+        (READY, HELD, wall_ms, QUEUE_PREFIX + queue),
+    ).get
+    return Backlog(*row)
+
+
+class Content(NamedTuple):
+    """The submitted data of a job."""
+
+    payload: bytes
+    content_type: str | None
+    headers: dict[str, str] | None
+    policy: dict[str, Any]  # the given timeout_ms, max_attempts, backoff_ms, max_age_ms, unique_ms
+    meta: Meta | None  # of the submission
+
+
+def job_event_meta(
+    actor: str | None,
+    job_id: int,
+    correlation: int | str | None,
+    hops: int,
+    traceparent: str | None = None,
+) -> Meta | None:
+    """Return the meta for an event about a job's progress or outcome."""
+    return compress_meta(
+        actor, job_id if correlation is None else correlation, job_id, hops, traceparent
+    )
+
+
+def find(connection: apsw.Connection, group_id: int, job_id: int) -> Job | None:
+    row = connection.execute(
+        f"SELECT {COLUMNS} FROM jobs WHERE id = ? AND group_id = ?", (job_id, group_id)
+    ).fetchone()
+    return None if row is None else Job(*row)
+
+
+def failures_of(connection: apsw.Connection, job_id: int) -> list[Failure]:
+    """Return the most recent failed attempts of a job."""
+    rows = connection.execute(
+        "SELECT number, started_ms, ended_ms, error, log FROM job_failures WHERE id = ?"
+        " ORDER BY number",
+        (job_id,),
+    )
+    return [Failure(*row) for row in rows]
+
+
+def locate(connection: apsw.Connection, queue: object, job_id: int) -> tuple[int, str] | None:
+    """Return the current group id and queue of a job that is in `queue` or was moved out of it."""
+    row: Any = connection.execute(
+        "SELECT group_id, g.name FROM jobs AS j JOIN consumer_groups AS g ON g.id = group_id"
+        " WHERE j.id = ?1 AND (g.name = ?2 OR EXISTS("
+        "  SELECT 1 FROM job_moves AS m WHERE m.id = ?1 AND queue = ?3))",
+        (job_id, f"{QUEUE_PREFIX}{queue}", str(queue)),
+    ).fetchone()
+    return None if row is None else (row[0], row[1].removeprefix(QUEUE_PREFIX))
+
+
+def moved_to(connection: apsw.Connection, queue: str, job_ids: list[int]) -> list[str]:
+    """Return the present queues of those of the jobs that were moved out of `queue`."""
+    rows = connection.execute(
+        "SELECT DISTINCT g.name FROM json_each(?) AS wanted"
+        " CROSS JOIN job_moves AS m ON m.id = wanted.value AND m.queue = ?"
+        " JOIN jobs AS j ON j.id = m.id JOIN consumer_groups AS g ON g.id = group_id ORDER BY 1",
+        (json.dumps(job_ids), queue),
+    )
+    return [str(name).removeprefix(QUEUE_PREFIX) for (name,) in rows]
+
+
+def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> Job | None:
+    """Return the unfinished job with this unique key, if any."""
+    row = connection.execute(
+        f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ? AND ended_ms IS NULL"
+        " ORDER BY id DESC LIMIT 1",
+        (group_id, unique_key),
+    ).fetchone()
+    return None if row is None else Job(*row)
+
+
+def content_of(connection: apsw.Connection, job_id: int) -> Content:
+    """Load the content of an existing job."""
+    packed = connection.execute("SELECT content FROM job_contents WHERE id = ?", (job_id,)).get
+    return Content(*msgpack.unpackb(packed))
+
+
+def summary_of(connection: apsw.Connection, job_id: int) -> Content:
+    """Load the content of an existing job for its outcome, which must not cost more for a large
+    job. The payload and headers longer than a name may be missing."""
+    packed = connection.execute(
+        "SELECT coalesce((SELECT content FROM job_summaries WHERE id = ?1),"
+        " (SELECT content FROM job_contents WHERE id = ?1))",
+        (job_id,),
+    ).get
+    return Content(*msgpack.unpackb(packed))
+
+
+def store_summary(connection: apsw.Connection, job_id: int, content: Content) -> None:
+    """Store what `summary_of` returns for a large job."""
+    headers = (content.headers or {}).items()
+    short = {name: text for name, text in headers if len(text) <= NAME_BYTES_MAX}
+    packed = msgpack.packb(content._replace(payload=b"", headers=short))
+    connection.execute("INSERT INTO job_summaries VALUES(?, ?)", (job_id, packed))
+
+
+def store_content(connection: apsw.Connection, job_id: int, content: Content) -> int:
+    """Store the content of a job, and return its size in bytes."""
+    packed = msgpack.packb(content)
+    connection.execute("INSERT OR REPLACE INTO job_contents VALUES(?, ?)", (job_id, packed))
+    return len(packed)
+
+
+def edit(
+    connection: apsw.Connection,
+    group_id: int,
+    job_id: int,
+    payload: bytes,
+    content_type: str | None,
+    headers: dict[str, str] | None,
+) -> bool:
+    """Replace the content of a job. Returns False if there is no such job."""
+    job = find(connection, group_id, job_id)
+    if job is None:
+        return False
+    content = content_of(connection, job_id)
+    edited = content._replace(payload=payload, content_type=content_type, headers=headers)
+    size_bytes = store_content(connection, job_id, edited)
+    connection.execute("DELETE FROM job_summaries WHERE id = ?", (job_id,))
+    connection.execute("UPDATE jobs SET size_bytes = ? WHERE id = ?", (size_bytes, job_id))
+    connection.execute(
+        "UPDATE job_queues SET bytes = bytes + ? WHERE group_id = ?",
+        (size_bytes - job.size_bytes, group_id),
+    )
+    return True
+
+
+def is_queue(connection: apsw.Connection, group: str) -> bool:
+    """Check whether a group is a job queue."""
+    found = connection.execute(
+        "SELECT 1 FROM consumer_groups JOIN job_queues ON group_id = id WHERE name = ?", (group,)
+    ).get
+    return found is not None
+
+
+def event_of(connection: apsw.Connection, group: str, job_id: int) -> Event | None:
+    """Return a job as the event that a worker leases. The job's name is the topic."""
+    row: Any = connection.execute(
+        "SELECT j.name, order_key, submitted_ms, content FROM jobs AS j"
+        " JOIN consumer_groups AS g ON g.id = group_id JOIN job_contents AS c ON c.id = j.id"
+        " WHERE j.id = ? AND g.name = ?",
+        (job_id, group),
+    ).fetchone()
+    if row is None:
+        return None
+    name, order_key, submitted_ms, packed = row
+    payload, content_type, headers, policy, meta = msgpack.unpackb(packed)
+    if policy:  # workers need some of these options
+        headers = {**(headers or {}), **{f"job-{key}": str(policy[key]) for key in policy}}
+    return Event(
+        job_id, name, order_key, (payload, content_type, headers), *expand_meta(meta), submitted_ms,
+        0, 0, len(packed),
+    )  # fmt: skip
+
+
+def deletable(jobs: list[Job], version: int) -> list[Job]:
+    """Return as many of the first jobs as one command may delete: each page of them is read."""
+    if version < SLICED_BY_BYTES_SINCE:
+        return jobs
+    sizes = accumulate(job.size_bytes for job in jobs)
+    return jobs[: 1 + sum(size < JOBS_DELETED_BYTES_MAX for size in sizes)]
+
+
+def delete(connection: apsw.Connection, group_id: int, job_ids: Iterable[int]) -> None:
+    """Delete jobs and their related rows. The caller deletes their dead letters."""
+    chosen = [(job_id,) for job_id in job_ids]
+    rows: list[Any] = connection.executemany(
+        f"SELECT size_bytes, state IN ({COMPLETED}, {CANCELLED}) FROM jobs WHERE id = ?", chosen
+    ).fetchall()
+    for table in TABLES_BY_JOB:
+        connection.executemany(f"DELETE FROM {table} WHERE id = ?", chosen)
+    connection.execute(
+        "UPDATE job_queues SET jobs = jobs - ?, bytes = bytes - ?, ended = ended - ?"
+        " WHERE group_id = ?",
+        (len(rows), sum(row[0] for row in rows), sum(row[1] for row in rows), group_id),
+    )
+
+
+def discard(connection: apsw.Connection, group_id: int, job_ids: list[int], version: int) -> None:
+    """Delete dead jobs whose dead letters are gone. Those that are too much for one command become
+    cancelled jobs that are due for deletion."""
+    jobs = [job for job_id in job_ids if (job := find(connection, group_id, job_id))]
+    count = len(deletable(jobs, version))
+    delete(connection, group_id, [job.id for job in jobs[:count]])
+    later = [(CANCELLED, job.id) for job in jobs[count:]]
+    connection.executemany("UPDATE jobs SET state = ?, due_ms = 0 WHERE id = ?", later)
+    connection.execute(
+        "UPDATE job_queues SET ended = ended + ? WHERE group_id = ?", (len(later), group_id)
+    )
+
+
+def delete_queue(connection: apsw.Connection, group_id: int) -> None:
+    """Delete all jobs of a queue."""
+    for table in TABLES_BY_JOB[:-1]:
+        connection.execute(
+            f"DELETE FROM {table} WHERE id IN (SELECT id FROM jobs WHERE group_id = ?)",
+            (group_id,),
+        )
+    connection.execute("DELETE FROM jobs WHERE group_id = ?", (group_id,))

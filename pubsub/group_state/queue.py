@@ -1,0 +1,448 @@
+"""A queue during one operation: dispatch jobs to workers and record their outcomes.
+
+Ready jobs are dispatched by priority, and by turn within a priority. Every tenth job is taken from
+the lowest priority, so that those do not starve. A job that is blocked by another job with the same
+key is held until the key is free. The running jobs of a key are counted from their rows, so there
+is no counter that could drift.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from pubsub.apply import Apply
+from pubsub.group_state import fairness, group_tables
+from pubsub.group_state import job_tables as tables
+from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
+from pubsub.group_state.effect_unit import TRACED_SINCE
+from pubsub.group_state.group_tables import DeadLetter
+from pubsub.group_state.job_tables import Job
+from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, PRIORITIES, READY, SCHEDULED
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
+from tremula.values.durations import format_duration
+
+LOWEST_FIRST_EVERY: Final = 10
+"""One in this many jobs is taken from the lowest priority that has any."""
+DELAY_FREES_KEY_SINCE: Final = 10
+"""From this entry version, delaying any job wakes the next one of its key."""
+READY_TIME_SINCE: Final = 10
+"""From this entry version, the time at which a waiting job became ready is stored."""
+LOSS_EXPLAINED_SINCE: Final = 10
+"""From this entry version, the error of a lost attempt names its likely causes."""
+LOST: Final = "worker_lost"
+TOO_LATE: Final = "put off beyond its max_age"
+_KEYED: Final = ""
+"""Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
+_TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
+
+
+class Queue(CompetingGroup):
+    """A competing group whose events are jobs, identified by job id."""
+
+    __slots__ = ("_claimed", "_ended", "_examined", "_full_us", "_rate", "keep_ms", "losses_max")
+
+    HOP = 0  # a chain of jobs that each submit the next may be endless
+
+    def __init__(self, apply: Apply, row: Sequence[Any]) -> None:
+        super().__init__(apply, row)
+        (self._ended, self._claimed, self.keep_ms, self.losses_max, *self._rate, self._full_us) = (
+            apply.connection.execute(
+                "SELECT ended, claimed, keep_ms, losses_max, rate_jobs, rate_ms, full_us"
+                " FROM job_queues WHERE group_id = ?",
+                (self.id,),
+            ).get
+        )
+        self._examined = 0
+
+    @property
+    def queue(self) -> str:
+        """The queue's name, without the prefix of its group."""
+        return str(self.name).removeprefix(QUEUE_PREFIX)
+
+    # --- dispatch ---
+
+    def claim(self, jobs_max: int, bytes_max: int) -> list[PendingFields]:
+        """Claim jobs for a lease. The first job may exceed `bytes_max`."""
+        jobs_left = min(
+            jobs_max, self.settings.max_in_flight - self.in_flight, self._rate_allowance()
+        )
+        claims = _Claims(jobs_left, bytes_max)
+        if jobs_left > 0:
+            from_the_end = (
+                self._claimed + jobs_left
+            ) // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
+            lowest_first = range(len(PRIORITIES) - 1, -1, -1)
+            self._claim_from(lowest_first, claims, jobs_left - from_the_end)
+            self._claim_from(range(len(PRIORITIES)), claims, 0)
+        count = len(claims.events)
+        if count:
+            self._charge_rate(count)
+            self._apply.connection.execute(
+                "UPDATE job_queues SET claimed = claimed + ?, full_us = ? WHERE group_id = ?",
+                (count, self._full_us, self.id),
+            )
+        return claims.events
+
+    def _claim_from(self, priorities: Iterable[int], claims: _Claims, leave: int) -> None:
+        """Claim in this order of priorities until only `leave` more are wanted. Hot path."""
+        execute = self._apply.connection.execute
+        for priority in priorities:
+            while claims.jobs_left > leave and self._examined < JOBS_SCANNED_MAX:
+                rows: list[Any] = execute(
+                    "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs FROM jobs"
+                    " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
+                    (self.id, priority, claims.jobs_left - leave),
+                ).fetchall()
+                if not rows:
+                    break
+                self._examined += len(rows)
+                self._claim_some(rows, claims)
+
+    def _claim_some(self, rows: list[Any], claims: _Claims) -> None:
+        plain: list[tuple[int, int]] = []
+        now_ms = self._apply.wall_ms
+        for job_id, attempt, size_bytes, order_key, limit_key, limit_jobs in rows:
+            if size_bytes > claims.bytes_left and claims.events:
+                claims.jobs_left = 0
+                break
+            keyed = None
+            if order_key is not None or limit_key is not None:
+                blocking_key = self._blocking_key(job_id, order_key, limit_key, limit_jobs)
+                if blocking_key is not None:
+                    self._hold(job_id, blocking_key, limit_key)
+                    continue
+                self._start([(now_ms, job_id)])
+                keyed = _KEYED
+            else:
+                plain.append((now_ms, job_id))
+            claims.add((job_id, attempt + 1, size_bytes, keyed))
+        self._start(plain)
+
+    def _start(self, jobs: list[tuple[int, int]]) -> None:
+        self._apply.connection.executemany(
+            "UPDATE jobs SET state = 3, attempt = attempt + 1, leads = 1, started_ms = ?"
+            " WHERE id = ?",
+            jobs,
+        )
+
+    def _blocking_key(
+        self, job_id: int, order_key: str | None, limit_key: str | None, limit_jobs: int
+    ) -> str | None:
+        """Return the key that blocks a job, or None."""
+        execute = self._apply.connection.execute
+        if (
+            order_key is not None
+            and execute(
+                "SELECT 1 FROM jobs WHERE group_id = ? AND order_key = ? AND leads = 1 AND id != ?",
+                (self.id, order_key, job_id),
+            ).get
+        ):
+            return f"={order_key}"
+        if limit_key is not None:
+            running = execute(
+                "SELECT count(*) FROM jobs WHERE group_id = ? AND limit_key = ? AND state = 3",
+                (self.id, limit_key),
+            ).get
+            if running >= limit_jobs:
+                return f"#{limit_key}"
+        return None
+
+    def _hold(self, job_id: int, key: str, limit_key: str | None) -> None:
+        self._apply.connection.execute(
+            "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
+            (HELD, key, key[0] == "#", job_id),
+        )
+        if limit_key is not None and key[0] == "=":
+            self.release_keys(None, limit_key)  # this job cannot use its slot, so wake the next one
+
+    def release_keys(self, order_key: str | None, limit_key: str | None) -> None:
+        """Make the next held job of each key ready, because the key may now be free."""
+        for mark, key in (("=", order_key), ("#", limit_key)):
+            if key is not None:
+                self._apply.connection.execute(
+                    "UPDATE jobs SET state = ?1, held_by = NULL WHERE id = (SELECT id FROM jobs"
+                    " WHERE group_id = ?2 AND held_by = ?3 ORDER BY priority, turn, id LIMIT 1)",
+                    (READY, self.id, mark + key),
+                )
+
+    # --- rate limit ---
+
+    def _rate_allowance(self) -> int:
+        rate_jobs, rate_ms = self._rate
+        if not rate_ms:
+            return self.settings.max_in_flight
+        missing_us = max(0, self._full_us - self._apply.elapsed_ms * 1000)
+        return max(0, rate_jobs - -(-missing_us * rate_jobs // (rate_ms * 1000)))
+
+    def _charge_rate(self, jobs: int) -> None:
+        rate_jobs, rate_ms = self._rate
+        if rate_ms:
+            full_us = max(self._full_us, self._apply.elapsed_ms * 1000)
+            self._full_us = full_us + jobs * rate_ms * 1000 // rate_jobs
+
+    # --- outcomes of leased jobs ---
+
+    def complete_all(self, events: Sequence[PendingFields]) -> None:
+        """Complete jobs that have no result. Hot path."""
+        self.completed += len(events)
+        self._end([event[0] for event in events], COMPLETED)
+
+    def complete(self, event: PendingEvent, result: bytes | str | None = None) -> None:
+        """Complete a job and store its result."""
+        self.completed += 1
+        if result is not None:
+            self._apply.connection.execute(
+                "INSERT INTO job_notes VALUES(?1, NULL, '', ?2)"
+                " ON CONFLICT(id) DO UPDATE SET result = ?2",
+                (event.revision, result),
+            )
+        self._end([event.revision], COMPLETED)
+
+    def record_failure(self, event: PendingEvent, error: str, delay_ms: int | None = None) -> None:
+        """Record a failed attempt, then schedule a retry or dead-letter the job."""
+        job = self._job(event.revision)
+        policy = tables.summary_of(self._apply.connection, job.id).policy
+        self._store_job_failure(job, error)
+        if job.is_cancelling:
+            self._end([job.id], CANCELLED)
+            return
+        if delay_ms is None:
+            backoff = policy.get("backoff_ms", self.settings.backoff_ms)
+            delay_ms = backoff[min(job.attempt, len(backoff)) - 1] if backoff else 0
+        attempts_max = policy.get("max_attempts", self.settings.max_deliveries)
+        if job.attempt >= attempts_max or self._exceeds_max_age(job, policy, delay_ms):
+            self._dead_letter_job(job, error)
+        else:
+            self._schedule(job, delay_ms, job.attempt)
+
+    def record_loss(self, event: PendingEvent, error: str) -> None:
+        """Record an attempt that ended without an outcome: the job may have crashed its worker."""
+        job = self._job(event.revision)
+        self._apply.connection.execute(
+            "UPDATE jobs SET losses = losses + 1 WHERE id = ?", (job.id,)
+        )
+        hint = ""
+        if self._apply.version >= LOSS_EXPLAINED_SINCE:
+            hint = (
+                ". The worker crashed, was cut off, or was blocked, as by a function that holds the"
+                " GIL. If its log says that it was blocked, raise the queue's `lease`"
+                f" (now {format_duration(self.settings.lease_ms)})"
+            )
+        if job.losses + 1 < self.losses_max or job.is_cancelling:
+            self.record_failure(event, f"{LOST}: {error}{hint}")
+            return
+        self._store_job_failure(job, f"{LOST}: {error}{hint}")
+        self._dead_letter_job(job, f"{LOST}: {job.losses + 1} workers did not answer for it{hint}")
+
+    def postpone(self, event: PendingEvent, delay_ms: int) -> None:
+        """Postpone a job without counting the attempt."""
+        job = self._job(event.revision)
+        if job.is_cancelling:
+            self._end([job.id], CANCELLED)
+            return
+        if delay_ms:  # without a delay the job is only released, so its age is not checked
+            policy = tables.summary_of(self._apply.connection, job.id).policy
+            if self._exceeds_max_age(job, policy, delay_ms):
+                self._store_job_failure(job, TOO_LATE)
+                self._dead_letter_job(job, TOO_LATE)
+                return
+        self._schedule(job, delay_ms, job.attempt - 1)
+
+    def dead_letter(self, event: PendingEvent, error: str) -> None:
+        """Dead-letter a job that its worker has failed permanently."""
+        job = self._job(event.revision)
+        self._store_job_failure(job, error)
+        if job.is_cancelling:
+            self._end([job.id], CANCELLED)
+        else:
+            self._dead_letter_job(job, error)
+
+    def is_cancelling(self, revision: int) -> bool:
+        """Check whether the job's worker has been asked to stop."""
+        return bool(self._job(revision).is_cancelling)
+
+    def requeue_dead(self, job_ids: Iterable[int]) -> list[list[int]]:
+        """Requeue dead jobs, and return `[[id, id], ...]` for those that were dead."""
+        jobs = (tables.find(self._apply.connection, self.id, each) for each in job_ids)
+        requeued = [[job.id, job.id] for job in jobs if job and self.requeue(job)]
+        self.store()
+        return requeued
+
+    def requeue(self, job: Job) -> bool:
+        """Requeue a job, or return False if it is not dead. The caller stores the queue."""
+        connection = self._apply.connection
+        if not group_tables.delete_dead_letter(connection, self.id, job.id):
+            return False
+        connection.execute(
+            "UPDATE jobs SET attempt = 0, losses = 0, ended_ms = NULL WHERE id = ?", (job.id,)
+        )
+        self.make_ready(job)
+        self.dead_held -= 1
+        return True
+
+    def cancel(self, job: Job) -> None:
+        """Cancel a job that is not running."""
+        self._end([job.id], CANCELLED)
+
+    def reschedule(self, job: Job, delay_ms: int) -> None:
+        """Reschedule a waiting job to start after `delay_ms`.
+
+        A failed job stays first for its key.
+        """
+        self._schedule(job, delay_ms, job.attempt)
+        if not job.attempt:
+            self._apply.connection.execute("UPDATE jobs SET leads = 0 WHERE id = ?", (job.id,))
+        # A failed job that came from another queue may be next without being marked as first.
+        if not job.attempt or self._apply.version >= DELAY_FREES_KEY_SINCE:
+            self.release_keys(job.order_key, None)
+
+    def change(self, job: Job, priority: str | None = None, delay_ms: int | None = None) -> bool:
+        """Change the priority or start time of a waiting job.
+
+        Returns False if it is not waiting.
+        """
+        if job.state not in (SCHEDULED, READY, HELD):
+            return False
+        if priority is not None:
+            job = job._replace(priority=PRIORITIES.index(priority))
+            self._apply.connection.execute(
+                "UPDATE jobs SET priority = ? WHERE id = ?", (job.priority, job.id)
+            )
+        if delay_ms is not None:
+            self.reschedule(job, delay_ms)
+        return True
+
+    def make_ready(self, job: Job) -> None:
+        """Make a job available to workers."""
+        turn = fairness.next_turn(self._apply.connection, self.id, job.priority, job.tenant)
+        self._apply.connection.execute(
+            "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?", (READY, turn, job.id)
+        )
+        if self._apply.version >= READY_TIME_SINCE:
+            self._apply.connection.execute(
+                "INSERT OR REPLACE INTO job_ready_times VALUES(?, ?)", (job.id, self._apply.wall_ms)
+            )
+
+    def _exceeds_max_age(self, job: Job, policy: dict[str, Any], delay_ms: int) -> bool:
+        """Check whether a job will exceed its maximum age after this delay."""
+        age_max_ms = policy.get("max_age_ms")
+        age_ms = self._apply.wall_ms - job.submitted_ms
+        return age_max_ms is not None and age_ms + delay_ms > age_max_ms
+
+    def _schedule(self, job: Job, delay_ms: int, attempt: int) -> None:
+        due_ms = self._apply.steady_ms + delay_ms
+        self._apply.connection.execute(
+            "UPDATE jobs SET state = ?, due_ms = ?, attempt = ?, held_by = NULL WHERE id = ?",
+            (SCHEDULED, due_ms, attempt, job.id),
+        )
+        if not delay_ms:
+            self.make_ready(job)
+        self.release_keys(None, job.limit_key)
+
+    def _dead_letter_job(self, job: Job, error: str) -> None:
+        dead_letter = DeadLetter(job.id, job.attempt, error)
+        self.dead_held += group_tables.store_dead_letters(
+            self._apply, self.id, [(0, dead_letter)], copy=False
+        )
+        self.dead += 1
+        self._end([job.id], DEAD, group_tables.truncate_error(error))
+
+    def _end(self, job_ids: list[int], state: int, *details: Any) -> None:
+        """Put jobs into a final state, and emit an event for each. Hot path."""
+        connection, now_ms = self._apply.connection, self._apply.wall_ms
+        rows: list[Any] = connection.executemany(
+            "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops"
+            " FROM jobs WHERE id = ?",
+            [(job_id,) for job_id in job_ids],
+        ).fetchall()
+        due_ms = None
+        if state != DEAD:  # a dead job is kept until an operator handles it
+            self._ended += len(rows)
+            kept_ms = self.keep_ms if self._ended <= JOBS_FINISHED_MAX else 0
+            due_ms = self._apply.steady_ms + kept_ms
+            connection.execute(
+                "UPDATE job_queues SET ended = ended + ? WHERE group_id = ?", (len(rows), self.id)
+            )
+        connection.executemany(
+            "UPDATE jobs SET state = ?, due_ms = ?, ended_ms = ?, held_by = NULL, leads = 0"
+            " WHERE id = ?",
+            [(state, due_ms, now_ms, job_id) for job_id in job_ids],
+        )
+        actor, queue, topic = expand_meta(self._apply.meta)[0], self.queue, _TOPICS[state]
+        is_traced = self._apply.version >= TRACED_SINCE
+        traceparent = expand_meta(self._apply.meta)[4] if is_traced else None
+        for job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
+            meta = tables.job_event_meta(actor, job_id, correlation, hops, traceparent)
+            data = (queue, job_id, name, attempt, *details)
+            self._apply.emit(topic, str(job_id), data, meta)
+            if order_key is not None or limit_key is not None:
+                self.release_keys(order_key, limit_key)
+            if unique_key is not None and state != DEAD and self._ended <= JOBS_FINISHED_MAX:
+                self._keep_while_unique(job_id)
+            if hops == 1 and correlation.__class__ is str and state != CANCELLED:
+                self._apply.job_ended(self._apply, job_id, details[0] if details else None)
+
+    def _keep_while_unique(self, job_id: int) -> None:
+        """Keep an ended job until its `unique` window closes: its row is what holds the key."""
+        apply = self._apply
+        unique_ms = tables.summary_of(apply.connection, job_id).policy.get("unique_ms")
+        if unique_ms is not None:
+            apply.connection.execute(
+                "UPDATE jobs SET due_ms = max(due_ms, submitted_ms + ?) WHERE id = ?",
+                (unique_ms + apply.steady_ms - apply.wall_ms, job_id),
+            )
+
+    def _job(self, job_id: int) -> Job:
+        job = tables.find(self._apply.connection, self.id, job_id)
+        assert job is not None, "a job that is leased is there"
+        return job
+
+    def _store_job_failure(self, job: Job, error: str) -> None:
+        execute = self._apply.connection.execute
+        log, last = execute(
+            "SELECT (SELECT log FROM job_notes WHERE id = ?1), coalesce(max(number), 0)"
+            " FROM job_failures WHERE id = ?1",
+            (job.id,),
+        ).get
+        execute(
+            "INSERT INTO job_failures VALUES(?, ?, ?, ?, ?, ?)",
+            (
+                job.id, last + 1, job.started_ms, self._apply.wall_ms,
+                group_tables.truncate_error(error), log or "",
+            ),
+        )  # fmt: skip
+        if last >= JOB_FAILURES_MAX:
+            execute(
+                "DELETE FROM job_failures WHERE id = ? AND number <= ?",
+                (job.id, last + 1 - JOB_FAILURES_MAX),
+            )
+        if log is not None:
+            execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
+
+    def _lowest(self) -> int:
+        """Keep the floor unchanged: a queue has no position in the log."""
+        return int(self.floor) + 1
+
+
+def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:
+    """Return when the rate limit allows the next job to start, on the elapsed clock."""
+    return -(-(full_us - (rate_jobs - 1) * rate_ms * 1000 // rate_jobs) // 1000)
+
+
+class _Claims:
+    """The jobs that one fetch has claimed, and its remaining budget."""
+
+    __slots__ = ("bytes_left", "events", "jobs_left")
+
+    def __init__(self, jobs_left: int, bytes_max: int) -> None:
+        self.events: list[PendingFields] = []
+        self.jobs_left = jobs_left
+        self.bytes_left = bytes_max
+
+    def add(self, event: PendingFields) -> None:
+        self.events.append(event)
+        self.jobs_left -= 1
+        self.bytes_left -= event[2]

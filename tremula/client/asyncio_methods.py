@@ -1,0 +1,46 @@
+"""Wrap methods of the trio client for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from tremula.client.facade import Facade
+from tremula.client.proxy import Proxy
+
+P = ParamSpec("P")
+S = TypeVar("S")
+T = TypeVar("T")
+
+
+def async_method(
+    method: Callable[Concatenate[S, P], Awaitable[T]],
+) -> Callable[Concatenate[Proxy[S], P], Coroutine[Any, Any, T]]:
+    """Wrap a trio method as an asyncio coroutine."""
+
+    @wraps(method)
+    async def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await asyncio.wrap_future(self._begin(method, *args, **kwargs))
+
+    return call
+
+
+def async_iterator_method(
+    method: Callable[Concatenate[S, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Facade[S], P], AsyncIterator[T]]:
+    """Wrap a trio iterator method as an asyncio iterator."""
+
+    @wraps(method)
+    async def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+        portal, target = self._resolve()
+        iterator = method(target, *args, **kwargs)
+        while True:
+            try:
+                item = await asyncio.wrap_future(portal.call(lambda: anext(iterator)))
+            except StopAsyncIteration:
+                return
+            yield item
+
+    return call

@@ -1,0 +1,550 @@
+"""The trio client.
+
+    async with open_client([("127.0.0.1", 7470)]) as client:
+        revision = await client.put("greeting", b"hello")
+
+Any node serves requests. A request is retried on other nodes while that is safe, until its timeout.
+It then raises `DefiniteError` (no effect) or `OutcomeUnknown` (possibly applied). A mutation is
+applied once, however often it is sent. Concurrent requests are not ordered, so await the first if
+the order matters.
+
+Tasks may share a client, and with it one connection and one session.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import ssl
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any, Unpack
+
+import outcome
+import trio
+
+from tremula.client import effects
+from tremula.client.call import Done
+from tremula.client.connector import Connector, Endpoint, Endpoints
+from tremula.client.consumer import CLOSE_TIMEOUT_S, Consumer
+from tremula.client.dispatcher import Dispatcher
+from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
+from tremula.client.event_store import EventStore
+from tremula.client.group import Group
+from tremula.client.hooks import Handled, Hooks
+from tremula.client.jobs import Queueing
+from tremula.client.leases.lease import Lease
+from tremula.client.leases.renewer import Renewer
+from tremula.client.leases.requests import LeaseOrId, Leases, ttl_of
+from tremula.client.locks import Locking
+from tremula.client.options import ClientOptions
+from tremula.client.publishing import Meta, Publishing, trace_of, with_defaults
+from tremula.client.request_reply import RequestReply
+from tremula.client.requesting import TimeoutOptions, in_ms, join_pages, with_veto_override
+from tremula.client.results import (
+    Decided,
+    Entry,
+    Event,
+    LogPage,
+    Member,
+    Page,
+    Written,
+    entry_from_wire,
+    event_from_wire,
+)
+from tremula.client.schedules import Schedules
+from tremula.client.subscription import Start, Subscription
+from tremula.client.tokens import Tokens
+from tremula.client.vetoes import Vetoes
+from tremula.client.webhooks import Webhooks
+from tremula.effects import Effect, items
+from tremula.errors import TremulaError, unwrap_single
+from tremula.net.dialer import Dialer, TcpDialer
+from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
+from tremula.requests import PROPOSED, TRACED
+from tremula.tasks import tracing
+from tremula.version import VERSION
+
+if TYPE_CHECKING:  # most programs never need them
+    from tremula.client.collection import Collection
+    from tremula.client.erasure import Erasures
+    from tremula.client.indexes import Codec, Index
+    from tremula.client.tuples import Key, Subspace
+
+
+class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
+    """A cluster client for trio. Every method may raise a `TremulaError`."""
+
+    def __init__(self, dispatcher: Dispatcher, nursery: trio.Nursery, random: Random) -> None:
+        self.dispatcher = dispatcher
+        self.nursery = nursery
+        self.random = random
+        self.consumers: dict[Consumer, None] = {}
+        self.renewer = Renewer(dispatcher, nursery, random)
+        self.open_leases: dict[Lease, None] = {}
+        self._trace: list[Any] | None = None  # default trace metadata
+        self._override: str | None = None  # the reason for bypassing veto rules
+        self._key: tuple[str, bytes] | None = None  # an idempotency key and its context
+
+    def with_meta(self, **meta: Unpack[Meta]) -> Client:
+        """Return a view of this client that adds default trace metadata to its requests."""
+        client = Client(self.dispatcher, self.nursery, self.random)
+        client.consumers = self.consumers
+        client.renewer, client.open_leases = self.renewer, self.open_leases
+        trace = trace_of(**meta)
+        client._trace = with_defaults(trace, self._trace)
+        client._override = self._override
+        return client
+
+    def breaking_glass(self, reason: str) -> Client:
+        """Return a view of this client whose writes bypass veto rules (docs/guides/veto.md).
+
+        This requires a separate grant. The caller and the reason are logged.
+        """
+        client = self.with_meta()
+        client._override = reason
+        return client
+
+    def _with_key(self, key: str, context: bytes) -> Client:
+        """Return a view of this client for one HTTP request with an idempotency key."""
+        client = self.with_meta()
+        client._key = key, context
+        return client
+
+    @property
+    def node(self) -> str | None:
+        """The name of the connected node, if any."""
+        link = self.dispatcher.link
+        return None if link is None else link.node_info.get("node")
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The cluster ID of the connected node, if any."""
+        link = self.dispatcher.link
+        return None if link is None else link.cluster_id
+
+    async def request(
+        self,
+        name: str,
+        args: Sequence[Any] = (),
+        *,
+        timeout: str | None = None,
+        timeout_ms: int | None = None,
+        trace: list[Any] | None = None,
+        identity: tuple[int, int] | None = None,
+    ) -> Any:
+        """Send any request of docs/reference/protocol.md, and return its result.
+
+        `trace` is [correlation ID, causation ID, hops, traceparent]. For `identity`, see
+        `Dispatcher.start`.
+        """
+        task: trio.lowlevel.Task | None = None
+        results: list[Any] = []
+
+        def done(result: Any) -> None:
+            if task is not None:
+                trio.lowlevel.reschedule(task, outcome.Value(result))
+            else:
+                results.append(result)
+
+        def abandon(_: object) -> trio.lowlevel.Abort:
+            nonlocal task
+            task = None  # Cancelled: discard the response.
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        timeout_ms = in_ms("timeout", timeout, timeout_ms)
+        self.request_nowait(
+            name, list(args), done, timeout_ms=timeout_ms, trace=trace, identity=identity
+        )
+        if results:
+            result = results[0]
+        else:
+            task = trio.lowlevel.current_task()
+            result = await trio.lowlevel.wait_task_rescheduled(abandon)
+        if isinstance(result, TremulaError):
+            raise result
+        return result
+
+    def request_nowait(
+        self,
+        name: str,
+        args: list[Any],
+        done: Done,
+        *,
+        timeout_ms: int | None = None,
+        trace: list[Any] | None = None,
+        identity: tuple[int, int] | None = None,
+    ) -> None:
+        """Start a request, and call `done(result or TremulaError)` exactly once. Hot path."""
+        if self._trace is not None:
+            trace = with_defaults(trace, self._trace)
+        if (traceparent := tracing.current()) is not None and name in TRACED:
+            trace = with_defaults(trace, [None, None, None, traceparent])
+        if self._override is not None:
+            name, args = with_veto_override(self._override, name, args)
+        if self._key is not None and name in PROPOSED:
+            name, args = IDEMPOTENT, [*self._key, name, args]
+        self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
+
+    async def put(
+        self,
+        key: str,
+        value: bytes | str,
+        *,
+        ttl: str | None = None,
+        ttl_ms: int | None = None,
+        expected_revision: int | None = None,
+        lease: LeaseOrId | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> int:
+        """Write a key and return the revision.
+
+        The key expires after `ttl`, such as "1h", or with `lease`, a `Lease` or its id. With
+        `expected_revision`, the key must be at that revision; 0 means that it must not exist.
+        """
+        effect = effects.put(
+            key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease
+        )
+        return int(await self.request(*effect, **wait))
+
+    async def delete(
+        self, key: str, *, expected_revision: int | None = None, **wait: Unpack[TimeoutOptions]
+    ) -> int:
+        """Delete a key. Return the revision, or 0 if the key did not exist."""
+        effect = effects.delete(key, expected_revision=expected_revision)
+        return int(await self.request(*effect, **wait))
+
+    async def batch(
+        self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
+    ) -> Written:
+        """Apply `put`, `delete`, `publish`, `emit` and `submit` effects atomically."""
+        return Written(*await self.request("batch", [items(operations)], **wait))
+
+    async def txn(
+        self,
+        compares: Iterable[Sequence[Any]],
+        then: Iterable[Effect | Sequence[Any]] = (),
+        otherwise: Iterable[Effect | Sequence[Any]] = (),
+        *,
+        thens: Iterable[Sequence[Any]] = (),
+        elses: Iterable[Sequence[Any]] = (),
+        **wait: Unpack[TimeoutOptions],
+    ) -> Decided:
+        """Atomically apply `then` if every `compare(...)` holds, and `otherwise` if not.
+
+        `thens` and `elses` are older names for the two branches.
+        """
+        name, args = effects.txn(compares, then or thens, otherwise or elses)
+        succeeded, results = await self.request(name, args, **wait)
+        asked = args[1 if succeeded else 2]
+        return Decided(succeeded, [_result(*each) for each in zip(asked, results, strict=True)])
+
+    async def get(
+        self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
+    ) -> Entry | None:
+        """Return a key's entry, or None.
+
+        `level="local"` reads the connected node and may be stale.
+        """
+        row = await self.request("get", [key, level], **wait)
+        return None if row is None else entry_from_wire(row)
+
+    async def range(
+        self,
+        start: str = "",
+        end: str | None = "",
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        keys_only: bool = False,
+        level: str = LINEARIZABLE,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Page:
+        """Return one page of the keys with `prefix`, or from `start` up to but excluding `end`.
+
+        An empty `end` means no upper bound. For the next page, pass the last key as `after`.
+        """
+        if prefix is not None:
+            start, end = prefix_range(prefix)
+        args = [start, end, limit, after, keys_only, level]
+        rows, more, revision = await self.request("range", args, **wait)
+        return Page([entry_from_wire(row) for row in rows], more, revision)
+
+    async def every_key(
+        self,
+        prefix: str = "",
+        *,
+        keys_only: bool = False,
+        level: str = LINEARIZABLE,
+        **wait: Unpack[TimeoutOptions],
+    ) -> AsyncGenerator[Entry, None]:
+        """Yield all keys with `prefix` in order.
+
+        Keys are read page by page, so concurrent writes may be included.
+        """
+        after, more = None, True
+        while more:
+            page = await self.range(
+                prefix=prefix, after=after, keys_only=keys_only, level=level, **wait
+            )
+            for entry in page.entries:
+                yield entry
+                after = entry.key
+            more = page.more
+
+    async def count(
+        self,
+        start: str = "",
+        end: str | None = "",
+        *,
+        prefix: str | None = None,
+        level: str = LINEARIZABLE,
+        **wait: Unpack[TimeoutOptions],
+    ) -> int:
+        """Count the keys with `prefix`, or from `start` up to but excluding `end`."""
+        if prefix is not None:
+            start, end = prefix_range(prefix)
+        return int(await self.request("count", [start, end, level], **wait))
+
+    async def read_events(
+        self,
+        from_revision: int,
+        *,
+        pattern: str | None = None,
+        limit: int | None = None,
+        level: str = LINEARIZABLE,
+        **wait: Unpack[TimeoutOptions],
+    ) -> LogPage:
+        """Return the matching events in one page of the log."""
+        args = [from_revision, pattern, limit, level]
+        events, following, newest = await self.request("events.read", args, **wait)
+        return LogPage([event_from_wire(fields) for fields in events], following, newest)
+
+    async def status(self, **wait: Unpack[TimeoutOptions]) -> dict[str, Any]:
+        """Return the status of the connected node."""
+        return dict(await self.request("status", **wait))
+
+    async def members(
+        self, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
+    ) -> list[Member]:
+        """Return the members of the cluster."""
+        return [Member(*row[:4]) for row in await self.request("members", [level], **wait)]
+
+    def subscribe(
+        self, pattern: str, start: Start = "latest", *, credits: int | None = None
+    ) -> Subscription:
+        """Subscribe to events that match a pattern.
+
+        `start` is a revision, "latest", "earliest" or ["time", wall_ms]. System events are limited
+        to those that `publish_topics` allows.
+        """
+        granted = self.dispatcher.options.credits if credits is None else credits
+        return Subscription(self.dispatcher, pattern, start, granted)
+
+    def requests(
+        self, pattern: str, start: Start = "latest", *, credits: int | None = None
+    ) -> Subscription:
+        """Subscribe to requests, to reply to them with `respond`.
+
+        A reader that lags still gets every request, even one that has expired.
+        """
+        granted = self.dispatcher.options.credits if credits is None else credits
+        return Subscription(self.dispatcher, pattern, start, granted, wanted=_is_request)
+
+    def collection(
+        self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json
+    ) -> Collection:
+        """Return a handle for the records in a subspace, with their secondary indexes."""
+        from tremula.client.collection import Collection
+        from tremula.client.indexes import Layout
+
+        return Collection(self, Layout(space, indexes, codec))
+
+    def group(self, name: str) -> Group:
+        """Return a handle for a consumer group."""
+        return Group(self, name)
+
+    async def groups(
+        self,
+        after: str = "",
+        limit: int | None = None,
+        *,
+        search: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> list[dict[str, Any]]:
+        """Return the consumer groups in name order, each as `Group.describe` returns it.
+
+        `after` and `limit` select a page, and `search` is text in the name.
+        """
+        request = partial(self.request, **wait)
+        return await join_pages(request, "group.list", after, limit, search=search)
+
+    def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> Lease:
+        """Return a lease that is granted, renewed and revoked by `async with`; see `Lease`."""
+        return Lease(self, ttl_of(ttl, ttl_ms))
+
+    @property
+    def erasures(self) -> Erasures:
+        """Erase past values on all nodes."""
+        from tremula.client.erasure import Erasures
+
+        return Erasures(self)
+
+    @property
+    def leases(self) -> Leases:
+        """The leases of the cluster."""
+        return Leases(self)
+
+    @property
+    def hooks(self) -> Hooks:
+        """The handlers of the cluster."""
+        return Hooks(self)
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules of the cluster."""
+        return Schedules(self)
+
+    @property
+    def webhooks(self) -> Webhooks:
+        """The webhooks of the cluster."""
+        return Webhooks(self)
+
+    @property
+    def tokens(self) -> Tokens:
+        """The tokens and roles of the cluster."""
+        return Tokens(self)
+
+    @property
+    def vetoes(self) -> Vetoes:
+        """The veto rules of the cluster."""
+        return Vetoes(self)
+
+    async def wait_handled(
+        self, handler: str, revision: int, **wait: Unpack[TimeoutOptions]
+    ) -> Handled:
+        """Wait until a handler has finished with an event; see `Hooks.wait`."""
+        return await self.hooks.wait(handler, revision, **wait)
+
+    def watch(
+        self, key_prefix: str, start: Start = "latest", *, credits: int | None = None
+    ) -> Subscription:
+        """Subscribe to all changes of keys with a prefix, regardless of `publish_topics`."""
+        granted = self.dispatcher.options.credits if credits is None else credits
+        return Subscription(self.dispatcher, "hooks.kv.*", start, granted, key_prefix)
+
+
+def make_client(
+    nursery: trio.Nursery,
+    endpoints: Sequence[Endpoint],
+    *,
+    network: Dialer,
+    tls: ssl.SSLContext | None = None,
+    options: ClientOptions | None = None,
+    random: Random | None = None,
+) -> Client:
+    """Create a client that lives as long as `nursery`. Its session is left to expire."""
+    options = options or ClientOptions()
+    is_seeded, random = random is not None, random or Random()
+    info: dict[str, object] = {
+        "client": f"tremula-python/{VERSION}",
+        "splits_outcomes": True,
+        "reads_leases": True,
+    }
+    if options.for_others:
+        info["for_others"] = True
+        if options.caller_certificate:
+            info["caller_certificate"] = options.caller_certificate
+    dispatcher = Dispatcher(Connector(network, endpoints, tls, options, random, info), options)
+    if not is_seeded:  # a simulation must not depend on its machine
+        dispatcher.member_suffix = "@" + re.sub(r"[^\w.-]", "_", socket.gethostname())[:128]
+    nursery.start_soon(dispatcher.run)
+    return Client(dispatcher, nursery, random)
+
+
+@asynccontextmanager
+async def open_client(
+    endpoints: Endpoints | None = DEFAULT_ENDPOINTS,
+    *,
+    tls: ssl.SSLContext | None = None,
+    options: ClientOptions | None = None,
+    network: Dialer | None = None,
+    random: Random | None = None,
+) -> AsyncIterator[Client]:
+    """Open a client for the duration of the block.
+
+    It connects in the background to the first endpoint that responds. Requests wait for the
+    connection until their timeout. Without `endpoints`, the TREMULA_* variables apply, as in the
+    CLI.
+    """
+    addresses, tls, options = resolve_settings(endpoints, tls, options)
+    problem: BaseException | None = None
+    try:
+        async with trio.open_nursery() as outer:
+            # Even a cancelled program commits its consumers' acks and leaves its groups.
+            with trio.CancelScope(shield=True):  # a cancelled `start` waits for its task to end
+                nursery = outer if network is not None else await outer.start(_shielded_nursery)
+            client = make_client(
+                nursery,
+                addresses,
+                network=network or TcpDialer(nursery),
+                tls=tls,
+                options=options,
+                random=random,
+            )
+            if network is None:
+                client.open_another = lambda: open_client(addresses, tls=tls, options=options)
+            try:
+                yield client
+            except trio.Cancelled as error:
+                record_exit_error(client, error)
+                raise
+            except BaseException as error:
+                record_exit_error(client, error)
+                # Re-raised outside the nursery, which would wrap it in an ExceptionGroup and defeat
+                # an `except Rejected` around the block.
+                problem = error
+            finally:
+                await _close_all([*client.consumers])
+                await _close_all([*client.open_leases])
+                client.dispatcher.close_session_nowait()
+                nursery.cancel_scope.cancel()
+    except BaseExceptionGroup as group:
+        problem = problem or unwrap_single(group)
+    if problem is not None:
+        raise problem
+
+
+def _result(item: list[Any], result: Any) -> Any:
+    return entry_from_wire(result) if item[0] == "get" and result is not None else result
+
+
+def _is_request(event: Event) -> bool:
+    return not event.is_system and REPLY_UNTIL in event.headers
+
+
+async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """Run a nursery that is shielded from outside cancellation."""
+    with trio.CancelScope(shield=True):
+        async with trio.open_nursery() as nursery:
+            task_status.started(nursery)
+            await trio.sleep_forever()
+
+
+def record_exit_error(client: Client, error: BaseException) -> None:
+    """Record the error that ended the program's block, as the failure reason for jobs in flight."""
+    for consumer in client.consumers:
+        consumer.ended_by = error
+
+
+async def _close_all(remaining: Sequence[Consumer | Lease]) -> None:
+    """Close consumers or leases, so that others need not wait for them to expire."""
+    if remaining:
+        with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT_S, shield=True):
+            async with trio.open_nursery() as nursery:
+                for each in remaining:
+                    nursery.start_soon(each.aclose)

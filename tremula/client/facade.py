@@ -1,0 +1,424 @@
+"""Base classes shared by the blocking client (blocking.py) and the asyncio client (asyncio.py).
+
+The two differ only in whether a method returns a value or a coroutine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import Future
+from functools import partial
+from ssl import SSLContext
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+
+from tremula.client.client import Client
+from tremula.client.collection import Collection
+from tremula.client.connector import Endpoints
+from tremula.client.consumer import Consumer, Consuming
+from tremula.client.delivery import Delivery, Effect
+from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
+from tremula.client.group import Group
+from tremula.client.hooks import Hooks
+from tremula.client.jobs import JobHandle, Queue
+from tremula.client.jobs.consumer import Jobs
+from tremula.client.jobs.facade import JobFacade
+from tremula.client.jobs.handle import Job
+from tremula.client.leases.lease import Lease
+from tremula.client.lifetime import Lifetime
+from tremula.client.options import ClientOptions
+from tremula.client.portal import CrossThreadBuffer, Portal
+from tremula.client.proxy import Proxy
+from tremula.client.publishing import Meta, trace_of
+from tremula.client.results import Event
+from tremula.client.schedules import Schedules
+from tremula.client.subscription import Start, Subscription
+from tremula.client.tokens import Tokens
+from tremula.client.tuples import Subspace
+from tremula.client.vetoes import Vetoes
+from tremula.client.webhooks import Webhooks
+
+P = ParamSpec("P")
+T = TypeVar("T")
+S_co = TypeVar("S_co", covariant=True)
+
+
+class Facade(Proxy[S_co]):
+    """A proxy for an object of the trio client, which runs in the portal's thread."""
+
+    def __init__(self, lifetime: Lifetime, find: Callable[[Client], S_co]) -> None:
+        """`find` returns the object from the client of the current process."""
+        self._lifetime = lifetime
+        self._find = find
+
+    def _resolve(self) -> tuple[Portal, S_co]:
+        portal = self._lifetime.portal
+        return portal, self._find(portal.client)
+
+    def _begin(
+        self,
+        method: Callable[Concatenate[S_co, P], Awaitable[T]],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Future[T]:
+        """Call a method of the object in the portal's thread."""
+        portal, target = self._resolve()
+        return portal.call(lambda: method(target, *args, **kwargs))
+
+
+class ProcessBoundFacade(Facade[S_co]):
+    """A proxy bound to one process. A forked child does not inherit it."""
+
+    def __init__(self, lifetime: Lifetime, portal: Portal, target: S_co) -> None:
+        super().__init__(lifetime, lambda _: target)
+        self._portal = portal
+        self._target = target
+
+    def _resolve(self) -> tuple[Portal, S_co]:
+        return self._portal, self._target
+
+
+class DeliveryFacade(ProcessBoundFacade[Delivery]):
+    """A delivered event; see `tremula.client.delivery.Delivery`."""
+
+    @property
+    def event(self) -> Event:
+        """The event to handle."""
+        return self._target.event
+
+    @property
+    def revision(self) -> int:
+        """The position of the delivery in the group."""
+        return self._target.revision
+
+    @property
+    def attempt(self) -> int:
+        """1 for the first delivery, as far as is known."""
+        return self._target.attempt
+
+    @property
+    def replayed(self) -> bool:
+        """Whether the event is delivered again by a replay or a redrive."""
+        return self._target.replayed
+
+    @property
+    def is_valid(self) -> bool:
+        """False once it was settled or lost."""
+        return self._target.is_valid
+
+    def ack_nowait(self, effects: Iterable[Effect] = ()) -> None:
+        """Acknowledge the event with the next batch, without waiting."""
+        self._portal.settle_soon(self._target, list(effects))
+
+
+class SubscriptionFacade:
+    """A subscription whose events are read from another thread."""
+
+    def __init__(self, lifetime: Lifetime, make: Callable[[Client], Subscription]) -> None:
+        self._lifetime = lifetime
+        self._portal = lifetime.portal
+        self._created: list[Subscription] = []
+        client = self._portal.client
+        self._arrivals: CrossThreadBuffer[Event] = CrossThreadBuffer(
+            self._portal, lambda: self._keep(make(client))
+        )
+
+    def close(self) -> None:
+        """End the subscription."""
+        self._portal.call_soon(lambda: self._created[0].close())
+
+    async def _current_position(self) -> int | None:
+        return self._created[0].position if self._arrivals.is_empty else None
+
+    def _keep(self, subscription: Subscription) -> Subscription:
+        self._created.append(subscription)
+        return subscription
+
+
+D = TypeVar("D", bound=DeliveryFacade)
+
+
+class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
+    """A consumer used from another thread; see `tremula.client.consumer.Consumer`."""
+
+    _delivery: type[D]
+
+    def __init__(
+        self, lifetime: Lifetime, portal: Portal, target: Consumer, auto_ack: bool
+    ) -> None:
+        super().__init__(lifetime, portal, target)
+        self._auto_ack = auto_ack
+        self._last: D | None = None
+        self._arrivals: CrossThreadBuffer[Delivery] = CrossThreadBuffer(portal, lambda: target)
+
+    @property
+    def member(self) -> str:
+        """The member name in the group."""
+        return self._target.member
+
+    def _ack_last(self) -> None:
+        """Ack the previous delivery unless it is settled."""
+        last, self._last = self._last, None
+        if last is not None and self._auto_ack:
+            last.ack_nowait()
+
+    def _pop(self) -> D | None:
+        """Return the next buffered delivery that is still valid. Invalid ones are redelivered."""
+        while (delivery := self._arrivals.pop()) is not None:
+            if delivery.is_valid:
+                self._last = self._delivery(self._lifetime, self._portal, delivery)
+                return self._last
+        return None
+
+
+C = TypeVar("C", bound=ConsumerFacade[Any])
+
+
+class GroupFacade(Facade[Group], Generic[C]):
+    """One consumer group; see `tremula.client.group.Group`."""
+
+    _consumer: type[C]
+
+    @property
+    def name(self) -> str:
+        """The group's name."""
+        return self._resolve()[1].name
+
+    def consume(
+        self, member: str | None = None, *, auto_ack: bool = True, **how: Unpack[Consuming]
+    ) -> C:
+        """Join the group as a consumer; see `tremula.client.group.Group.consume`."""
+        portal, group = self._resolve()
+        consumer = group.consume(member, auto_ack=False, **how)
+        return self._consumer(self._lifetime, portal, consumer, auto_ack)
+
+
+J = TypeVar("J", bound=JobFacade)
+
+
+class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
+    """An iterator over the jobs of a queue; see `tremula.client.jobs.consumer.Jobs`."""
+
+    _job: type[J]
+
+    @property
+    def queue(self) -> str:
+        """The name of the queue."""
+        return self._target.queue
+
+    @property
+    def worker(self) -> str:
+        """The member name in the queue's group."""
+        return self._target.worker
+
+    def _wrap(self, job: Job) -> J:
+        return self._job(self._lifetime, self._portal, job)
+
+
+class JobHandleFacade(Facade[JobHandle]):
+    """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
+
+    def __init__(
+        self, lifetime: Lifetime, find: Callable[[Client], Client], queue: str, identity: int
+    ) -> None:
+        super().__init__(lifetime, lambda client: find(client).job(queue, identity))
+        self.queue = queue
+        self.id = identity
+        self.is_new = False  # False if the submission matched an existing job
+
+    def __repr__(self) -> str:
+        return f"JobHandle({self.queue!r}, {self.id})"
+
+
+class CollectionFacade(Facade[Collection]):
+    """Records with secondary indexes; see `tremula.client.collection.Collection`."""
+
+    @property
+    def records(self) -> Subspace:
+        """The subspace of the records without the indexes, for watches and handlers."""
+        return self._resolve()[1].records
+
+
+class QueueFacade(Facade[Queue]):
+    """A queue; see `tremula.client.jobs.Queue`."""
+
+    @property
+    def name(self) -> str:
+        """The queue's name."""
+        return self._resolve()[1].name
+
+
+class LeaseFacade(ProcessBoundFacade[Lease]):
+    """A lease that the client's thread renews; see `tremula.client.leases.lease.Lease`."""
+
+    def __index__(self) -> int:
+        return self._target.id
+
+    def __repr__(self) -> str:
+        return repr(self._target)
+
+    @property
+    def id(self) -> int:
+        """The lease ID."""
+        return self._target.id
+
+    @property
+    def ttl(self) -> str:
+        """The TTL, such as "10s"."""
+        return self._target.ttl
+
+    @property
+    def ttl_ms(self) -> int:
+        """The TTL in milliseconds."""
+        return self._target.ttl_ms
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease may be gone. Once true, this stays true."""
+        return self._target.lost
+
+    def check(self) -> None:
+        """Raise `LeaseLost` if the lease may be gone."""
+        self._target.check()
+
+    def _exit(self, error: BaseException | None) -> Future[None]:
+        """Start to leave the block. A forked child leaves the lease to its parent."""
+        if self._portal.is_open:
+            return self._begin(Lease.__aexit__, None, error, None)
+        finished: Future[None] = Future()
+        finished.set_result(None)
+        return finished
+
+
+G = TypeVar("G", bound=GroupFacade[Any])
+H = TypeVar("H", bound=Facade[Hooks])
+S = TypeVar("S", bound=Facade[Schedules])
+E = TypeVar("E", bound=Facade[Webhooks])
+K = TypeVar("K", bound=Facade[Tokens])
+V = TypeVar("V", bound=Facade[Vetoes])
+U = TypeVar("U", bound=SubscriptionFacade)
+A = TypeVar("A", bound=JobHandleFacade)
+Q = TypeVar("Q", bound=QueueFacade)
+W = TypeVar("W", bound=JobsFacade[Any])
+
+
+class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
+    """A cluster client. Every method may raise a `TremulaError`."""
+
+    _group: type[G]
+    _hooks: type[H]
+    _schedules: type[S]
+    _webhooks: type[E]
+    _tokens: type[K]
+    _vetoes: type[V]
+    _subscription: type[U]
+    _handle: type[A]
+    _queue: type[Q]
+    _jobs: type[W]
+
+    @classmethod
+    def open(
+        cls,
+        endpoints: Endpoints | None = DEFAULT_ENDPOINTS,
+        *,
+        tls: SSLContext | None = None,
+        options: ClientOptions | None = None,
+    ) -> Self:
+        """Open a client. Close it explicitly, or use it as a context manager.
+
+        It connects in the background to the first endpoint that responds. Requests wait for the
+        connection until their timeout. Without `endpoints`, the TREMULA_* variables apply, as in
+        the CLI.
+        """
+        addresses, tls, options = resolve_settings(endpoints, tls, options)
+        lifetime = Lifetime(partial(Portal, addresses, tls=tls, options=options))
+        _ = lifetime.portal  # raise startup errors here
+        return cls(lifetime, lambda client: client)
+
+    @property
+    def node(self) -> str | None:
+        """The name of the connected node, if any."""
+        return self._resolve()[1].node
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The cluster ID of the connected node, if any."""
+        return self._resolve()[1].cluster_id
+
+    @property
+    def hooks(self) -> H:
+        """The handlers of the cluster."""
+        return self._hooks(self._lifetime, lambda client: self._find(client).hooks)
+
+    @property
+    def schedules(self) -> S:
+        """The schedules of the cluster."""
+        return self._schedules(self._lifetime, lambda client: self._find(client).schedules)
+
+    @property
+    def webhooks(self) -> E:
+        """The webhooks of the cluster."""
+        return self._webhooks(self._lifetime, lambda client: self._find(client).webhooks)
+
+    @property
+    def tokens(self) -> K:
+        """The tokens and roles of the cluster."""
+        return self._tokens(self._lifetime, lambda client: self._find(client).tokens)
+
+    @property
+    def vetoes(self) -> V:
+        """The veto rules of the cluster."""
+        return self._vetoes(self._lifetime, lambda client: self._find(client).vetoes)
+
+    def with_meta(self, **meta: Unpack[Meta]) -> Self:
+        """Return a view of this client that adds default trace metadata to its requests."""
+        trace_of(**meta)  # validate now
+        return type(self)(self._lifetime, lambda client: self._find(client).with_meta(**meta))
+
+    def breaking_glass(self, reason: str) -> Self:
+        """Return a view of this client whose writes bypass veto rules; see `Client`."""
+        return type(self)(self._lifetime, lambda client: self._find(client).breaking_glass(reason))
+
+    def _with_key(self, key: str, context: bytes) -> Self:
+        return type(self)(self._lifetime, lambda client: self._find(client)._with_key(key, context))
+
+    def group(self, name: str) -> G:
+        """Return a handle for a consumer group."""
+        return self._group(self._lifetime, lambda client: self._find(client).group(name))
+
+    def job(self, queue: str, identity: int) -> A:
+        """Return a handle for a job."""
+        return self._handle(self._lifetime, self._find, queue, identity)
+
+    def queue(self, name: str) -> Q:
+        """Return a handle for a queue."""
+        return self._queue(self._lifetime, lambda client: self._find(client).queue(name))
+
+    def jobs(self, queue: str, worker: str | None = None, *, concurrency: int = 1) -> W:
+        """Iterate over the jobs of a queue; see `tremula.client.Client.jobs`."""
+        portal, client = self._resolve()
+        found = client.jobs(queue, worker, concurrency=concurrency)
+        return self._jobs(self._lifetime, portal, found)
+
+    def _submitted(self, handle: JobHandle) -> A:
+        found = self.job(handle.queue, handle.id)
+        found.is_new = handle.is_new
+        return found
+
+    def subscribe(self, pattern: str, start: Start = "latest", *, credits: int | None = None) -> U:
+        """Subscribe to matching events, from a revision, "latest", "earliest" or ["time",
+        wall_ms]."""
+        return self._subscription(
+            self._lifetime, lambda client: client.subscribe(pattern, start, credits=credits)
+        )
+
+    def requests(self, pattern: str, start: Start = "latest", *, credits: int | None = None) -> U:
+        """Subscribe to requests, to reply to them with `respond`."""
+        return self._subscription(
+            self._lifetime, lambda client: client.requests(pattern, start, credits=credits)
+        )
+
+    def watch(self, key_prefix: str, start: Start = "latest", *, credits: int | None = None) -> U:
+        """Subscribe to all changes of keys with a prefix."""
+        return self._subscription(
+            self._lifetime, lambda client: client.watch(key_prefix, start, credits=credits)
+        )

@@ -1,0 +1,318 @@
+"""Client methods for jobs and queues.
+
+    job = await client.submit("mail", "send", {"to": "ann@example.org"}, delay="10m")
+    result = await job.wait(timeout="1h")
+
+docs/guides/jobs.md describes the options. consumer.py iterates over jobs, and worker.py
+runs functions for them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
+
+import trio
+
+from tremula.client import effects
+from tremula.client.jobs.options import Function, Working
+from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
+from tremula.effects import Effect, items
+from tremula.errors import JobFailed, Malformed
+from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
+from tremula.protocol import LINEARIZABLE
+
+if TYPE_CHECKING:  # most programs and commands do not use jobs
+    from tremula.client.jobs.consumer import Jobs
+    from tremula.jobs.options import JobOptions, QueueOptions
+
+COMPLETED: Final = "completed"
+SUBMIT_BATCH_MAX: Final = 500
+
+Details = dict[str, Any]
+Rows = list[Details]
+JobIds = list[int]  # `list` is a method below
+
+
+class Filters(TypedDict, total=False):
+    """Conditions that jobs must all meet."""
+
+    state: str | None
+    name: str | None
+    tag: str | None
+    key: str | None
+    concurrency_key: str | None
+    unique_key: str | None
+    tenant: str | None
+    error: str | None  # a substring of an error
+    search: str | None  # an ID, or a substring of a name, key, tenant, tag or error
+
+
+class Changes(TypedDict, total=False):
+    """Options that can be changed on a waiting job."""
+
+    priority: Literal["critical", "high", "normal", "low"]
+    delay: str  # from now
+    delay_ms: int
+
+
+class JobHandle:
+    """A handle for a submitted job."""
+
+    def __init__(
+        self, requesting: Requesting, queue: str, identity: int, is_new: bool = False
+    ) -> None:
+        self.queue = queue
+        self.id = identity
+        self.is_new = is_new  # False if the submission matched an existing job
+        self._requesting = requesting
+
+    def __repr__(self) -> str:
+        return f"JobHandle({self.queue!r}, {self.id})"
+
+    async def info(self, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the job's details. Raises Rejected("unknown_job") once it is no longer kept."""
+        args = [self.queue, self.id, level]
+        found = dict(await self._requesting.request("job.show", args, **wait))
+        return {**found, "result": _value(found["result"])}
+
+    async def wait(self, **wait: Unpack[TimeoutOptions]) -> Any:
+        """Wait for the job to finish and return its result. The default timeout is ten seconds.
+
+        Raises JobFailed if the job is dead or cancelled, and Timeout.
+        """
+        found = await wait_for(
+            self._requesting,
+            "job.wait",
+            [self.queue, self.id],
+            lambda answer: answer is not None,
+            wait,
+        )
+        if found["state"] != COMPLETED:
+            raise JobFailed(self.queue, self.id, found["state"], found["error"])
+        return _value(found["result"])
+
+    async def cancel(
+        self,
+        grace: str | None = None,
+        *,
+        grace_ms: int | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> bool:
+        """Cancel the job. Return False if it had already finished.
+
+        A running job's worker is asked to stop, and is ignored after `grace`, such as "30s".
+        """
+        args = [self.queue, [self.id], in_ms("grace", grace, grace_ms)]
+        return bool(await self._requesting.request("job.cancel", args, **wait))
+
+    async def retry(self, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Run a dead or delayed job now. Return False if it is neither."""
+        return bool(await self._requesting.request("job.retry", [self.queue, [self.id]], **wait))
+
+    async def change(self, **changes: Unpack[Changes]) -> bool:
+        """Change the priority or start time. Return False if the job is not waiting."""
+        args = [self.queue, [self.id], _changes(changes)]
+        return bool(await self._requesting.request("job.change", args))
+
+    async def move(self, to: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Move the job to another queue. Return False if it is running or finished.
+
+        This handle stays valid.
+        """
+        return bool(await self._requesting.request("job.move", [self.queue, [self.id], to], **wait))
+
+
+class Queue:
+    """A handle for a queue, which need not exist yet."""
+
+    def __init__(self, requesting: Requesting, name: str) -> None:
+        self.name = name
+        self._requesting = requesting
+
+    async def define(self, **options: Unpack[QueueOptions]) -> None:
+        """Set the given options, creating the queue if needed. None resets an option."""
+        from tremula.jobs import options as job_options
+
+        args = [self.name, raises_malformed(job_options.parse_queue_options)(options)]
+        await self._requesting.request("queue.define", args)
+
+    async def info(self, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the queue's options, workers and job counts. Raises Rejected("unknown_queue")."""
+        return dict(await self._requesting.request("queue.show", [self.name], **wait))
+
+    async def pause(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Pause the queue. Running jobs continue."""
+        await self._requesting.request("group.pause", [f"job.{self.name}"], **wait)
+
+    async def resume(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Resume the queue."""
+        await self._requesting.request("group.resume", [f"job.{self.name}"], **wait)
+
+    async def remove(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete the queue and its jobs, a thousand per request."""
+        while await self._requesting.request("queue.remove", [self.name], **wait):
+            pass
+
+    async def list(
+        self, after: int = 0, limit: int | None = None, **filters: Unpack[Filters]
+    ) -> Rows:
+        """Return one page of jobs in ID order."""
+        conditions = {name: value for name, value in filters.items() if value is not None}
+        args = [self.name, conditions or None, after, limit]
+        return list(await self._requesting.request("job.list", args))
+
+    async def find(self, **filters: Unpack[Filters]) -> JobIds:
+        """Return the IDs of all matching jobs."""
+        return [job_id async for page in self.every_id(**filters) for job_id in page]
+
+    async def every_id(self, **filters: Unpack[Filters]) -> AsyncIterator[JobIds]:
+        """Yield the IDs of matching jobs page by page, for example to show progress."""
+        conditions = {name: value for name, value in filters.items() if value is not None}
+        after = 0
+        while page := await self._requesting.request("job.find", [self.name, conditions, after]):
+            yield page
+            after = page[-1]
+
+    async def every_job(self, **filters: Unpack[Filters]) -> AsyncIterator[Rows]:
+        """Yield matching jobs page by page."""
+        after = 0
+        while page := await self.list(after, **filters):
+            yield page
+            after = page[-1]["id"]
+
+    async def cancel(
+        self,
+        identities: Iterable[int],
+        grace: str | None = None,
+        *,
+        grace_ms: int | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> int:
+        """Cancel up to a thousand jobs. Return how many had not finished."""
+        args = [self.name, [*identities], in_ms("grace", grace, grace_ms)]
+        return int(await self._requesting.request("job.cancel", args, **wait))
+
+    async def retry(self, identities: Iterable[int], **wait: Unpack[TimeoutOptions]) -> int:
+        """Run up to a thousand jobs now. Return how many were affected."""
+        args = [self.name, [*identities]]
+        return int(await self._requesting.request("job.retry", args, **wait))
+
+    async def change(self, identities: Iterable[int], **changes: Unpack[Changes]) -> int:
+        """Change the priority or start time of up to a thousand waiting jobs. Return how many."""
+        args = [self.name, [*identities], _changes(changes)]
+        return int(await self._requesting.request("job.change", args))
+
+    async def move(self, identities: Iterable[int], to: str, **wait: Unpack[TimeoutOptions]) -> int:
+        """Atomically move up to a thousand jobs to another queue, and return how many.
+
+        Running and finished jobs are not moved.
+        """
+        args = [self.name, [*identities], to]
+        return int(await self._requesting.request("job.move", args, **wait))
+
+
+class Queueing(Requesting):
+    """The client's methods for jobs."""
+
+    async def submit(
+        self,
+        queue: str,
+        name: str,
+        payload: object = None,
+        *,
+        content_type: str | None = None,
+        headers: dict[str, str] | None = None,
+        **options: Unpack[JobOptions],
+    ) -> JobHandle:
+        """Submit a job. The payload is a JSON value or bytes.
+
+        `timeout` limits each attempt. docs/guides/jobs.md describes the other options.
+        """
+        effect = effects.submit(
+            queue, name, payload, content_type=content_type, headers=headers, **options
+        )
+        job_id, is_new = await self.request(*effect)
+        return JobHandle(self, queue, job_id, is_new)
+
+    async def submit_many(
+        self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
+    ) -> list[JobHandle]:
+        """Submit many `submit(...)` effects, in atomic batches of 500."""
+        waiting, handles = [*jobs], list[JobHandle]()
+        if any(name != "job.submit" for name, *_ in waiting):
+            raise Malformed("submit_many: expected only submit(...) effects")
+        for part in _transactions(items(waiting)):
+            _, results = await self.request("txn", [[], part, []], **wait)
+            handles += [
+                JobHandle(self, str(item[1]), job_id, is_new)
+                for item, (job_id, is_new) in zip(part, results, strict=True)
+            ]
+        return handles
+
+    def job(self, queue: str, identity: int) -> JobHandle:
+        """Return a handle for a job."""
+        return JobHandle(self, queue, identity)
+
+    def queue(self, name: str) -> Queue:
+        """Return a handle for a queue."""
+        return Queue(self, name)
+
+    async def queues(self, after: str = "", **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return one page of queues in name order, each as `Queue.info` returns it."""
+        return list(await self.request("queue.list", [after], **wait))
+
+    def jobs(self, queue: str, worker: str | None = None, *, concurrency: int = 1) -> Jobs:
+        """Iterate over the jobs of a queue. Requesting the next job completes the previous one.
+
+        With a `concurrency` above 1, that many jobs may be in flight, and each must be settled
+        explicitly. `worker` names this process.
+        """
+        from tremula.client.jobs.consumer import Jobs
+
+        return Jobs(self, queue, worker, concurrency=concurrency)
+
+    async def work(
+        self,
+        queue: str,
+        functions: Function | Mapping[str, Function],
+        **how: Unpack[Working],
+    ) -> None:
+        """Run a function for each job of a queue, until SIGTERM or Ctrl-C.
+
+        `functions` is one function, or a mapping from job names to functions. Each receives the
+        job. Async functions run under trio, and others in threads. docs/guides/jobs.md describes
+        how their results and exceptions are treated.
+        """
+        from tremula.client.jobs import worker as job_worker
+
+        stop, token = trio.Event(), trio.lowlevel.current_trio_token()
+        with job_worker.on_stop_signal(lambda: token.run_sync_soon(stop.set)):
+            await job_worker.work(self, queue, functions, stop, how)
+
+
+def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:
+    """Split jobs into transactions that a node accepts. Many options or tags make them shorter."""
+    first, steps = 0, 1
+    for position, (name, *arguments) in enumerate(jobs):
+        more = operation_steps(name, arguments)
+        is_full = position - first == SUBMIT_BATCH_MAX or steps + more > REQUEST_STEPS_MAX
+        if is_full and position > first:
+            yield jobs[first:position]
+            first, steps = position, 1
+        steps += more
+    if jobs:
+        yield jobs[first:]
+
+
+def _value(result: object) -> Any:
+    """Decode a result. JSON values are stored as strings."""
+    return json.loads(result) if isinstance(result, str) else result
+
+
+def _changes(changes: Mapping[str, Any]) -> dict[str, Any]:
+    given = dict(changes)
+    if "delay" in given:
+        given["delay_ms"] = in_ms("delay", given.pop("delay"), given.get("delay_ms"))
+    return given

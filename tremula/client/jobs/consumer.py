@@ -1,0 +1,395 @@
+"""Iterate over the jobs of a queue as a worker.
+
+    async for job in client.jobs("mail"):
+        await send(job.content())
+
+Requesting the next job completes the previous one. Leaving the loop earlier fails the job, with the
+exception that ended the block of the iterator or client, if there was one.
+
+A worker is a member of the queue's group, and rejoins if it loses its session. It prefetches few
+jobs, and releases those that it does not start soon.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from types import TracebackType
+from typing import Any, Final
+
+import trio
+
+from tremula.client.call import RETRY_WINDOW_REASONS
+from tremula.client.competing import FETCH_BYTES_MAX, CompetingIntake
+from tremula.client.consumer import MEMBER_TTL_MS, Consumer
+from tremula.client.delivery import Delivery, Waiter
+from tremula.client.intake import Intake
+from tremula.client.jobs.handle import Job, log
+from tremula.client.jobs.lease_keeper import JobLeaseKeeper
+from tremula.client.requesting import Requesting
+from tremula.client.subscription import Subscription
+from tremula.errors import (
+    Closed,
+    DiskFull,
+    Fenced,
+    HistoryChanged,
+    Malformed,
+    QuotaExceeded,
+    Rejected,
+    TremulaError,
+    Unauthorized,
+)
+from tremula.groups.cursor import Verdict
+from tremula.groups.lease import EventsLease, LeasedJobs
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
+
+CANCELLING: Final = "hooks.job.cancelling"
+CANCELLED: Final = "cancelled"
+CREDITS: Final = 64
+CONCURRENCY_MAX: Final = 1_000
+LEAVE_S: Final = 1.0
+IDLE_S: Final = 0.5
+"""A prefetched job that waits this long is released to other workers."""
+
+
+class _JobIntake(CompetingIntake):
+    """Fetches no more jobs than the worker can start soon."""
+
+    def __init__(self, requesting: Requesting, worker: _Worker, leased: LeasedJobs[Waiter]) -> None:
+        super().__init__(requesting, worker, leased)
+        self._worker = worker
+        self._jobs = leased
+        self._last_activity_at = 0.0  # when a job last arrived or was requested
+        self._last_settled_at = -inf
+        self._last_token = 0  # of the last fetch whose response was read
+
+    def next_nowait(self) -> Delivery | None:
+        """See `Intake`."""
+        self._last_activity_at = trio.current_time()
+        if self._jobs.is_idle:
+            self._jobs.is_idle = False
+            self._has_capacity.set()
+        while (delivery := super().next_nowait()) is not None and not self.is_valid(delivery):
+            self._release(delivery)  # Its lease ran out while the event loop was blocked.
+        return delivery
+
+    async def run(self) -> None:
+        """See `Intake`."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(super().run)
+            nursery.start_soon(self._release_idle)
+            nursery.start_soon(self._watch_cancellations)
+            if (connect := self._requesting.open_another) is not None:
+                nursery.start_soon(JobLeaseKeeper(self, self._worker.queue, connect).run)
+
+    # --- Leaseholder ---
+
+    @property
+    def lease_s(self) -> float:
+        """See `Leaseholder`."""
+        return self._jobs.lease_s
+
+    def now(self) -> float:
+        """See `Leaseholder`."""
+        return self._worker.now()
+
+    def was_busy(self, since: float) -> bool:
+        """See `Leaseholder`."""
+        return self._jobs.in_flight > 0 or self._last_settled_at >= since
+
+    async def renew_through(self, client: Requesting, blocked_s: float) -> None:
+        """See `Leaseholder`."""
+        worker, sent_at = self._worker, self.now()
+        tokens = {item[0]: item[1] for item, _, _ in self._in_flight} | self._jobs.tokens()
+        for delivery, cancelling in list(worker.in_flight.items()):
+            if blocked_s * 1000 > (Job(delivery, worker, cancelling).timeout_ms or inf):
+                tokens.pop(delivery.revision, None)
+        await self._extend_through(client, tokens)
+        await worker.keep_alive_through(client, sent_at)
+        if self._client_id and self._seq:
+            await self._extend_through(client, await self._unread_tokens(client))
+
+    async def _unread_tokens(self, client: Requesting) -> dict[int, int]:
+        """Return the jobs of an unread response to the last fetch, by repeating that fetch."""
+        arguments = [self._worker.group, self._worker.member, 1, FETCH_BYTES_MAX, 0]
+        identity = self._client_id, self._seq
+        try:
+            token, _, items, *_ = await client.request("group.fetch", arguments, identity=identity)
+        except Rejected as error:
+            if error.code not in RETRY_WINDOW_REASONS:
+                raise
+            return {}  # The fetch was long ago.
+        return {} if token == self._last_token else {fields[0]: token for _, fields, *_ in items}
+
+    async def _extend_through(self, client: Requesting, tokens: dict[int, int]) -> None:
+        items: list[Any] = [[job_id, token, "extend", None] for job_id, token in tokens.items()]
+        for first in range(0, len(items), SETTLE_ITEMS_MAX):
+            part, sent_at = items[first : first + SETTLE_ITEMS_MAX], self.now()
+            arguments = [self._worker.group, self._worker.member, part, []]
+            refused = {item[0] for item in await client.request("group.settle", arguments)}
+            for token in {item[1] for item in part if item[0] not in refused}:
+                self._jobs.on_extended(token, sent_at)
+
+    # --- other methods ---
+
+    def on_extension_refused(self, revision: int, code: str) -> None:
+        """See `CompetingIntake`."""
+        if code == CANCELLED:
+            self._cancel(revision)
+
+    def on_outcome_refused(self, revision: int, code: str, detail: str) -> None:
+        """See `CompetingIntake`."""
+        queue = self._worker.queue
+        log.warning("the outcome of job %d of queue %s was refused: %s", revision, queue, detail)
+
+    def release(self) -> None:
+        """Release the jobs that were not started, and stop fetching until the next request."""
+        self._jobs.set_idle()
+        while self._ready:
+            self._release(self._ready.pop())
+
+    def record_duration(self, started_at: float) -> None:
+        """Record how long a job took that ends now."""
+        self._last_settled_at = trio.current_time()
+        self._jobs.record_run_time(self._last_settled_at - started_at)
+
+    def _accept_leased(self, *response: Any) -> None:
+        self._last_activity_at, self._last_token = trio.current_time(), response[1]
+        super()._accept_leased(*response)
+
+    async def _release_idle(self) -> None:
+        """Release prefetched jobs while this worker is busy, since another may be free."""
+        while True:
+            await trio.sleep(IDLE_S / 2)
+            if not self._ready or trio.current_time() < self._last_activity_at + IDLE_S:
+                continue
+            self.release()
+
+    async def _watch_cancellations(self) -> None:
+        """Subscribe to cancellations. Otherwise they are noticed only at a lease extension."""
+        dispatcher, queue = self._requesting.dispatcher, self._worker.queue
+        try:
+            async with Subscription(
+                dispatcher, CANCELLING, "latest", CREDITS, queue=queue
+            ) as events:
+                async for event in events:
+                    self._cancel(int(event.key or 0))
+        except HistoryChanged:
+            await self._watch_cancellations()
+        except (Closed, Unauthorized):
+            pass  # The worker ends with the same error.
+        except TremulaError as error:
+            log.warning("the worker for queue %s will notice cancellations late: %s", queue, error)
+
+    def _cancel(self, job_id: int) -> None:
+        """Signal a running job to stop, or release a prefetched one, which ends it."""
+        self._worker.cancel(job_id)
+        for delivery in [each for each in self._ready if each.revision == job_id]:
+            self._ready.remove(delivery)
+            self._release(delivery)
+
+    def _release(self, delivery: Delivery) -> None:
+        try:
+            self.settle_as(delivery, "later", 0)
+        except Fenced:
+            pass  # Another worker already has it.
+
+
+class _Worker(Consumer):
+    """A member of the queue's group. Implements `JobHolder`."""
+
+    def __init__(
+        self, requesting: Requesting, queue: str, member: str | None, concurrency: int
+    ) -> None:
+        super().__init__(requesting, QUEUE_PREFIX + queue, member, auto_ack=False)
+        self.queue = queue
+        self.in_flight: dict[Delivery, trio.Event] = {}  # set when a job is cancelled
+        self.settled = trio.Event()  # set at the next settlement
+        self._concurrency = concurrency
+
+    # --- JobHolder ---
+
+    def settle_job(
+        self,
+        job: Job,
+        verdict_name: str,
+        argument: object,
+        verdict: Verdict | None,
+        waiter: Waiter | None,
+    ) -> None:
+        """See `JobHolder`. Hot path."""
+        if job.delivery in self.in_flight:
+            del self.in_flight[job.delivery]
+            self.settled.set()
+            self.settled = trio.Event()
+        intake = job.delivery.holder
+        assert isinstance(intake, _JobIntake), "a worker has only a job intake"
+        intake.record_duration(job.started_at)
+        if job.traceparent is not None:
+            verdict = (verdict or Verdict())._replace(traceparent=job.traceparent)
+        intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
+        job.verdict_name = verdict_name
+
+    def lease_deadline(self, job: Job) -> float:
+        """See `JobHolder`."""
+        lease = job.delivery.origin
+        assert isinstance(lease, EventsLease), "see `CompetingIntake`"
+        return min(lease.until, self.alive_until) if job.delivery.is_valid else 0.0
+
+    async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
+        """See `JobHolder`."""
+        args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
+        try:
+            return bool(await self._requesting.request("job.note", args))
+        except Rejected as error:
+            if error.code == "fenced":
+                raise Fenced(self.group, job.id) from None
+            raise
+        except (DiskFull, QuotaExceeded) as error:  # no reason to fail the job
+            log.warning("the progress of %r was not recorded: %s", job, error)
+            return not job.cancelling.is_set()
+
+    # --- other methods ---
+
+    def cancel(self, job_id: int) -> None:
+        """Signal the cancellation of a job, if this worker has it."""
+        for delivery, cancelling in self.in_flight.items():
+            if delivery.revision == job_id:
+                cancelling.set()
+
+    def settle_all(self, error: BaseException | None = None, *, is_done: bool) -> None:
+        """Settle all unsettled jobs in flight; see `Job.end_nowait`."""
+        for delivery, cancelling in list(self.in_flight.items()):
+            Job(delivery, self, cancelling).end_nowait(error, is_done=is_done)
+
+    async def leave_later(self) -> None:
+        """Close after a delay, because the iterator and its jobs were garbage collected.
+
+        If an exception caused that, it leaves the client's block meanwhile and becomes the reason.
+        """
+        await trio.sleep(LEAVE_S)
+        await self.aclose()
+
+    def rest(self) -> None:
+        """Stop fetching until the next job is requested."""
+        if isinstance(self._intake, _JobIntake):
+            self._intake.release()
+
+    async def aclose(self) -> None:
+        """See `Consumer`. Jobs in flight fail, unless the worker itself was stopped."""
+        self.settle_all(self.ended_by, is_done=False)
+        await super().aclose()
+
+    async def _describe(self) -> dict[str, Any]:
+        """See `Consumer`. The first worker creates the queue."""
+        try:
+            return await super()._describe()
+        except Rejected as error:
+            if error.code != "unknown_group":
+                raise
+        await self._warn_of_similar_queue()
+        response, _ = await self.submit("queue.define", [self.queue])
+        if isinstance(response, TremulaError):
+            raise response
+        return await super()._describe()
+
+    async def _warn_of_similar_queue(self) -> None:
+        """Warn if the new queue's name resembles an existing one."""
+        try:
+            await self._requesting.request("queue.show", [self.queue])
+        except TremulaError as error:
+            if isinstance(error, Rejected) and error.suggestion is not None:
+                log.warning("%s This worker creates it", error.message())
+
+    async def keep_alive_through(self, client: Requesting, sent_at: float) -> None:
+        """Renew the session from another thread."""
+        await client.request("group.keepalive", [self.member])
+        self._lease.renew(sent_at)
+
+    async def _join(self) -> TremulaError | None:
+        """See `Consumer`. A function may block the whole process for as long as the lease."""
+        if self._requesting.open_another is not None and isinstance(self._intake, _JobIntake):
+            lease_ms = round(self._intake.lease_s * 1000)
+            self._set_ttl(min(max(lease_ms, MEMBER_TTL_MS), SESSION_TTL_MS_MAX))
+        return await super()._join()
+
+    def _make_intake(self, settings: dict[str, Any]) -> Intake:
+        lease_s = int(settings["settings"]["lease_ms"]) * 0.001
+        return _JobIntake(self._requesting, self, LeasedJobs(self._concurrency, lease_s))
+
+
+class Jobs:
+    """An async iterator of jobs. Use `async with` to leave gracefully."""
+
+    def __init__(
+        self,
+        requesting: Requesting,
+        queue: str,
+        worker: str | None = None,
+        *,
+        concurrency: int = 1,
+    ) -> None:
+        if not (isinstance(concurrency, int) and 1 <= concurrency <= CONCURRENCY_MAX):
+            raise Malformed(f"concurrency: from 1 to {CONCURRENCY_MAX}, got {concurrency!r}")
+        self.queue = queue
+        self._concurrency = concurrency
+        self._worker = _Worker(requesting, queue, worker, concurrency)
+        self._nursery = requesting.nursery
+        self._token: trio.lowlevel.TrioToken | None = None  # set once a job was requested
+
+    def __del__(self) -> None:
+        """Release the last job if the loop was left while the program keeps running."""
+        if self._token is not None and not self._worker.is_closed:
+            try:
+                self._token.run_sync_soon(self._nursery.start_soon, self._worker.leave_later)
+            except trio.RunFinishedError:
+                pass  # The client is closed.
+
+    @property
+    def worker(self) -> str:
+        """The member name in the queue's group."""
+        return self._worker.member
+
+    def __aiter__(self) -> Jobs:
+        return self
+
+    async def __anext__(self) -> Job:
+        """Wait for the next job.
+
+        With a `concurrency` of 1, this completes the previous job. With more, it waits while that
+        many are in flight, and each must be settled explicitly.
+        """
+        if self._concurrency == 1:
+            self._worker.settle_all(is_done=True)
+        return await self.take()
+
+    async def take(self) -> Job:
+        """Wait for the next job without settling the previous one."""
+        worker = self._worker
+        while len(worker.in_flight) >= self._concurrency:
+            await worker.settled.wait()
+        self._token = trio.lowlevel.current_trio_token()
+        delivery = await worker.__anext__()
+        cancelling = worker.in_flight[delivery] = trio.Event()
+        return Job(delivery, worker, cancelling, self)
+
+    def rest(self) -> None:
+        """Stop fetching until the next job is requested."""
+        self._worker.rest()
+
+    async def __aenter__(self) -> Jobs:
+        await self._worker.__aenter__()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._worker.ended_by = error
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Commit settlements, release the jobs that were not started, and leave the group."""
+        await self._worker.aclose()

@@ -1,0 +1,110 @@
+"""A leased job as seen from another thread. The job worker uses it too, without a portal."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from types import TracebackType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from tremula.client.jobs.handle import Job
+from tremula.client.proxy import Caller, Proxy, blocking, wait_for_result
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class JobFacade(Proxy[Job]):
+    """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
+
+    def __init__(self, lifetime: object, portal: Caller, target: Job) -> None:
+        self._lifetime = lifetime  # keeps the client open
+        self._portal = portal
+        self._target = target
+
+    def _begin(
+        self, method: Callable[Concatenate[Job, P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
+        return self._portal.call(lambda: method(self._target, *args, **kwargs))
+
+    def __repr__(self) -> str:
+        return repr(self._target)
+
+    @property
+    def id(self) -> int:
+        """The job ID, for `client.job(queue, id)`."""
+        return self._target.id
+
+    @property
+    def queue(self) -> str:
+        """The name of its queue."""
+        return self._target.queue
+
+    @property
+    def name(self) -> str:
+        """The job name."""
+        return self._target.name
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1."""
+        return self._target.attempt
+
+    @property
+    def key(self) -> str | None:
+        """Its ordering key."""
+        return self._target.key
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers given at submission."""
+        return self._target.headers
+
+    @property
+    def traceparent(self) -> str | None:
+        """The W3C trace context for the work that this attempt causes."""
+        return self._target.traceparent
+
+    @property
+    def data(self) -> bytes:
+        """The payload as it was sent."""
+        return self._target.data
+
+    @property
+    def content_type(self) -> str | None:
+        """The content type of the payload."""
+        return self._target.content_type
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether to stop: the job was cancelled, or another worker may have it by now."""
+        return self._target.cancelled
+
+    def content(self) -> Any:
+        """Return the submitted data, decoded as by `HookContext.content`."""
+        return self._target.content()
+
+    def payload(self) -> Any:
+        """Return the payload, decoded if it is JSON and as bytes if not."""
+        return self._target.payload()
+
+
+class BlockingJob(JobFacade):
+    """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
+
+    complete = blocking(Job.complete)
+    fail = blocking(Job.fail)
+    snooze = blocking(Job.snooze)
+    give_up = blocking(Job.give_up)
+    progress = blocking(Job.progress)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        return wait_for_result(self._begin(Job.__aexit__, kind, error, traceback))

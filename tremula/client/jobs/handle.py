@@ -1,0 +1,301 @@
+"""A job leased to a worker, and the ways to settle it.
+
+    async for job in client.jobs("mail"):
+        async with job:  # completes on exit; an exception fails only this attempt
+            await send(job.content())
+
+Settle each job once, with `complete`, `fail`, `snooze` or `give_up`. They return once the cluster
+has committed the outcome.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterable
+from traceback import TracebackException
+from types import TracebackType
+from typing import Any, Final, Protocol
+
+import trio
+
+from tremula.client.delivery import Delivery, Effect, Waiter, verdict_of
+from tremula.client.requesting import in_ms, raises_malformed
+from tremula.errors import Fenced, LimitExceeded, Malformed
+from tremula.groups.cursor import Verdict
+from tremula.jobs.options import JSON, as_json
+from tremula.jobs.validation import JOB_OPTIONS
+from tremula.limits.events import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.tasks.tracing import Span
+from tremula.values.encoding import shorten
+from tremula.values.traceparent import normalized
+
+log: Final = logging.getLogger("tremula.jobs")
+POLICY_PREFIX: Final = "job-"
+"""The prefix of headers that pass submission options to the worker."""
+ATTEMPT_HEADER: Final = POLICY_PREFIX + "timeout_ms"
+UNSETTLED_ERROR: Final = "the worker moved on without settling the job"
+
+
+class JobHolder(Protocol):
+    """The worker that holds a job."""
+
+    queue: str
+
+    def settle_job(
+        self,
+        job: Job,
+        verdict_name: str,
+        argument: object,
+        verdict: Verdict | None,
+        waiter: Waiter | None,
+    ) -> None:
+        """Settle a job. Raises Fenced."""
+
+    def lease_deadline(self, job: Job) -> float:
+        """Return the time, on the client's clock, until which the lease is certainly valid."""
+
+    async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
+        """Report progress. Return False if the job was cancelled."""
+
+
+class Job:
+    """A job leased to this worker."""
+
+    __slots__ = (
+        "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "queue",
+        "started_at", "traceparent", "verdict_name",
+    )  # fmt: skip
+
+    def __init__(
+        self, delivery: Delivery, holder: JobHolder, cancelling: trio.Event, origin: object = None
+    ) -> None:
+        """`origin` is kept alive as long as this job is referenced."""
+        self.queue = holder.queue
+        self.key = delivery.event.key  # its ordering key
+        self.cancelling = cancelling  # set when the job is cancelled
+        self._origin = origin
+        self.started_at = trio.current_time()
+        self._delivery = delivery
+        self._holder = holder
+        self._payload = delivery.event.payload
+        # The W3C trace context for the work that this attempt causes.
+        self.traceparent = normalized(delivery.event.traceparent)
+        self.verdict_name: str | None = None  # how it was settled, as in `group.settle`
+
+    def __repr__(self) -> str:
+        return f"Job({self.queue!r}, {self.id}, {self.name!r}, attempt={self.attempt})"
+
+    @property
+    def id(self) -> int:
+        """The job ID, for `client.job(queue, id)`."""
+        return self._delivery.revision
+
+    @property
+    def name(self) -> str:
+        """The job name."""
+        return self._delivery.event.topic
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1."""
+        return self._delivery.attempt
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers given at submission."""
+        given = self._delivery.event.headers or {}
+        return {n: value for n, value in given.items() if not n.startswith(POLICY_PREFIX)}
+
+    @property
+    def content_type(self) -> str | None:
+        """The content type of the payload."""
+        return self._delivery.event.content_type
+
+    @property
+    def timeout_ms(self) -> int | None:
+        """The time limit for this attempt."""
+        given = (self._delivery.event.headers or {}).get(ATTEMPT_HEADER, "")
+        # A submitter can set this header directly, without the checks of the option.
+        is_valid = given.isdecimal() and JOB_OPTIONS["timeout_ms"].is_valid(int(given))
+        return int(given) if is_valid else None
+
+    @property
+    def data(self) -> bytes:
+        """The payload as it was sent."""
+        return bytes(self._payload)
+
+    @property
+    def delivery(self) -> Delivery:
+        """The underlying delivery."""
+        return self._delivery
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the job has an outcome."""
+        return self._delivery.is_settled
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether to stop: the job was cancelled, or another worker may have it by now."""
+        return self.cancelling.is_set() or not self._delivery.is_valid
+
+    @property
+    def until(self) -> float:
+        """The time, on trio's clock, until which the lease is certainly valid."""
+        return self._holder.lease_deadline(self)
+
+    def content(self) -> Any:
+        """Return the submitted data, decoded as by `HookContext.content`."""
+        from tremula.events import publisher  # slow to load
+
+        return publisher.job_content(self.data, self.content_type)
+
+    def payload(self) -> Any:
+        """Return the payload, decoded if it is JSON and as bytes if not."""
+        return json.loads(self._payload) if self.content_type == JSON else self.data
+
+    async def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
+        """Complete the job, and apply `effects` (writes, events, jobs) atomically, exactly once.
+
+        `result` is a JSON value or bytes, for clients that wait for the job. Raises Fenced if
+        another worker has the job. Raises Rejected if the effects were rejected: none is applied,
+        and the job is dead with the reason.
+        """
+        await self._settle("ack", *_encode_completion(result, effects))
+
+    def complete_nowait(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
+        """Complete the job without waiting. A rejection shows up in its dead letter."""
+        self._holder.settle_job(self, "ack", *_encode_completion(result, effects), None)
+
+    async def fail(
+        self,
+        error: str | BaseException,
+        retry_in: str | None = None,
+        *,
+        retry_in_ms: int | None = None,
+    ) -> None:
+        """Fail this attempt, and retry after `retry_in` or the queue's backoff.
+
+        After the last attempt, the job is dead.
+        """
+        delay_ms = _delay_ms("retry_in", retry_in, retry_in_ms)
+        await self._settle("nack", [delay_ms, error_text(error)])
+
+    async def snooze(self, delay: str | None = None, *, delay_ms: int | None = None) -> None:
+        """Run the job again after a delay such as "10m". This attempt does not count."""
+        await self._settle("later", _delay_ms("delay", delay, delay_ms) or 0)
+
+    async def give_up(self, error: str | BaseException) -> None:
+        """Fail the job permanently, without further attempts."""
+        text = error_text(error)
+        await self._settle("dead", text, Verdict(error=text))
+
+    async def progress(self, percent: int | None = None, text: str = "") -> bool:
+        """Report progress and add a line to the job's log. Return False if it was cancelled."""
+        if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
+            raise Malformed(f"percent: from 0 to 100, got {percent!r}")
+        is_active = await self._holder.report_progress(self, percent, f"{text}\n" if text else "")
+        if not is_active:
+            self.cancelling.set()
+        return is_active
+
+    async def __aenter__(self) -> Job:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        is_own = self.end_nowait(error)
+        if is_own:
+            log.error("%r failed", self, exc_info=error)
+        return is_own
+
+    def end_nowait(self, error: BaseException | None = None, *, is_done: bool = True) -> bool:
+        """Settle the job according to how its work ended, unless it is already settled.
+
+        Return whether the error is handled, so that the worker continues. An error that stops the
+        worker itself releases the job, and the attempt does not count.
+        """
+        is_own = isinstance(error, Exception)
+        if not self.is_settled:
+            try:
+                if error is None and is_done:
+                    self._holder.settle_job(self, "ack", None, None, None)
+                elif error is None or is_own:
+                    text = UNSETTLED_ERROR if error is None else error_text(error)
+                    self._holder.settle_job(self, "nack", [None, text], None, None)
+                else:
+                    self._holder.settle_job(self, "later", 0, None, None)
+            except Fenced:
+                log.warning("%r was lost: another worker has it", self)
+        return is_own
+
+    def start_span(self) -> Span | None:
+        """Start the span of this attempt, if the job has a traceparent. The caller ends it."""
+        if self.traceparent is None:
+            return None
+        attributes: dict[str, str | int] = {
+            "messaging.system": "tremula",
+            "messaging.destination.name": self.queue,
+            "tremula.job.id": self.id,
+            "tremula.attempt": self.attempt,
+        }
+        span = Span(f"job {self.name}", "CONSUMER", [self.traceparent], attributes)
+        self.traceparent = span.traceparent
+        return span
+
+    async def _settle(
+        self, verdict_name: str, argument: object, verdict: Verdict | None = None
+    ) -> None:
+        waiter = Waiter()
+        self._holder.settle_job(self, verdict_name, argument, verdict, waiter)
+        await waiter.wait()
+
+
+def error_text(error: str | BaseException) -> str:
+    """Format an error for storage: for an exception, its type, message and last frames."""
+    if isinstance(error, BaseException):
+        details = TracebackException.from_exception(error)
+        summary = "".join(details.format_exception_only()).strip()
+        lines = "".join(details.stack.format()[-3:]).rstrip()
+        error = f"{summary}\n{lines}" if lines else summary
+    if not isinstance(error, str):
+        raise Malformed(f"error: expected a string or an exception, got {error!r}")
+    return shorten(error, ERROR_BYTES_MAX)
+
+
+def _encode_completion(
+    result: object, effects: Iterable[Effect]
+) -> tuple[str | bytes | None, Verdict | None]:
+    """Encode the result and effects.
+
+    Anything that cannot be sent raises before the job is settled.
+    """
+    verdict, kept = verdict_of(effects), _result(result)
+    size = 0 if kept is None else len(kept.encode() if isinstance(kept, str) else kept)
+    if size > RESULT_BYTES_MAX:
+        raise LimitExceeded("result_bytes_max", size, RESULT_BYTES_MAX)
+    if size:
+        verdict = verdict or Verdict()
+        verdict = verdict._replace(size_bytes=verdict.size_bytes + size)
+    return kept, verdict
+
+
+def _result(value: object) -> str | bytes | None:
+    """Encode a result: bytes unchanged, and other values as a JSON string."""
+    if value is None or isinstance(value, bytes):
+        return value
+    if isinstance(value, bytearray | memoryview):
+        return bytes(value)
+    return raises_malformed(as_json)(value)
+
+
+def _delay_ms(name: str, delay: str | None, delay_ms: int | None) -> int | None:
+    found = in_ms(name, delay, delay_ms)
+    if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
+        raise Malformed(f"{name}: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
+    return found

@@ -1,0 +1,153 @@
+"""Renew all leases of a client in batches, and decide when one must be considered lost.
+
+The cluster counts a TTL from when it applies a request. The client counts from when it sent that
+request, so it always gives up a lease before the cluster does.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from random import Random
+from typing import Any, Final
+
+import trio
+
+from tremula.client import forks
+from tremula.client.dispatcher import Dispatcher
+from tremula.errors import Forbidden, TremulaError
+from tremula.limits.keys import LEASE_RENEW_IDS_MAX
+from tremula.values.durations import format_duration
+
+GONE: Final = "it has expired or was revoked"
+RENEWALS_PER_TTL: Final = 3
+PROBES_PER_TTL: Final = 10
+"""While a renewal is unanswered. A node that misses one probe is replaced."""
+PROBE_INTERVAL_S_MIN: Final = 0.15  # a busy node must not be mistaken for a dead one
+RETRIES_PER_TTL: Final = 100
+RETRY_INTERVAL_S_MIN: Final = 0.05
+TIMEOUT_MS_MIN: Final = 1_000  # of one request; otherwise it is half of the TTL
+
+
+class Term:
+    """The time for which a lease is certain to last. Any thread may read it."""
+
+    def __init__(self, lease_id: int, ttl_ms: int, sent_at: float) -> None:
+        self.id = lease_id
+        self.ttl_ms = ttl_ms
+        self.renewed_at = sent_at
+        self.ended = trio.Event()
+        self.last_error: TremulaError | None = None
+        self._reason: str | None = None
+        self._clock = trio.lowlevel.current_clock()
+        self._depth = forks.depth()
+
+    @property
+    def deadline(self) -> float:
+        """When the lease is lost unless it is renewed, on trio's clock."""
+        return self.renewed_at + self.ttl_ms / 1000
+
+    @property
+    def end_reason(self) -> str | None:
+        """Why the term has ended, if it has. A late renewal does not undo that."""
+        if self._depth != forks.depth():
+            return "it is renewed by the process that this one was forked from"
+        if self._reason is None and self._clock.current_time() >= self.deadline:
+            cause = "" if self.last_error is None else f" ({self.last_error})"
+            self._reason = f"it was not renewed within {format_duration(self.ttl_ms)}{cause}"
+        return self._reason
+
+    def end(self, reason: str) -> None:
+        """End the term. The first reason is kept."""
+        self._reason = self.end_reason or reason
+        self.ended.set()
+
+    def renewal_at(self, fraction: float) -> float:
+        """Return the time at which this fraction of the renewal interval has passed."""
+        return self.renewed_at + self.ttl_ms / 1000 / RENEWALS_PER_TTL * fraction
+
+
+class Renewer:
+    """The renewal task of one client. It runs only while there are leases."""
+
+    def __init__(self, dispatcher: Dispatcher, nursery: trio.Nursery, random: Random) -> None:
+        self._dispatcher = dispatcher
+        self._nursery = nursery
+        self._random = random
+        self._terms: dict[Term, None] = {}
+        self._sleep: trio.CancelScope | None = None  # None if the task is not running
+
+    def add(self, term: Term) -> None:
+        """Renew a lease until its term ends."""
+        self._terms[term] = None
+        if self._sleep is None:
+            self._sleep = trio.CancelScope()
+            self._nursery.start_soon(self._run)
+        else:
+            self._sleep.deadline = min(self._sleep.deadline, term.renewal_at(1))
+
+    def remove(self, term: Term) -> None:
+        """Forget a lease."""
+        self._terms.pop(term, None)
+
+    async def _run(self) -> None:
+        while self._terms:
+            jitter = self._random.uniform(0.9, 1)
+            wake_at = min(term.renewal_at(jitter) for term in self._terms)
+            await self._sleep_for(wake_at - trio.current_time())
+            self._terms = {term: None for term in self._terms if term.end_reason is None}
+            # Leases that are due soon are renewed early, and from then on share one request.
+            now = trio.current_time()
+            due = [term for term in self._terms if term.renewal_at(0.5) <= now]
+            for first in range(0, len(due), LEASE_RENEW_IDS_MAX):
+                await self._renew(due[first : first + LEASE_RENEW_IDS_MAX])
+        self._sleep = None
+
+    async def _sleep_for(self, seconds: float) -> None:
+        """Sleep, but wake up for a lease that is added meanwhile."""
+        with trio.move_on_at(trio.current_time() + seconds) as self._sleep:
+            await trio.sleep_forever()
+
+    @property
+    def _shortest_ttl_s(self) -> float:
+        return min((term.ttl_ms for term in self._terms), default=0) / 1000
+
+    async def _renew(self, terms: list[Term]) -> None:
+        sent_at = trio.current_time()
+        result = await self._request([term.id for term in terms], self._shortest_ttl_s)
+        if isinstance(result, Forbidden) and len(terms) == 1:
+            terms[0].end(str(result))
+        elif isinstance(result, Forbidden):  # One lease fails the whole request, so find it.
+            await self._renew(terms[: len(terms) // 2])
+            await self._renew(terms[len(terms) // 2 :])
+        elif isinstance(result, TremulaError):
+            for term in terms:
+                term.last_error = result
+            await self._sleep_for(max(self._shortest_ttl_s / RETRIES_PER_TTL, RETRY_INTERVAL_S_MIN))
+        else:
+            gone = set(result)
+            for term in terms:
+                if term.id in gone:
+                    term.end(GONE)
+                elif term.end_reason is None:
+                    term.renewed_at, term.last_error = sent_at, None
+
+    async def _request(self, ids: list[int], ttl_s: float) -> Any:
+        """Return the result or error of one renewal. Meanwhile, replace a node that is silent."""
+        results: list[Any] = []
+        finished = trio.Event()
+
+        def done(result: Any) -> None:
+            results.append(result)
+            finished.set()
+
+        dispatcher = self._dispatcher
+        timeout_ms = min(max(round(ttl_s * 500), TIMEOUT_MS_MIN), dispatcher.options.timeout_ms)
+        dispatcher.start("lease.renew", [ids], done, timeout_ms)
+        probed_at = -inf
+        while True:
+            with trio.move_on_after(max(ttl_s / PROBES_PER_TTL, PROBE_INTERVAL_S_MIN)):
+                await finished.wait()
+            if results:
+                return results[0]
+            dispatcher.probe(probed_at)
+            probed_at = trio.current_time()

@@ -1,0 +1,172 @@
+"""Locks for the blocking and the asyncio client; see `tremula.client.locks`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Generic, Self, TypeVar, Unpack
+
+from tremula.client.client import Client
+from tremula.client.facade import Facade, ProcessBoundFacade
+from tremula.client.lifetime import Lifetime
+from tremula.client.locks import Election, Lock, LockOptions, OpenBlocks
+from tremula.client.locks.held_lock import HeldLock
+from tremula.client.proxy import blocking, wait_for_result
+from tremula.errors import LockTimeout
+
+
+class HeldLockFacade(ProcessBoundFacade[HeldLock]):
+    """An acquired lock; see `tremula.client.locks.held_lock.HeldLock`."""
+
+    @property
+    def name(self) -> str:
+        """The lock's name."""
+        return self._target.name
+
+    @property
+    def key(self) -> str:
+        """The holder's key."""
+        return self._target.key
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater for each later holder."""
+        return self._target.token
+
+    @property
+    def lease(self) -> int:
+        """The id of its lease. Keys that are attached to it are deleted after the release."""
+        return self._target.lease
+
+    @property
+    def fence(self) -> list[Any]:
+        """A condition for `txn` that is true only while this is a holder."""
+        return self._target.fence
+
+    @property
+    def lost(self) -> bool:
+        """Whether the holder must stop, because another one may acquire the lock."""
+        return self._target.lost
+
+    def check(self) -> None:
+        """Raise LockLost if the lock was lost or released. This sends no request."""
+        self._target.check()
+
+    def _exit(self, is_failed: bool) -> Future[None]:
+        """Start to leave a block. A forked child leaves the lock to its parent."""
+        if self._portal.is_open:
+            return self._begin(HeldLock.finish, is_failed)
+        if self.lost and not (is_failed or self._portal.is_inherited):
+            self.check()
+        finished: Future[None] = Future()
+        finished.set_result(None)
+        return finished
+
+
+H = TypeVar("H", bound=HeldLockFacade)
+
+
+class LockFacade(Facade[Lock], Generic[H]):
+    """A lock, a semaphore or a campaign; see `tremula.client.locks.Lock`."""
+
+    _held: type[H]
+
+    def __init__(self, lifetime: Lifetime, find: Callable[[Client], Lock]) -> None:
+        super().__init__(lifetime, find)
+        self.name = self._resolve()[1].name
+        self._blocks: OpenBlocks[H] = OpenBlocks()
+
+    def _prepare(self, is_try: bool) -> H:
+        """Create the acquisition here, so that an interrupted caller can always abandon it."""
+        portal, lock = self._resolve()
+        return self._held(self._lifetime, portal, lock._prepare(is_try))
+
+
+L = TypeVar("L", bound=LockFacade[Any])
+
+
+class ElectionFacade(Facade[Election], Generic[L]):
+    """An election; see `tremula.client.locks.Election`."""
+
+    _lock: type[L]
+
+    def campaign(self, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
+        """Return a lock whose holder is the leader. Observers see its `value`."""
+        return self._lock(self._lifetime, lambda c: self._find(c).campaign(value, **options))
+
+
+E = TypeVar("E", bound=ElectionFacade[Any])
+
+
+class LockingFacade(Facade[Client], Generic[L, E]):
+    """The client's methods that create locks; see `tremula.client.locks.Locking`."""
+
+    _lock: type[L]
+    _election: type[E]
+
+    def lock(self, name: str, *, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
+        """Return a lock. Waiters get it in the order of their arrival."""
+        return self._lock(
+            self._lifetime, lambda c: self._find(c).lock(name, value=value, **options)
+        )
+
+    def semaphore(
+        self, name: str, limit: int, *, value: bytes | str = b"", **options: Unpack[LockOptions]
+    ) -> L:
+        """Return a lock for up to `limit` holders. All contenders must give the same limit."""
+        return self._lock(
+            self._lifetime, lambda c: self._find(c).semaphore(name, limit, value=value, **options)
+        )
+
+    def election(self, name: str) -> E:
+        """Return an election."""
+        return self._election(self._lifetime, lambda client: self._find(client).election(name))
+
+
+class BlockingHeldLock(HeldLockFacade):
+    """An acquired lock. `with` releases it, and raises `LockLost` on exit if it was lost."""
+
+    wait_lost = blocking(HeldLock.wait_lost)
+    proclaim = blocking(HeldLock.proclaim)
+    release = blocking(HeldLock.release)
+    resign = release
+    detach = blocking(HeldLock.detach)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        wait_for_result(self._exit(error is not None))
+
+
+class BlockingLock(LockFacade[BlockingHeldLock]):
+    """A lock that threads may share. `with` acquires it, and yields the held lock."""
+
+    _held = BlockingHeldLock
+
+    def acquire(self) -> BlockingHeldLock:
+        """Wait for the lock. Raises LockTimeout."""
+        return self._acquire(is_try=False)
+
+    def try_acquire(self) -> BlockingHeldLock | None:
+        """Take the lock if it is free, and otherwise return None."""
+        try:
+            return self._acquire(is_try=True)
+        except LockTimeout:
+            return None
+
+    def __enter__(self) -> BlockingHeldLock:
+        return self._blocks.push(threading.get_ident(), self.acquire())
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._blocks.pop(threading.get_ident()).__exit__(kind, error, traceback)
+
+    def _acquire(self, is_try: bool) -> BlockingHeldLock:
+        held = self._prepare(is_try)
+        try:
+            wait_for_result(held._begin(HeldLock.acquire))
+        except BaseException:
+            wait_for_result(held._exit(is_failed=True))
+            raise
+        return held

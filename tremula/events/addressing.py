@@ -1,0 +1,111 @@
+"""Events that are addressed to one group: replays and redrives.
+
+Delivering an event again is recorded as a separate event, so that the log never says that an order
+was created twice. That event names a group, and only this group treats it as the original
+(`resolve`). All other readers see an ordinary system event, and other groups ignore it. The group's
+position advances by the new event, but it handles the original.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from tremula.events.event import (
+    GROUP_EVENT_REDRIVEN,
+    GROUP_EVENT_REPLAYED,
+    SYSTEM_TOPICS,
+    Event,
+    Meta,
+    compress_meta,
+    expand_meta,
+)
+from tremula.events.topics import Pattern
+
+REPLAYED: Final = SYSTEM_TOPICS[GROUP_EVENT_REPLAYED]
+REDRIVEN: Final = SYSTEM_TOPICS[GROUP_EVENT_REDRIVEN]
+ADDRESSED: Final = frozenset((REPLAYED, REDRIVEN))
+
+
+class ResolvedEvent(NamedTuple):
+    """The event that a group handles."""
+
+    event: Event  # the original, under its own revision
+    replayed: bool  # it is a replay or a redrive
+    redrives: int  # how often it was redriven
+
+
+def recipient(event: Event) -> str | None:
+    """Return the group that an event is addressed to, or None for an ordinary event."""
+    return str(event.data[0]) if event.topic in ADDRESSED else None
+
+
+def is_for_group(event: Event, group: str, pattern: Pattern) -> bool:
+    """Check whether an event belongs to the group with this name and pattern."""
+    if event.topic in ADDRESSED:
+        return bool(event.data[0] == group)
+    return pattern.matches(event.topic)
+
+
+def original_revision(event: Event) -> int | None:
+    """Return the revision of the original of a replay or a redrive, or None for other events."""
+    return int(event.data[1]) if event.topic in ADDRESSED else None
+
+
+def resolve(event: Event, read: Callable[[int], Event | None]) -> ResolvedEvent | None:
+    """Return the original of `event`. `read` loads an event by its revision.
+
+    Returns None if retention has deleted the original of a replay: there is nothing to handle.
+    """
+    if event.topic == REPLAYED:
+        original = read(int(event.data[1]))
+        return None if original is None else ResolvedEvent(original, True, 0)
+    if event.topic != REDRIVEN:
+        return ResolvedEvent(event, False, 0)
+    _, revision, topic, data, redrives, wall_ms, meta = event.data[:7]
+    return ResolvedEvent(rebuild_event(event, revision, topic, data, wall_ms, meta), True, redrives)
+
+
+def redriven_data(
+    group: str, original: Event, redrives: int
+) -> tuple[str, int, str, Sequence[Any], int, int, Meta | None]:
+    """Return the data of the event that redrives `original` to a group."""
+    meta = compress_meta(
+        original.actor,
+        original.correlation_id,
+        original.causation_id,
+        original.hops,
+        original.traceparent,
+    )
+    return (
+        group, original.revision, original.topic, original.data, redrives, original.wall_ms, meta,
+    )  # fmt: skip
+
+
+def redelivery_meta(meta: Meta | None, original: Event) -> Meta | None:
+    """Return the meta of an event that delivers `original` again: the current actor, and the trace
+    of the original. It is not an effect, so it adds no hop."""
+    correlation_id = original.correlation_id
+    return compress_meta(
+        expand_meta(meta)[0],
+        original.revision if correlation_id is None else correlation_id,
+        original.revision,
+        original.hops,
+        original.traceparent,
+    )
+
+
+def rebuild_event(
+    carrier: Event, revision: int, topic: str, data: Any, wall_ms: int, meta: Meta | None
+) -> Event:
+    """Rebuild an event from the fields that another event carries."""
+    actor, correlation_id, causation_id, hops, traceparent = expand_meta(meta)
+    return carrier._replace(
+        revision=revision,
+        topic=topic,
+        data=tuple(data),
+        actor=actor,
+        correlation_id=correlation_id,
+        causation_id=causation_id,
+        hops=hops,
+        traceparent=traceparent,
+        wall_ms=wall_ms,
+    )

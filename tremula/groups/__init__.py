@@ -1,0 +1,1 @@
+"""The bookkeeping of a consumer group's member, for clients and the hook service."""

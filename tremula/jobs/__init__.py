@@ -1,0 +1,1 @@
+"""The options and states of jobs and queues."""

@@ -1,0 +1,172 @@
+"""Convert job and queue options from the form that users write to that of the state machine.
+
+    delay="10m", backoff=["1s", "10s"], unique="1h"     delay_ms, backoff_ms, unique_key, unique_ms
+
+Keep the imports light: every program that submits a job loads this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any, Final, Literal, TypedDict
+
+from tremula.events.topics import did_you_mean
+from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, Option, validate_options
+from tremula.values import exact_json
+from tremula.values.durations import format_duration, in_ms, parse_duration
+
+JSON: Final = "application/json"
+
+
+class JobOptions(TypedDict, total=False):
+    """The options of a job; see docs/guides/jobs.md."""
+
+    priority: Literal["critical", "high", "normal", "low"]
+    delay: str | None
+    delay_ms: int | None
+    at: datetime | str | None  # a time without a zone is local time
+    at_ms: int | None
+    key: str | None
+    concurrency_key: str | None
+    concurrency: int | None
+    tenant: str | None
+    unique_key: str | None
+    unique: str | bool | None  # without a key, the name and payload decide
+    unique_ms: int | None
+    if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
+    tags: Iterable[str]
+    timeout: str | None
+    timeout_ms: int | None
+    max_attempts: int | None
+    backoff: Iterable[str] | None
+    backoff_ms: Iterable[int] | None
+    max_age: str | None
+    max_age_ms: int | None
+
+
+class QueueOptions(TypedDict, total=False):
+    """The options of a queue. None restores the default."""
+
+    lease: str | None
+    lease_ms: int | None
+    max_attempts: int | None
+    backoff: Iterable[str] | None
+    backoff_ms: Iterable[int] | None
+    concurrency: int | None
+    rate: str | None
+    keep: str | None
+    keep_ms: int | None
+    losses_max: int | None
+
+
+_DURATIONS: Final = ("delay", "unique", "timeout", "max_age", "lease", "keep")
+
+
+def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:
+    """Validate and convert a job's options. Raises ValueError."""
+    given = {option: value for option, value in given.items() if value is not None}
+    unique = given.get("unique")
+    if unique and "unique_key" not in given:
+        from tremula.jobs.unique_keys import derive_key  # rarely needed
+
+        given["unique_key"] = derive_key(name, payload)
+    if isinstance(unique, bool):
+        del given["unique"]
+    at = given.pop("at", None)
+    if at is not None:
+        given["at_ms"] = _wall_ms(at)
+    return _checked(given, JOB_OPTIONS) or None
+
+
+def parse_queue_options(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate and convert a queue's options. None means the default."""
+    given = dict(given)
+    if "rate" in given:
+        given |= _rate(given.pop("rate"))
+    return _checked(given, QUEUE_OPTIONS)
+
+
+def split_target(text: str) -> tuple[str, str]:
+    """Split `mail/send` into the queue and the job name."""
+    queue, slash, name = text.rpartition("/")
+    if not (queue and slash and name):
+        raise ValueError(f"expected a queue and a name like mail/send, got {text!r}")
+    return queue, name
+
+
+def encode_payload(payload: object, content_type: str | None = None) -> tuple[bytes, str | None]:
+    """Encode a payload and return it with its content type.
+
+    Bytes are unchanged, a string with a content type becomes UTF-8, and anything else JSON.
+    """
+    if isinstance(payload, bytes | bytearray | memoryview):
+        return bytes(payload), content_type
+    if isinstance(payload, str) and content_type is not None:
+        return payload.encode(), content_type
+    return as_json(payload).encode(), content_type or JSON
+
+
+def as_json(value: object) -> str:
+    """Encode a value as JSON. Raises TypeError or ValueError."""
+    return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+
+def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, Any]:
+    options: dict[str, Any] = {}
+    for name, value in given.items():
+        if name in _DURATIONS and f"{name}_ms" in known:
+            options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
+        elif name == "backoff":
+            steps = [value] if isinstance(value, str) else value
+            options["backoff_ms"] = None if value is None else [_step(each) for each in steps]
+        elif name in ("backoff_ms", "tags") and value is not None:
+            options[name] = [value] if isinstance(value, str) else list(value)
+        elif name in known:
+            options[name] = value
+        else:
+            names = [each.removesuffix("_ms") for each in known]
+            hint = did_you_mean(name, names) or f"; there are {', '.join(names)}"
+            raise ValueError(f'there is no option "{name}"{hint}')
+    for name, value in options.items():
+        _check_duration(name, value, known.get(name))
+    if problem := validate_options(options, known):
+        raise ValueError(problem)
+    return options
+
+
+def _check_duration(name: str, value: object, option: Option | None) -> None:
+    """Report a duration that is out of range in the units that the user writes."""
+    if value is None or option is None or option.bounds is None or not name.endswith("_ms"):
+        return
+    if not option.is_valid(value):
+        least, most = map(format_duration, option.bounds)
+        raise ValueError(f"{name.removesuffix('_ms')}: expected {least} to {most}")
+
+
+def _step(text: object) -> int:
+    if not isinstance(text, str):
+        raise ValueError(f'backoff: expected delays like "10s", got {text!r}')
+    return parse_duration(text)
+
+
+def _rate(text: object) -> dict[str, int | None]:
+    """Parse a rate like `100/1m` or `100/m`."""
+    if text is None:
+        return {"rate_jobs": None, "rate_ms": None}
+    jobs, _, time = str(text).partition("/")
+    try:
+        rate_ms = parse_duration(time if time[:1].isdigit() else f"1{time}")
+        return {"rate_jobs": int(jobs), "rate_ms": rate_ms}
+    except ValueError:
+        raise ValueError(f"rate: expected a rate like 100/1m, got {text!r}") from None
+
+
+def _wall_ms(at: object) -> int:
+    try:
+        moment = datetime.fromisoformat(at) if isinstance(at, str) else at
+        assert isinstance(moment, datetime)
+        return int(moment.timestamp() * 1_000)
+    except (AssertionError, ValueError, OverflowError, OSError):
+        wanted = "a datetime or a string like 2027-01-15T09:00"
+        raise ValueError(f"at: expected {wanted}, got {at!r}") from None

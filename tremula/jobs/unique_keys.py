@@ -1,0 +1,57 @@
+"""The unique key of a job that has `unique` but no `unique_key`: its name and a payload hash."""
+
+import json
+from decimal import Decimal
+from hashlib import sha256
+from typing import Any, Final
+
+from tremula.values import exact_json
+
+_DIGEST_CHARACTERS: Final = 32
+_DIGITS_MAX: Final = 100  # longer numbers are compared as they are written
+
+
+def derive_key(name: str, payload: bytes) -> str:
+    """Return a key that is the same for all notations of a JSON object or array.
+
+    Other payloads are compared as bytes.
+    """
+    if payload.lstrip().startswith((b"{", b"[")):
+        try:
+            value = _DECODER.decode(payload.decode())
+            payload = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+        except (ValueError, RecursionError):
+            pass  # It is not valid JSON.
+    return key_of_bytes(name, payload)
+
+
+def has_derived_form(key: str, name: str) -> bool:
+    """Check whether `derive_key` may have returned this key."""
+    prefix, _, digest = key.rpartition(":")
+    return prefix == name and len(digest) == _DIGEST_CHARACTERS
+
+
+def key_of_bytes(name: str, payload: bytes) -> str:
+    """Return the key of the exact bytes, which earlier releases used for JSON too."""
+    return f"{name}:{sha256(payload).hexdigest()[:_DIGEST_CHARACTERS]}"
+
+
+def _number(text: str) -> int | exact_json.Number:
+    """Parse a number without rounding, so that 1, 1.0 and 10e-1 are equal."""
+    if len(text) > _DIGITS_MAX or abs(int(text.lower().partition("e")[2] or 0)) > _DIGITS_MAX:
+        return exact_json.Number(text)
+    whole, _, fraction = format(Decimal(text), "f").partition(".")
+    fraction = fraction.rstrip("0")
+    return exact_json.Number(f"{whole}.{fraction}") if fraction else int(whole)
+
+
+def _sorted_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(sorted(members, key=lambda member: member[0]))
+    if len(found) < len(members):
+        raise ValueError("duplicate name")
+    return found
+
+
+_DECODER: Final = json.JSONDecoder(
+    object_pairs_hook=_sorted_object, parse_float=_number, parse_int=_number
+)

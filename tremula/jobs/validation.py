@@ -1,0 +1,120 @@
+"""The options of jobs and queues, and their validation."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from tremula.events.topics import did_you_mean
+from tremula.jobs.states import PRIORITIES
+from tremula.limits.events import (
+    BACKOFF_STEPS_MAX,
+    DELAY_MS_MAX,
+    DELIVERIES_MAX,
+    IN_FLIGHT_MAX,
+    JOB_KEEP_MS_MAX,
+    JOB_TAGS_MAX,
+    LEASE_MS_MAX,
+    LEASE_MS_MIN,
+    NAME_BYTES_MAX,
+    REDELIVERY_DELAY_MS_MAX,
+)
+from tremula.values.arguments import is_count
+
+QUEUE_PREFIX: Final = "job."
+"""The consumer group of queue "mail" is "job.mail"."""
+RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL = "return", "refuse", "replace", "reschedule", "cancel"
+POLICY: Final = ("timeout_ms", "max_attempts", "backoff_ms", "max_age_ms")
+"""The job options that are stored with the content, for workers and for retry decisions."""
+
+
+class Option(NamedTuple):
+    """The check for an option's value, and a description of the accepted values."""
+
+    is_valid: Callable[[Any], bool]
+    expected: str
+    bounds: tuple[int, int] | None = None  # of an integer
+
+
+def _count(minimum: int, maximum: int) -> Option:
+    return Option(
+        lambda value: is_count(value, minimum) and value <= maximum,
+        f"an integer from {minimum} to {maximum}",
+        (minimum, maximum),
+    )
+
+
+def _choice(*words: str) -> Option:
+    expected = f"one of {', '.join(words)}"
+    return Option(lambda value: isinstance(value, str) and value in words, expected)
+
+
+def _is_key(value: object) -> bool:
+    return isinstance(value, str) and 0 < len(value.encode("utf-8", "replace")) <= NAME_BYTES_MAX
+
+
+def _is_backoff(value: Any) -> bool:
+    return (
+        isinstance(value, list | tuple)
+        and len(value) <= BACKOFF_STEPS_MAX
+        and all(is_count(step) and step <= REDELIVERY_DELAY_MS_MAX for step in value)
+    )
+
+
+_KEY: Final = Option(_is_key, f"a string of 1 to {NAME_BYTES_MAX} bytes")
+_BACKOFF: Final = Option(
+    _is_backoff, f"a list of at most {BACKOFF_STEPS_MAX} delays up to {REDELIVERY_DELAY_MS_MAX} ms"
+)
+
+JOB_OPTIONS: Final[dict[str, Option]] = {
+    "priority": _choice(*PRIORITIES),
+    "delay_ms": _count(0, DELAY_MS_MAX),
+    "at_ms": Option(is_count, "milliseconds since 1970"),
+    "key": _KEY,
+    "concurrency_key": _KEY,
+    "concurrency": _count(1, IN_FLIGHT_MAX),
+    "tenant": _KEY,
+    "unique_key": _KEY,
+    "unique_ms": _count(1, JOB_KEEP_MS_MAX),
+    "if_exists": _choice(RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL),
+    "tags": Option(
+        lambda value: (
+            isinstance(value, list | tuple)
+            and len(value) <= JOB_TAGS_MAX
+            and all(map(_is_key, value))
+        ),
+        f"a list of at most {JOB_TAGS_MAX} strings of 1 to {NAME_BYTES_MAX} bytes",
+    ),
+    "timeout_ms": _count(1, LEASE_MS_MAX),
+    "max_attempts": _count(1, DELIVERIES_MAX),
+    "backoff_ms": _BACKOFF,
+    "max_age_ms": _count(1, JOB_KEEP_MS_MAX),
+}
+QUEUE_OPTIONS: Final[dict[str, Option]] = {
+    "lease_ms": _count(LEASE_MS_MIN, LEASE_MS_MAX),
+    "max_attempts": _count(1, DELIVERIES_MAX),
+    "backoff_ms": _BACKOFF,
+    "concurrency": _count(1, IN_FLIGHT_MAX),
+    "keep_ms": _count(0, JOB_KEEP_MS_MAX),
+    "losses_max": _count(1, DELIVERIES_MAX),
+    "rate_jobs": _count(1, IN_FLIGHT_MAX),
+    "rate_ms": _count(0, JOB_KEEP_MS_MAX),
+}
+
+
+def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:
+    """Return why the options of a job or a queue are invalid, or None."""
+    if not isinstance(options, dict):
+        return "the options must be a map"
+    for name, value in options.items():
+        option = known.get(name) if isinstance(name, str) else None
+        if option is None:
+            hint = did_you_mean(name, known) or f"; there are {', '.join(known)}"
+            return f'there is no option "{name}"{hint}'
+        if value is not None and not option.is_valid(value):
+            return f"{name}: expected {option.expected}"
+    if options.get("delay_ms") is not None and options.get("at_ms") is not None:
+        return "set either delay_ms or at_ms, not both"
+    if options.get("concurrency_key") is None and "concurrency" in options and known is JOB_OPTIONS:
+        return "concurrency requires a concurrency_key"
+    if options.get("unique_key") is None and {"unique_ms", "if_exists"} & options.keys():
+        return "unique_ms and if_exists require a unique_key"
+    return None

@@ -1,0 +1,1 @@
+"""The fixed limits that clients and nodes share."""

@@ -1,0 +1,1 @@
+"""Outgoing connections: addresses, TCP and TLS."""

@@ -1,0 +1,239 @@
+"""Requests for tokens and roles."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tremula.requests.row import (
+    ACTION,
+    BOUNDED,
+    CALLER_INFO,
+    GROWS,
+    INTERNAL,
+    MUTATION,
+    PAGE,
+    QUERY,
+    READ,
+    SEARCH,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from tremula.requests.types import access as t
+    from tremula.requests.types.base import (
+        AfterName,
+        Changed,
+        Count,
+        Done,
+        IsNew,
+        Level,
+        Limit,
+        Pattern,
+        Revision,
+        Search,
+        Time,
+    )
+
+
+@Request("whoami", CALLER_INFO, "cluster.server.admission:whoami", "", BOUNDED)
+def whoami() -> t.Identity:
+    """Return the caller's name and grants."""
+
+
+@Request("token.create", ACTION, "cluster.access.admin:create", "admin", BOUNDED)
+def token_create(
+    name: str,
+    grants: t.Grants | None = None,
+    roles: list[str] | None = None,
+    lifetime_ms: t.Lifetime | None = None,
+    is_certificate: bool | None = None,
+    quota_bytes: t.Quota | None = None,
+) -> t.CreatedToken:
+    """Create a token, valid for 90 days by default, or give grants to a certificate name."""
+
+
+@Request("token.change", ACTION, "cluster.access.admin:change", "admin", BOUNDED)
+def token_change(
+    name: str,
+    grants: t.Grants | None = None,
+    roles: list[str] | None = None,
+    lifetime_ms: t.Lifetime | None = None,
+    quota_bytes: t.Quota | None = None,
+) -> Done:
+    """Change a token. Null leaves a value unchanged."""
+
+
+@Request("token.rotate", ACTION, "cluster.access.admin:rotate", "admin", BOUNDED)
+def token_rotate(
+    name: str, overlap_ms: Count | None = None, lifetime_ms: t.Lifetime | None = None
+) -> t.RotatedToken:
+    """Replace a token's secret. The old one stays valid for `overlap_ms`, by default one day."""
+
+
+@Request("token.revoke", MUTATION, "cluster.access.state:revoke", "admin", BOUNDED, since=8)
+def token_revoke(name: str) -> Changed:
+    """Revoke a token."""
+
+
+@Request(
+    "token.list",
+    SEARCH,
+    "cluster.server.listings:tokens",
+    "admin",
+    BOUNDED,
+    paged_by="name",
+    ends_pages_early=True,
+)
+def token_list(
+    after: AfterName | None = None,
+    level: Level | None = None,
+    limit: Limit | None = None,
+    search: Search | None = None,
+) -> list[t.Token]:
+    """List the tokens. `search` also matches their grants and roles."""
+
+
+@Request("token.show", READ, "cluster.server.listings:token", "admin", BOUNDED)
+def token_show(name: str) -> t.Token:
+    """Describe a token."""
+
+
+@Request(
+    "ticket.create",
+    ACTION,
+    "cluster.access.admin:create_ticket",
+    "subscribe()",
+    GROWS,
+    gets_authorizer=True,
+)
+def ticket_create(pattern: Pattern, lifetime_ms: t.TicketLifetime | None = None) -> t.Ticket:
+    """Create a short-lived ticket with which a browser can stream the events of a pattern."""
+
+
+@Request("role.set", ACTION, "cluster.access.admin:set_role", "admin", BOUNDED)
+def role_set(name: str, grants: t.Grants) -> IsNew:
+    """Create or replace a role."""
+
+
+@Request("role.list", PAGE, "cluster.server.listings:roles", "admin", BOUNDED)
+def role_list() -> list[t.Role]:
+    """List the roles."""
+
+
+@Request("role.remove", MUTATION, "cluster.access.state:remove_role", "admin", BOUNDED, since=8)
+def role_remove(name: str) -> Done:
+    """Delete a role."""
+
+
+@Request(
+    "certificate_role.set",
+    MUTATION,
+    "cluster.access.state:set_certificate_role",
+    "admin",
+    BOUNDED,
+    since=10,
+)
+def certificate_role_set(role: str) -> Changed:
+    """Set the role of certificates that have no entry of their own. With `none` they need a
+    token."""
+
+
+@Request(
+    "certificate_role.show", READ, "cluster.server.admission:certificate_role", "admin", BOUNDED
+)
+def certificate_role_show() -> t.CertificateRole:
+    """Return the role of certificates that have no entry of their own."""
+
+
+@Request(
+    "certificate.revoke", MUTATION, "cluster.access.revocations:revoke", "admin", BOUNDED, since=10
+)
+def certificate_revoke(name: str, key_id: t.KeyId) -> Changed:
+    """Revoke all certificates with this key, permanently. `name` is for the list and the audit."""
+
+
+@Request(
+    "certificate.revoked", PAGE, "cluster.server.admission:revoked_certificates", "admin", BOUNDED
+)
+def certificate_revoked(after: t.AfterKeyId | None = None) -> list[t.Revocation]:
+    """List the revoked certificates."""
+
+
+@Request(
+    "certificate.status", QUERY, "cluster.node.certificates:status", "admin", BOUNDED, is_local=True
+)
+def certificate_status() -> t.CertificateStatus:
+    """Describe the certificates that this node and its clients use."""
+
+
+@Request(
+    "access.create",
+    INTERNAL,
+    "cluster.access.quota_operations:create",
+    "",
+    BOUNDED,
+    since=8,
+    audit="token.create",
+)
+def access_create(
+    name: str,
+    id: str | None,
+    hash: bytes | None,
+    grants: t.Grants,
+    roles: list[str],
+    lifetime_ms: t.Lifetime,
+    quota_bytes: t.Quota | None = None,
+) -> bool:
+    """Store a token, or without id and hash a certificate name. Return whether it is the first."""
+
+
+@Request(
+    "access.change",
+    INTERNAL,
+    "cluster.access.quota_operations:change",
+    "",
+    BOUNDED,
+    since=8,
+    audit="token.change",
+)
+def access_change(
+    name: str,
+    grants: t.Grants | None = None,
+    roles: list[str] | None = None,
+    lifetime_ms: t.Lifetime | None = None,
+    quota_bytes: t.Quota | None = None,
+) -> Done:
+    """Store the changes of a token."""
+
+
+@Request(
+    "access.rotate",
+    INTERNAL,
+    "cluster.access.state:rotate",
+    "",
+    BOUNDED,
+    since=8,
+    audit="token.rotate",
+)
+def access_rotate(
+    name: str, id: str, hash: bytes, overlap_ms: Count, lifetime_ms: t.Lifetime | None = None
+) -> Done:
+    """Store the hash of a token's new secret."""
+
+
+@Request(
+    "access.role", INTERNAL, "cluster.access.state:set_role", "", BOUNDED, since=8, audit="role.set"
+)
+def access_role(name: str, grants: t.Grants) -> IsNew:
+    """Store a role."""
+
+
+@Request("access.ticket", INTERNAL, "cluster.access.tickets:store", "", GROWS, since=10)
+def access_ticket(hash: bytes, requester: bytes, pattern: Pattern, expires_ms: Time) -> Revision:
+    """Store the hash of a stream ticket, and return the current revision."""
+
+
+@Request("access.expire", INTERNAL, "cluster.access.state:expire", "", BOUNDED, since=8)
+def access_expire(steady_ms: Count) -> int:
+    """Expire tokens and old secrets, and return their number."""

@@ -1,0 +1,52 @@
+"""Requests for erasure."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tremula.requests.row import BOUNDED, INTERNAL, MUTATION, PAGE, READ, Request
+
+if TYPE_CHECKING:
+    from tremula.requests.types import erasure as t
+    from tremula.requests.types.base import Count, Limit
+
+
+@Request(
+    "erasure.start",
+    MUTATION,
+    "cluster.erasure.operations:start",
+    "admin",
+    BOUNDED,
+    since=10,
+    audit="",  # it emits its own audit event, whose revision is its id
+)
+def erasure_start(
+    key: str | None = None, revision: Count | None = None, delayed_id: Count | None = None
+) -> t.ErasureId:
+    """Start to erase the past values of a key, the content of an event, or a delayed event, on all
+    nodes. Specify one of them. The erasure is complete only when its state is `done`."""
+
+
+@Request("erasure.get", READ, "cluster.erasure.queries:get", "admin", BOUNDED)
+def erasure_get(id: t.ErasureId) -> t.Erasure:
+    """Read the progress of an erasure."""
+
+
+@Request("erasure.list", PAGE, "cluster.erasure.queries:listing", "admin", BOUNDED)
+def erasure_list(limit: Limit | None = None) -> list[t.Erasure]:
+    """List the newest erasures, newest first."""
+
+
+@Request("erasure.step", INTERNAL, "cluster.erasure.operations:step", "", BOUNDED, since=10)
+def erasure_step(elapsed_ms: Count) -> int:
+    """Scan a slice for the oldest unfinished erasure. Return how much it has erased so far."""
+
+
+@Request(
+    "erasure.purged", INTERNAL, "cluster.erasure.operations:record_purge", "", BOUNDED, since=10
+)
+def erasure_purged(
+    uid: str, erasure_id: Count, leftovers: list[str], problem: str | None = None
+) -> bool:
+    """Record that a node has purged its files. Return whether it is a member."""

@@ -1,0 +1,435 @@
+"""Requests for consumer groups, dead letters and replays."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tremula.requests.row import (
+    ALL_EFFECTS,
+    BOUNDED,
+    BY_CONTENT,
+    GROWS,
+    INTERNAL,
+    MUTATION,
+    PAGE,
+    PARKED,
+    READ,
+    SEARCH,
+    STREAM,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from tremula.requests.types import groups as t
+    from tremula.requests.types.base import (
+        AfterId,
+        AfterName,
+        Changed,
+        Count,
+        Done,
+        Effects,
+        Headers,
+        Level,
+        Limit,
+        Search,
+        Start,
+    )
+
+
+@Request(
+    "group.define",
+    MUTATION,
+    "hooks.replicated.handler_groups:define",
+    "group.define()",
+    BOUNDED,
+    revocable=True,
+    guard="group",
+    also="pattern",
+)
+def group_define(
+    group: str,
+    pattern: str,
+    partitions: Count,
+    start: Start,
+    version: Count,
+    options: t.GroupOptions | None = None,
+) -> t.Floor:
+    """Create or change a consumer group. `partitions` is a power of two, and 1 for a competing
+    group."""
+
+
+@Request(
+    "group.remove",
+    MUTATION,
+    "pubsub.groups:remove",
+    "group.manage()",
+    BOUNDED,
+    revocable=True,
+    guard="group",
+    also="contents",
+)
+def group_remove(group: str) -> Done:
+    """Delete a consumer group."""
+
+
+@Request(
+    "group.join",
+    MUTATION,
+    "pubsub.consumer_groups.membership:join",
+    "group.work()",
+    BOUNDED,
+    revocable=True,
+    guard="group",
+    also="session",
+)
+def group_join(
+    group: str, member: str, ttl_ms: Count, predecessor: str | None = None
+) -> t.Deadline:
+    """Join a group, optionally as the successor of another member."""
+
+
+@Request(
+    "group.keepalive",
+    MUTATION,
+    "pubsub.consumer_groups.membership:keepalive",
+    "member()",
+    BOUNDED,
+    revocable=True,
+    guard="member",
+)
+def group_keepalive(member: str) -> t.Deadline:
+    """Extend a member's session."""
+
+
+@Request(
+    "group.renew",
+    MUTATION,
+    "pubsub.consumer_groups.membership:renew",
+    "members()",
+    BOUNDED,
+    since=10,
+    guard="member",
+)
+def group_renew(members: list[str]) -> list[str]:
+    """Extend the sessions of several members. Return those that have none."""
+
+
+@Request(
+    "group.leave",
+    MUTATION,
+    "pubsub.consumer_groups.membership:leave",
+    "member()",
+    BOUNDED,
+    revocable=True,
+    guard="member",
+    wakes_fetches=True,
+)
+def group_leave(member: str, group: str | None = None) -> int:
+    """Leave one group, or all. Return the number of groups left."""
+
+
+@Request(
+    "group.expire",
+    INTERNAL,
+    "pubsub.consumer_groups.membership:expire",
+    "",
+    BOUNDED,
+    revocable=True,
+    wakes_fetches=True,
+)
+def group_expire(elapsed_ms: Count) -> int:
+    """Remove members whose sessions expired, and return their number."""
+
+
+@Request("group.purge", INTERNAL, "pubsub.consumer_groups.purging:purge", "", BOUNDED, since=10)
+def group_purge(elapsed_ms: Count) -> int:
+    """Delete some dead letters of removed groups, and return their number."""
+
+
+@Request(
+    "group.advance", INTERNAL, "pubsub.consumer_groups.idle_floors:advance", "", BOUNDED, since=10
+)
+def group_advance(to: Count, readers: list[tuple[str, str, str | None, Count]]) -> int:
+    """Move the floors of idle groups past events that are not for them."""
+
+
+@Request("group.rebalance", INTERNAL, "pubsub.groups:rebalance", "", BOUNDED)
+def group_rebalance(elapsed_ms: Count) -> int:
+    """Rebalance the groups whose cooldown has ended, and return their number."""
+
+
+@Request(
+    "group.checkpoint",
+    MUTATION,
+    "hooks.replicated.completion:checkpoint",
+    "complete()",
+    BY_CONTENT,
+    revocable=True,
+    guard="group",
+    nests="effects",
+    vetoed=ALL_EFFECTS,
+    also="named events",
+    halve="cluster.server.splitting:halve_checkpoint",
+)
+def group_checkpoint(
+    group: str,
+    member: str,
+    partitions: list[t.PartitionProgress],
+    effects: list[t.CheckpointEffects],
+) -> list[list[Any]]:
+    """Commit a member's progress together with its effects. Return the rejected effects."""
+
+
+@Request("group.consume", STREAM, "cluster.server.consumption:consume", "group.work()", BOUNDED)
+def group_consume(group: str, member: str, credits: Count, packed: bool | None = None) -> None:
+    """Stream the events and assignment changes of a member of a partitioned group."""
+
+
+@Request(
+    "group.fetch",
+    PARKED,
+    "pubsub.consumer_groups.competing:fetch",
+    "group.work()",
+    BOUNDED,
+    redact="fetched",
+)
+def group_fetch(
+    group: str,
+    member: str,
+    events_max: Count,
+    bytes_max: Count,
+    *,
+    wait_ms: Count | None = None,
+    tells_lease: bool | None = None,
+    packed: bool | None = None,
+) -> t.Lease:
+    """Lease events of a competing group, waiting up to `wait_ms` if there are none."""
+
+
+@Request(
+    "group.settle",
+    MUTATION,
+    "pubsub.consumer_groups.competing:settle",
+    "complete()",
+    BY_CONTENT,
+    guard="group",
+    nests="effects",
+    vetoed=ALL_EFFECTS,
+    wakes_fetches=True,
+    halve="cluster.server.splitting:halve_settle",
+)
+def group_settle(
+    group: str,
+    member: str,
+    answers: list[t.Acknowledgement],
+    effects: list[tuple[int, Effects] | tuple[int, Effects, str]],
+) -> list[t.Refusal]:
+    """Acknowledge leased events, and apply the effects given for their revisions."""
+
+
+@Request(
+    "group.ack",
+    MUTATION,
+    "pubsub.consumer_groups.competing:ack",
+    "group.work()",
+    BOUNDED,
+    since=10,
+    guard="group",
+    wakes_fetches=True,
+)
+def group_ack(group: str, member: str, leases: list[t.LeaseAcks]) -> list[t.Refusal]:
+    """Acknowledge leased events without effects. It is a compact form of `group.settle`."""
+
+
+@Request(
+    "lease.expire",
+    INTERNAL,
+    "pubsub.consumer_groups.competing:expire",
+    "",
+    BOUNDED,
+    wakes_fetches=True,
+)
+def lease_expire(elapsed_ms: Count) -> int:
+    """Release the events whose leases expired, and return their number."""
+
+
+@Request(
+    "group.seek",
+    MUTATION,
+    "pubsub.groups:seek",
+    "group.manage()",
+    BOUNDED,
+    revocable=True,
+    wakes_fetches=True,
+    also="contents",
+)
+def group_seek(group: str, start: Start) -> t.Floor:
+    """Move a group to another position in the log."""
+
+
+@Request("group.pause", MUTATION, "pubsub.groups:pause", "group.manage()", BOUNDED)
+def group_pause(group: str) -> Changed:
+    """Stop delivering events to a group."""
+
+
+@Request(
+    "group.resume",
+    MUTATION,
+    "hooks.replicated.handler_groups:resume",
+    "group.manage()",
+    BOUNDED,
+    wakes_fetches=True,
+)
+def group_resume(group: str) -> Changed:
+    """Resume a paused group."""
+
+
+@Request("group.skip", MUTATION, "pubsub.groups:skip", "group.manage()", BOUNDED, also="contents")
+def group_skip(group: str, revision: Count) -> Changed:
+    """Mark an event as complete without handling it."""
+
+
+@Request(
+    "group.discard",
+    MUTATION,
+    "pubsub.groups:discard",
+    "group.manage()",
+    BOUNDED,
+    revocable=True,
+    also="letters",
+    halve="cluster.server.splitting:halve_dead_letters",
+)
+def group_discard(group: str, revisions: list[Count]) -> int:
+    """Delete dead letters, and return their number."""
+
+
+@Request("group.describe", SEARCH, "cluster.server.consumption:describe", "group.read()", BOUNDED)
+def group_describe(group: str) -> t.GroupDetails:
+    """Describe a consumer group."""
+
+
+@Request(
+    "group.list",
+    SEARCH,
+    "cluster.server.consumption:list_groups",
+    "observe",
+    BOUNDED,
+    paged_by="name",
+)
+def group_list(
+    after: AfterName | None = None,
+    limit: Limit | None = None,
+    level: Level | None = None,
+    search: Search | None = None,
+) -> list[t.Group]:
+    """List the consumer groups."""
+
+
+@Request("totals", SEARCH, "cluster.server.totals:totals", "observe", BOUNDED)
+def totals() -> t.Totals:
+    """Add up the lag, waiting jobs and failures of all groups and queues."""
+
+
+@Request(
+    "dlq.list",
+    SEARCH,
+    "cluster.server.listings:letters",
+    "group.read()",
+    BOUNDED,
+    redact="[letter]",
+    for_owner="letters",
+)
+def dlq_list(
+    group: str, after: AfterId | None = None, limit: Limit | None = None
+) -> list[t.DeadLetter]:
+    """List the dead letters of a group by revision."""
+
+
+@Request(
+    "dlq.show",
+    PAGE,
+    "cluster.server.listings:letter",
+    "group.read()",
+    BOUNDED,
+    also="letter",
+    redact="letter",
+    for_owner="letter",
+)
+def dlq_show(group: str, revision: Count) -> t.DeadLetterRecord:
+    """Describe a dead letter."""
+
+
+@Request(
+    "dlq.edit",
+    MUTATION,
+    "cluster.machine.dead_letters:edit",
+    "letter.edit()",
+    GROWS,
+    revocable=True,
+)
+def dlq_edit(
+    group: str,
+    revision: Count,
+    payload: bytes,
+    content_type: str | None = None,
+    headers: Headers | None = None,
+) -> Done:
+    """Replace the content that a redrive of a dead letter delivers."""
+
+
+@Request(
+    "dlq.redrive",
+    MUTATION,
+    "pubsub.consumer_groups.dead_letters:redrive",
+    "group.manage()",
+    GROWS,
+    audit="",
+    wakes_fetches=True,
+    also="letters",
+    halve="cluster.server.splitting:halve_dead_letters",
+)
+def dlq_redrive(group: str, revisions: list[Count]) -> list[t.Redriven]:
+    """Deliver dead letters to their group again."""
+
+
+@Request(
+    "replay.start",
+    MUTATION,
+    "pubsub.consumer_groups.replays:start",
+    "group.manage()",
+    GROWS,
+    audit="",
+    also="pattern",
+)
+def replay_start(
+    group: str,
+    from_revision: Count,
+    to_revision: Count | None = None,
+    options: t.ReplayOptions | None = None,
+) -> int:
+    """Deliver a range of the log to a group again. Return the id of the replay."""
+
+
+@Request("replay.cancel", MUTATION, "pubsub.consumer_groups.replays:cancel", "groups()", BOUNDED)
+def replay_cancel(id: Count) -> bool:
+    """Cancel a replay. Return whether it was still running."""
+
+
+@Request("replay.step", INTERNAL, "pubsub.consumer_groups.replays:step", "", GROWS)
+def replay_step(id: Count, events_max: Count) -> int:
+    """Continue a replay, and return the number of events replayed."""
+
+
+@Request(
+    "replay.list", PAGE, "cluster.server.listings:replays_", "observe", BOUNDED, redact="[replay]"
+)
+def replay_list() -> list[t.Replay]:
+    """List the running and recently finished replays."""
+
+
+@Request(
+    "replay.show", READ, "cluster.server.listings:replay", "groups()", BOUNDED, redact="[replay]"
+)
+def replay_show(id: Count) -> list[t.Replay]:
+    """Describe one replay. The list is empty if it is no longer kept."""

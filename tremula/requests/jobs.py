@@ -1,0 +1,221 @@
+"""Requests for jobs and queues."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tremula.requests.row import (
+    BOUNDED,
+    GROWS,
+    INTERNAL,
+    MUTATION,
+    PAGE,
+    QUERY,
+    READ,
+    SEARCH,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from tremula.requests.types import jobs as t
+    from tremula.requests.types.base import (
+        AfterId,
+        AfterName,
+        Count,
+        Done,
+        Headers,
+        Level,
+        Limit,
+        Search,
+    )
+
+
+@Request(
+    "job.submit",
+    MUTATION,
+    "cluster.jobs.operations:submit",
+    "jobs.submit queue",
+    GROWS,
+    since=7,
+    effect=True,
+    vetoed="job",
+)
+def job_submit(
+    queue: str,
+    name: str,
+    payload: bytes,
+    content_type: str | None = None,
+    headers: Headers | None = None,
+    options: t.JobOptions | None = None,
+) -> tuple[int, bool]:
+    """Submit a job. Return its id, and whether it is new."""
+
+
+@Request(
+    "job.cancel",
+    MUTATION,
+    "pubsub.jobs.changes:cancel",
+    "jobs.manage queue",
+    BOUNDED,
+    since=7,
+    effect=True,
+    wakes_fetches=True,
+    also="moved jobs",
+)
+def job_cancel(queue: str, ids: list[Count], grace_ms: Count | None = None) -> int:
+    """Cancel jobs, and return how many were unfinished. `grace_ms` defaults to 30000."""
+
+
+@Request(
+    "job.retry",
+    MUTATION,
+    "pubsub.jobs.changes:retry",
+    "jobs.manage queue",
+    BOUNDED,
+    since=7,
+    wakes_fetches=True,
+    also="moved jobs",
+)
+def job_retry(queue: str, ids: list[Count]) -> int:
+    """Make dead or scheduled jobs ready now, and return their number."""
+
+
+@Request(
+    "job.change",
+    MUTATION,
+    "pubsub.jobs.changes:change",
+    "jobs.manage queue",
+    BOUNDED,
+    since=7,
+    wakes_fetches=True,
+    also="moved jobs",
+)
+def job_change(queue: str, ids: list[Count], options: t.JobChanges) -> int:
+    """Change waiting jobs, and return their number."""
+
+
+@Request(
+    "job.move",
+    MUTATION,
+    "pubsub.jobs.moving:move",
+    "job.move()",
+    GROWS,
+    since=7,
+    revocable=True,
+    wakes_fetches=True,
+    also="moved jobs",
+)
+def job_move(queue: str, ids: list[Count], to: str) -> int:
+    """Move waiting or dead jobs to another queue atomically, and return their number."""
+
+
+@Request(
+    "job.note", MUTATION, "pubsub.jobs.changes:report_progress", "jobs.work queue", GROWS, since=7
+)
+def job_note(
+    queue: str, member: str, id: Count, token: Count, progress: Count | None, text: str
+) -> bool:
+    """Report a job's progress in percent and append to its log. Return false if it was
+    cancelled."""
+
+
+@Request(
+    "job.due", INTERNAL, "pubsub.jobs.changes:process_due", "", BOUNDED, since=7, wakes_fetches=True
+)
+def job_due(steady_ms: Count) -> int:
+    """Start or delete the jobs that are due, and return their number."""
+
+
+@Request(
+    "job.show",
+    PAGE,
+    "cluster.server.listings:job",
+    "jobs.read queue",
+    BOUNDED,
+    also="moved job",
+    redact="job",
+)
+def job_show(queue: str, id: Count) -> t.JobDetails:
+    """Describe a job."""
+
+
+@Request(
+    "job.list",
+    SEARCH,
+    "cluster.server.listings:jobs",
+    "jobs.read queue",
+    BOUNDED,
+    also="job filter",
+    redact="[listed_job]",
+)
+def job_list(
+    queue: str,
+    filter: t.JobFilter | None = None,
+    after: AfterId | None = None,
+    limit: Limit | None = None,
+) -> list[t.Job]:
+    """List the matching jobs of a queue."""
+
+
+@Request(
+    "job.find",
+    SEARCH,
+    "cluster.server.listings:job_ids",
+    "jobs.read queue",
+    BOUNDED,
+    also="job filter",
+)
+def job_find(
+    queue: str, filter: t.JobFilter | None = None, after: AfterId | None = None
+) -> list[int]:
+    """Return the ids of up to 100,000 matching jobs."""
+
+
+@Request(
+    "job.wait",
+    QUERY,
+    "cluster.jobs.waiting:wait",
+    "jobs.read queue",
+    BOUNDED,
+    also="moved job",
+    redact="job",
+)
+def job_wait(queue: str, id: Count, timeout_ms: Count | None = None) -> t.JobOutcome | None:
+    """Wait up to 10 seconds for a job to finish. Return null if it has not."""
+
+
+@Request(
+    "queue.define",
+    MUTATION,
+    "pubsub.jobs.queues:define",
+    "queue.define()",
+    BOUNDED,
+    since=7,
+    wakes_fetches=True,
+)
+def queue_define(queue: str, options: t.QueueOptions | None = None) -> Done:
+    """Create a queue, or change the given options."""
+
+
+@Request(
+    "queue.remove", MUTATION, "pubsub.jobs.removing:remove", "jobs.manage queue", BOUNDED, since=7
+)
+def queue_remove(queue: str) -> int:
+    """Delete up to 1,000 jobs or 16 MiB of a queue, and the queue once it is empty. Return the
+    number of jobs left."""
+
+
+@Request("queue.show", READ, "cluster.server.listings:queue", "jobs.read queue", BOUNDED)
+def queue_show(queue: str) -> t.Queue:
+    """Describe a queue."""
+
+
+@Request("queue.list", PAGE, "cluster.server.listings:queues", "observe", BOUNDED, paged_by="queue")
+def queue_list(
+    after: AfterName | None = None,
+    level: Level | None = None,
+    limit: Limit | None = None,
+    search: Search | None = None,
+) -> list[t.Queue]:
+    """List the queues."""

@@ -1,0 +1,112 @@
+"""Requests for keys and transactions."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tremula.requests.row import (
+    BOUNDED,
+    BY_CONTENT,
+    GROWS,
+    INTERNAL,
+    MUTATION,
+    PAGE,
+    READ,
+    SEARCH,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from tremula.requests.types import keys as t
+    from tremula.requests.types.base import AfterName, Count, LeaseId, Limit, Operation, Revision
+
+
+@Request(
+    "put",
+    MUTATION,
+    "cluster.machine.kv:put",
+    "keys.write key",
+    GROWS,
+    effect=True,
+    vetoed="put",
+    in_series=True,
+    also="lease",
+)
+def put(
+    key: str,
+    value: bytes,
+    ttl_ms: t.Ttl | None = None,
+    expected_revision: t.ExpectedRevision | None = None,
+    lease: LeaseId | None = None,
+) -> Revision:
+    """Write a key. It may have either a TTL or a lease, and is deleted when that ends."""
+
+
+@Request(
+    "delete",
+    MUTATION,
+    "cluster.machine.kv:delete",
+    "keys.write key",
+    BOUNDED,
+    effect=True,
+    vetoed="delete",
+)
+def delete(key: str, expected_revision: t.ExpectedRevision | None = None) -> int:
+    """Delete a key. Return the revision, or 0 if the key did not exist."""
+
+
+@Request(
+    "batch",
+    MUTATION,
+    "cluster.machine.transactions:batch",
+    "items()",
+    BY_CONTENT,
+    effect=True,
+    nests="items",
+    vetoed="put delete publish job",
+)
+def batch(items: list[Operation]) -> t.BatchResult:
+    """Apply several operations atomically. It takes the same operations as `txn`."""
+
+
+@Request(
+    "txn",
+    MUTATION,
+    "cluster.machine.transactions:txn",
+    "txn()",
+    BY_CONTENT,
+    effect=True,
+    nests="branches",
+    vetoed="put delete publish job",
+)
+def txn(
+    compares: list[t.Compare], success: list[Operation], failure: list[Operation] | None = None
+) -> t.TxnResult:
+    """Run `success` if all comparisons hold, and otherwise `failure`, atomically."""
+
+
+@Request("kv.expire", INTERNAL, "cluster.machine.kv:expire", "", BOUNDED)
+def kv_expire(steady_ms: Count, keys_max: Count | None = None) -> int:
+    """Remove expired keys, and return their number."""
+
+
+@Request("get", READ, "cluster.server.keys:get", "keys.read key", BOUNDED, in_txn=True)
+def get(key: str) -> t.KeyRecord | None:
+    """Read a key. Return null if it does not exist."""
+
+
+@Request("range", PAGE, "cluster.server.keys:range_", "range()", BOUNDED, in_txn=True)
+def range_(
+    start: str,
+    end: t.RangeEnd | None = None,
+    limit: Limit | None = None,
+    after: AfterName | None = None,
+    keys_only: bool | None = None,
+) -> t.KeyRange:
+    """Read a page of the keys in a range."""
+
+
+@Request("count", SEARCH, "cluster.server.keys:count", "range()", BOUNDED)
+def count(start: str, end: t.RangeEnd | None = None) -> int:
+    """Count the keys in a range."""

@@ -1,0 +1,65 @@
+"""Requests for leases."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tremula.requests.row import BOUNDED, GROWS, INTERNAL, MUTATION, PAGE, Request
+
+if TYPE_CHECKING:
+    from tremula.requests.types import leases as t
+    from tremula.requests.types.base import Count, LeaseId, Limit
+
+
+@Request(
+    "lease.grant",
+    MUTATION,
+    "cluster.leases.operations:grant",
+    "leases.use",
+    GROWS,
+    since=10,
+)
+def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
+    """Create a lease, and return its id. By default the cluster generates the id."""
+
+
+@Request(
+    "lease.renew",
+    MUTATION,
+    "cluster.leases.operations:renew",
+    "leases()",
+    BOUNDED,
+    since=10,
+    is_idempotent=True,
+)
+def lease_renew(ids: list[LeaseId]) -> list[LeaseId]:
+    """Restart the TTL of leases. Return the ids of those that are gone."""
+
+
+@Request(
+    "lease.revoke",
+    MUTATION,
+    "cluster.leases.operations:revoke",
+    "lease()",
+    BOUNDED,
+    since=10,
+    vetoed="delete",
+)
+def lease_revoke(id: LeaseId) -> int:
+    """Delete a lease and its keys atomically. Return the number of keys."""
+
+
+@Request("lease.get", PAGE, "cluster.leases.queries:get", "lease.read()", BOUNDED, redact="lease")
+def lease_get(id: LeaseId) -> t.LeaseDetails | None:
+    """Read a lease with its keys. Return null if it is gone."""
+
+
+@Request("lease.list", PAGE, "cluster.leases.queries:page", "leases.read", BOUNDED)
+def lease_list(after: LeaseId | None = None, limit: Limit | None = None) -> t.LeasePage:
+    """Read a page of the leases whose ids are greater than `after`."""
+
+
+@Request("kv.expire_leases", INTERNAL, "cluster.leases.operations:expire", "", BOUNDED, since=10)
+def kv_expire_leases(elapsed_ms: Count, limit: Count) -> int:
+    """Delete expired leases with their keys, and return the number of leases."""

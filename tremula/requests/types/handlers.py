@@ -1,0 +1,292 @@
+"""Types of the requests for handlers."""
+
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired
+
+from typing_extensions import TypedDict
+
+from tremula.requests.types.base import Count, Doc, Effect, Time, closed
+from tremula.requests.types.groups import DeadLetterSummary, Partition
+
+Configuration = Annotated[dict[str, Any], Doc("Configuration keys of a handler, with values.")]
+
+
+class _HandlerFields(TypedDict):
+    handler: str
+    pattern: str
+    queue: Annotated[str | None, Doc("The queue whose jobs it runs instead of events.")]
+    type: str
+    scope: str
+    version: int
+    filter: str | None
+    state: Literal["enabled", "disabled", "paused", "disabled, paused", "removed"]
+    defined_here: bool
+    enabled: bool
+    disabled_reason: str | None
+    registered: bool
+    removed: bool
+    on_demand: Annotated[bool, Doc("A webhook that has members only while it has events.")]
+    members: int
+    node_names: list[str]
+    partitions_here: int
+    lag: int
+    completed: int
+    dead_letters_ever: Annotated[int, Doc("All dead letters so far, including removed ones.")]
+    dead_letters_held: Annotated[int, Doc("The dead letters that are stored now.")]
+    problem: str | None
+
+
+class Handler(_HandlerFields):
+    """The state of a handler."""
+
+    nodes: Annotated[list[str], Doc("The same as `node_names`.")]
+    dead_letters: Annotated[int, Doc("The same as `dead_letters_ever`.")]
+
+
+class HandlerNode(TypedDict):
+    """A node that has registered a handler."""
+
+    node: str
+    same_policy: bool
+    problem: str | None
+
+
+class HandlerPartition(Partition):
+    """A partition of a handler. It names its group if the handler has several."""
+
+    group: NotRequired[str]
+
+
+class HandlerDeadLetter(DeadLetterSummary):
+    """A dead letter of a handler. It names its group if the handler has several."""
+
+    group: NotRequired[str]
+
+
+Counters = Annotated[
+    dict[str, int | list[tuple[int | None, int]]] | None,
+    Doc("This node's counters. `durations` has `[upper bound in ms, count]` pairs."),
+]
+
+
+class HandlerDetails(_HandlerFields):
+    """A handler with its configuration, partitions and dead letters."""
+
+    definition: Configuration
+    local: Annotated[Configuration | None, Doc("The definition in this node's files.")]
+    nodes: list[HandlerNode]
+    groups: list[str]
+    partitions: list[HandlerPartition]
+    member_names: list[str]
+    letters: list[HandlerDeadLetter]
+    dead_letters: Annotated[list[HandlerDeadLetter], Doc("The same as `letters`.")]
+    node_metrics: Counters
+
+
+class HandlerMetrics(TypedDict):
+    """The counters of a handler, in the cluster and on one node."""
+
+    handler: str
+    queue: str | None
+    completed: int
+    dead_letters: int
+    dead_letters_held: int
+    lag: int
+    members: int
+    node: str
+    local: Counters
+
+
+@closed
+class HookSettings(TypedDict, total=False):
+    """Hook settings for the whole cluster."""
+
+    publish_topics: Annotated[list[str], Doc("The system topics to deliver. Empty: all.")]
+
+
+class SettingChange(NamedTuple):
+    """What happened to one setting."""
+
+    name: str
+    value: Any
+    outcome: Literal["set", "same", "kept"]
+
+
+class DifferingSetting(TypedDict):
+    """A setting that has another value in a node's configuration file."""
+
+    node: str
+    name: str
+    value: Any
+
+
+class LoadProblem(TypedDict):
+    """A handler, module or file that a node could not load."""
+
+    node: str
+    name: str
+    problem: str
+
+
+class ActiveSettings(HookSettings):
+    """The active hook settings, and the nodes that disagree."""
+
+    differing: list[DifferingSetting]
+    load_problems: list[LoadProblem]
+    webhooks_on_demand: int
+    webhooks_with_dead_letters: Annotated[int, Doc("Counts only on-demand webhooks.")]
+    webhooks_failing: NotRequired[Annotated[int, Doc("Those whose deliveries keep failing.")]]
+
+
+class EventType(TypedDict):
+    """A system event, with the JSON Schema of its payload."""
+
+    topic: str
+    version: int
+    summary: str
+    schema: dict[str, Any]
+
+
+class Catalogue(TypedDict):
+    """All system events."""
+
+    version: int
+    dialect: Annotated[str, Doc("The URL of the JSON Schema version that the schemas use.")]
+    events: list[EventType]
+
+
+class Attempt(TypedDict):
+    """A finished attempt of a handler."""
+
+    revision: Annotated[int, Doc("The event, or the newest event of a batch.")]
+    events: int
+    revisions: list[int]
+    attempt: int
+    started_ms: Time
+    duration_ms: int
+    outcome: str
+    error: str | None
+    output: Annotated[str, Doc("The end of a command's output.")]
+    node: NotRequired[Annotated[str, Doc("Present where attempts of several nodes are merged.")]]
+
+
+class NodeHistory(TypedDict):
+    """The recent attempts of a handler on one node, newest first."""
+
+    handler: str
+    node: str
+    attempts: list[Attempt]
+
+
+@closed
+class ExplainQuery(TypedDict, total=False):
+    """An event of the log (`revision`), or a synthetic one (`topic`, `payload`, `key`)."""
+
+    revision: Count | None
+    topic: str | None
+    payload: Any
+    key: str | None
+    handler: Annotated[str | None, Doc("Default: all handlers.")]
+
+
+class ExplainedEvent(TypedDict):
+    """The event that an explanation is about."""
+
+    revision: int | None
+    topic: str
+    key: str | None
+    actor: str | None
+    time_ms: Time | None
+    triggered: bool
+    replayed: bool
+    hops: int
+
+
+class HandlerStage(TypedDict):
+    """Whether an event matches a handler, and how far it has been processed."""
+
+    handler: str
+    group: str | None
+    decision: Annotated[
+        str, Doc("`match`, or what prevents one: `pattern`, `not_published`, `filter` or `error`.")
+    ]
+    clauses: Annotated[
+        list[tuple[str, bool | str | None]],
+        Doc("Each clause of the filter with its result or error."),
+    ]
+    stage: Annotated[str, Doc("Such as `unread`, `queued`, `running`, `retrying` or `done`.")]
+    because: Annotated[str | None, Doc("The reason for the stage, as a sentence.")]
+    attempts: list[Attempt]
+    node: str
+    owner: str | None
+    partition: NotRequired[int | None]
+    attempt: NotRequired[int | None]
+    due_in_ms: NotRequired[int | None]
+    coalesced: NotRequired[int]
+    stood_for_by: NotRequired[Annotated[int | None, Doc("The newer event that replaced it.")]]
+    batch: NotRequired[Annotated[int | None, Doc("The newest revision of its batch.")]]
+
+
+class Explanation(TypedDict):
+    """What one node knows about the processing of an event."""
+
+    node: str
+    applied_revision: int
+    event: ExplainedEvent
+    publish_topics: list[str]
+    handlers: list[HandlerStage]
+
+
+class HandlerOutcome(TypedDict):
+    """The outcome of an event for a handler."""
+
+    handler: str
+    revision: int
+    state: Annotated[str, Doc("Such as `done`, `dead_letter`, `skipped`, `no_match` or `pending`.")]
+    because: str | None
+
+
+@closed
+class BacktestOptions(TypedDict, total=False):
+    """Options of a backtest."""
+
+    run: Annotated[bool, Doc("Run the handler, and discard its effects.")]
+    policy: Configuration
+    limit: Count
+
+
+class BacktestEvent(TypedDict):
+    """An event of a backtest, with the outcome if the handler ran."""
+
+    revision: int
+    topic: str
+    key: str | None
+    error: NotRequired[str | None]
+    duration_ms: NotRequired[int]
+    outcome: NotRequired[str]
+    output: NotRequired[str]
+    effects: NotRequired[list[Effect]]
+
+
+_Range = TypedDict("_Range", {"from": int, "to": int})
+
+
+class Backtest(_Range):
+    """The result of testing a handler against a part of the log."""
+
+    handler: str
+    node: str
+    next_revision: Annotated[int | None, Doc("Where to continue, or null at the end.")]
+    examined: int
+    replayed: int
+    counts: Annotated[dict[str, int], Doc("The number of events by routing decision.")]
+    matches: list[BacktestEvent]
+    errors: list[BacktestEvent]
+    runs: list[BacktestEvent]
+
+
+class Triggered(TypedDict):
+    """A triggered event, and the handlers that match it."""
+
+    revision: int
+    topic: str
+    handlers: list[str]

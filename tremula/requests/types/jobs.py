@@ -1,0 +1,158 @@
+"""Types of the requests for jobs and queues."""
+
+from typing import Annotated, Literal, NotRequired
+
+from typing_extensions import TypedDict
+
+from tremula.requests.types.base import Count, Doc, Headers, Time, closed
+from tremula.requests.types.groups import FailedAttempt
+
+Priority = Literal["critical", "high", "normal", "low"]
+State = Literal["scheduled", "ready", "held", "running", "completed", "dead", "cancelled"]
+Result = Annotated[str | bytes | None, Doc("The job's result. A string contains JSON.")]
+Backoff = Annotated[list[Count], Doc("The delays between attempts. The last one repeats.")]
+
+
+class JobPolicy(TypedDict, total=False):
+    """The timeout and retry options of a job."""
+
+    timeout_ms: Annotated[Count | None, Doc("The time limit of one attempt.")]
+    max_attempts: Annotated[Count | None, Doc("Attempts before the job becomes a dead letter.")]
+    backoff_ms: Backoff | None
+    max_age_ms: Annotated[Count | None, Doc("The age after which the job is not retried.")]
+
+
+@closed
+class JobChanges(TypedDict, total=False):
+    """The options that can be changed while a job waits."""
+
+    priority: Priority | None
+    delay_ms: Annotated[Count | None, Doc("The delay before the job may start.")]
+
+
+class UntaggedJobOptions(JobChanges, JobPolicy, total=False):
+    """The options of a job that are the same in the native protocol and over HTTP."""
+
+    at_ms: Annotated[Count | None, Doc("When the job may start, in milliseconds since 1970.")]
+    key: Annotated[str | None, Doc("Jobs with the same key run one at a time.")]
+    concurrency_key: str | None
+    concurrency: Annotated[Count | None, Doc("The maximum of running jobs per `concurrency_key`.")]
+    tenant: Annotated[str | None, Doc("Tenants take turns.")]
+    unique_key: Annotated[str | None, Doc("Allow only one unfinished job with this key.")]
+    unique_ms: Annotated[Count | None, Doc("How long after submission the key stays taken.")]
+    if_exists: Annotated[
+        Literal["return", "refuse", "replace", "reschedule", "cancel"] | None,
+        Doc("What to do if `unique_key` is taken. Default: `return`."),
+    ]
+
+
+@closed
+class JobOptions(UntaggedJobOptions, total=False):
+    """Options of a job."""
+
+    tags: list[str] | None
+
+
+@closed
+class JobFilter(TypedDict, total=False):
+    """Conditions that a job must all meet, and the order of the results."""
+
+    state: Annotated[str, Doc("A job state, such as `ready` or `dead`.")]
+    name: str
+    key: str
+    concurrency_key: str
+    unique_key: str
+    tenant: str
+    tag: str
+    error: Annotated[str, Doc("A substring of an error.")]
+    search: Annotated[
+        str, Doc("An id, or part of a name, key, tenant, tag or error. ASCII case is ignored.")
+    ]
+    order: Annotated[str, Doc("`oldest` (default) or `newest` first. `after` follows this order.")]
+
+
+class Job(TypedDict):
+    """A job, without its content."""
+
+    queue: str
+    id: int
+    name: str
+    state: State
+    priority: Priority
+    size_bytes: int
+    attempt: int
+    losses: Annotated[int, Doc("How many workers were lost while they ran it.")]
+    is_cancelling: bool
+    tenant: str | None
+    order_key: Annotated[str | None, Doc("The option `key`.")]
+    limit_key: Annotated[str | None, Doc("The option `concurrency_key`.")]
+    limit_jobs: Annotated[int | None, Doc("The option `concurrency`.")]
+    held_by: Annotated[str | None, Doc("The key that keeps it from starting.")]
+    unique_key: str | None
+    submitted_ms: Time
+    started_ms: Time | None
+    ended_ms: Time | None
+    due_ms: Time | None
+    forgotten_ms: Annotated[int | None, Doc("When the finished job will be deleted.")]
+    payload_preview: NotRequired[
+        Annotated[
+            str | None,
+            Doc("In a list: the first 200 characters. Null if binary, an event, or from 16 KiB."),
+        ]
+    ]
+
+
+class JobDetails(Job):
+    """A job with its content, progress and result."""
+
+    tags: list[str]
+    payload: bytes
+    content_type: str | None
+    headers: Headers | None
+    policy: JobPolicy
+    progress: Annotated[int | None, Doc("In percent.")]
+    log: str
+    result: Result
+    failures: list[FailedAttempt]
+
+
+class JobOutcome(TypedDict):
+    """The outcome of a finished job."""
+
+    state: State
+    result: Result
+    error: Annotated[str | None, Doc("The last error.")]
+
+
+class QueueLimits(TypedDict, total=False):
+    """The options of a queue that are the same in the native protocol and over HTTP."""
+
+    lease_ms: Annotated[Count | None, Doc("A silent worker loses its job after this time.")]
+    max_attempts: Annotated[Count | None, Doc("The default for its jobs.")]
+    backoff_ms: Backoff | None
+    concurrency: Annotated[Count | None, Doc("The maximum number of running jobs.")]
+    keep_ms: Annotated[Count | None, Doc("How long finished jobs are kept.")]
+    losses_max: Annotated[Count | None, Doc("How many workers a job may lose.")]
+
+
+@closed
+class QueueOptions(QueueLimits, total=False):
+    """Options of a queue. Null restores the default."""
+
+    rate_jobs: Annotated[Count | None, Doc("How many jobs may start in `rate_ms`.")]
+    rate_ms: Annotated[Count | None, Doc("The period of the rate limit, or 0 for no limit.")]
+
+
+class Queue(TypedDict):
+    """A queue, with the number of its jobs in each state."""
+
+    queue: str
+    paused: bool
+    workers: int
+    waiting: int
+    running: int
+    dead: int
+    ended: int
+    claimed: Annotated[int, Doc("How many times a job was leased to a worker.")]
+    bytes: int
+    options: QueueOptions

@@ -1,0 +1,58 @@
+"""Types of the requests for keys."""
+
+from typing import Annotated, Any, Literal, NamedTuple
+
+from tremula.requests.types.base import Count, Doc, LeaseId, More, Time
+
+Ttl = Annotated[Count, Doc("The time to live. Without it the key never expires.")]
+ExpectedRevision = Annotated[
+    Count, Doc("The revision of the key's last change, or 0 if the key must not exist.")
+]
+RangeEnd = Annotated[
+    str, Doc("The exclusive end of the range; empty for no end. Default: only the key `start`.")
+]
+
+
+class KeyRecord(NamedTuple):
+    """A key with its value."""
+
+    key: str
+    value: Annotated[bytes | None, Doc("Null if only keys were requested.")]
+    create_revision: int
+    mod_revision: int
+    version: int
+    expires_ms: Time | None
+    lease: Annotated[
+        LeaseId, Doc("Present only for a leased key, and if the greeting had `reads_leases`.")
+    ] = 0
+
+
+class KeyRange(NamedTuple):
+    """A page of keys, in the order of their UTF-8 bytes."""
+
+    rows: list[KeyRecord]
+    more: More
+    revision: Annotated[int, Doc("A subscription from the next revision sees all later changes.")]
+
+
+class Compare(NamedTuple):
+    """A condition of a transaction."""
+
+    key: Annotated[str, Doc("For the field `lock`, the name of a lock; the operand is a token.")]
+    field: Literal["value", "version", "create_revision", "mod_revision", "exists", "lock"]
+    operator: Literal["=", "!=", "<", ">", "<=", ">="]
+    operand: bytes | int | bool
+
+
+class BatchResult(NamedTuple):
+    """The events that a batch appended."""
+
+    first_revision: int
+    events: int
+
+
+class TxnResult(NamedTuple):
+    """The outcome of a transaction."""
+
+    succeeded: Annotated[bool, Doc("Whether all conditions held.")]
+    results: Annotated[list[Any], Doc("The result of each operation in the branch that ran.")]

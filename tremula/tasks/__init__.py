@@ -1,0 +1,1 @@
+"""Call user functions, wait for callbacks, and carry a trace across tasks."""

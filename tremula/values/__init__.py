@@ -1,0 +1,1 @@
+"""Parse, validate and format plain values: durations, sizes, JSON, text and ids."""

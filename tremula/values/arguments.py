@@ -1,0 +1,14 @@
+"""Argument checks shared by the operations of all packages."""
+
+from tremula.limits.events import INTEGER_MAX
+from tremula.values.rejection import Rejection
+
+
+def is_count(value: object, minimum: int = 0) -> bool:
+    """Return whether `value` is an integer (not a bool) from `minimum` to SQLite's maximum."""
+    return value.__class__ is int and minimum <= value <= INTEGER_MAX
+
+
+def malformed(detail: str) -> Rejection:
+    """Return the rejection for malformed arguments."""
+    return Rejection("malformed", detail)

@@ -1,0 +1,77 @@
+"""Parse and format human-readable durations: `500ms`, `90s`, `1.5h`, `1h30m`, `7d`."""
+
+import re
+from collections.abc import Iterable
+from typing import Final, Literal
+
+from tremula.limits.events import INTEGER_MAX
+
+UNITS_MS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+EXPECTED_DURATION: Final = "a duration like 90s, 10m, 1h30m or 7d"
+DURATION_CHARS_MAX: Final = 64  # more than enough to use every unit once
+SECONDS_MIN: Final = 0.1
+SECONDS_MAX: Final = 10**9  # 31 years; Python's timers overflow at ten times that
+
+_PART: Final = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?(ms|s|m|h|d)")
+_DURATION: Final = re.compile(f"({_PART.pattern})+")
+
+
+def parse_duration(text: str) -> int:
+    """Return a duration in milliseconds. Raises ValueError if it is invalid."""
+    if len(text) > DURATION_CHARS_MAX:
+        raise ValueError(f"a duration has at most {DURATION_CHARS_MAX} characters, got {len(text)}")
+    if _DURATION.fullmatch(text) is None:
+        raise ValueError(f"expected {EXPECTED_DURATION}, got {text!r}")
+    ms = sum(
+        int(whole + part) * UNITS_MS[unit] // 10 ** len(part)
+        for whole, part, unit in _PART.findall(text)
+    )
+    if ms > INTEGER_MAX:
+        raise ValueError(f"a duration is at most {INTEGER_MAX}ms, got {text!r}")
+    return ms
+
+
+def parse_seconds(value: str | float) -> float:
+    """Return a timeout in seconds, given as a duration or a number. Raises ValueError."""
+    try:
+        seconds = float(value)
+    except ValueError:
+        seconds = parse_duration(str(value)) / 1_000
+    if not seconds >= SECONDS_MIN:
+        raise ValueError(f"{value} is too short: the minimum is {SECONDS_MIN} s")
+    if seconds > SECONDS_MAX:
+        raise ValueError(f"{value} is too long: the maximum is {SECONDS_MAX} s")
+    return seconds
+
+
+def in_ms(name: str, duration: str | Literal[0] | None, milliseconds: int | None) -> int | None:
+    """Return the milliseconds of an argument given as a duration or as its numeric `_ms` form.
+
+    Raises ValueError if both are given or the duration is invalid.
+    """
+    if duration is None:
+        return milliseconds
+    if milliseconds is not None:
+        raise ValueError(f"pass either {name} or {name}_ms, not both")
+    if duration in (0, "0") and duration is not False:  # zero needs no unit
+        return 0
+    if not isinstance(duration, str):
+        raise ValueError(
+            f"{name}: expected {EXPECTED_DURATION}, got {duration!r}; {name}_ms takes a number"
+        )
+    try:
+        return parse_duration(duration)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
+
+
+def format_duration(ms: int) -> str:
+    """Format a duration in the largest unit that divides it exactly."""
+    return in_largest_unit(ms, ((factor, unit) for unit, factor in UNITS_MS.items()))
+
+
+def in_largest_unit(value: int, units: Iterable[tuple[int, str]]) -> str:
+    """Format a value in the largest unit that divides it. Zero uses the smallest unit."""
+    fitting = [(factor, unit) for factor, unit in units if value % factor == 0]
+    factor, unit = max(fitting) if value else min(fitting)
+    return f"{value // factor}{unit}"

@@ -1,0 +1,5 @@
+"""The version of both distributions."""
+
+from typing import Final
+
+VERSION: Final = "0.4.0"
