@@ -20,38 +20,41 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, ParamSpec, Self, Unpack
 
 import trio
 
+from tremula.client.admin_facades import (
+    ErasuresFacade,
+    HooksFacade,
+    SchedulesFacade,
+    TokensFacade,
+    VetoesFacade,
+    WebhooksFacade,
+)
 from tremula.client.asyncio_coordination import (
     AsyncioElection,
     AsyncioLease,
     AsyncioLeases,
     AsyncioLock,
 )
-from tremula.client.asyncio_methods import async_iterator_method, async_method
+from tremula.client.asyncio_methods import AsyncioForm, async_method
 from tremula.client.client import Client
 from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
-from tremula.client.delivery import Delivery as TrioDelivery
-from tremula.client.erasure import Erasures
 from tremula.client.facade import (
     ClientFacade,
     CollectionFacade,
     ConsumerFacade,
     DeliveryFacade,
-    Facade,
     GroupFacade,
     JobHandleFacade,
     JobsFacade,
     QueueFacade,
     SubscriptionFacade,
 )
-from tremula.client.group import Group
-from tremula.client.hooks import Hooks
 from tremula.client.indexes import Codec, Index, Layout
-from tremula.client.jobs import JobHandle, Queue
+from tremula.client.jobs import JobHandle
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import JobFacade
 from tremula.client.jobs.handle import Job
@@ -59,18 +62,12 @@ from tremula.client.jobs.options import Function, Working
 from tremula.client.locks.facade import LockingFacade
 from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
-from tremula.client.schedules import Schedules
 from tremula.client.stop_signals import SIGNAL_POLL_S
-from tremula.client.tokens import Tokens
 from tremula.client.tuples import Key, Subspace
-from tremula.client.vetoes import Vetoes
-from tremula.client.webhooks import Webhooks
 from tremula.effects import Effect
 from tremula.tasks.callables import await_future
 
 P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
 
 
 async def _wake_periodically() -> None:
@@ -78,13 +75,8 @@ async def _wake_periodically() -> None:
         await asyncio.sleep(SIGNAL_POLL_S)
 
 
-class AsyncioDelivery(DeliveryFacade):
+class AsyncioDelivery(DeliveryFacade, AsyncioForm):
     """A delivered event; see `tremula.client.delivery.Delivery`."""
-
-    ack = async_method(TrioDelivery.ack)
-    nack = async_method(TrioDelivery.nack)
-    dead_letter = async_method(TrioDelivery.dead_letter)
-    extend = async_method(TrioDelivery.extend)
 
 
 class _AsyncClosing:
@@ -126,7 +118,7 @@ class AsyncioSubscription(SubscriptionFacade, _AsyncClosing):
         self.close()
 
 
-class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _AsyncClosing):
+class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _AsyncClosing, AsyncioForm):
     """An iterator of deliveries; see `tremula.client.consumer.Consumer`."""
 
     _delivery = AsyncioDelivery
@@ -145,129 +137,41 @@ class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _AsyncClosing):
         await asyncio.wrap_future(self._begin(Consumer.__aenter__))
         return self
 
-    flush = async_method(Consumer.flush)
     aclose = async_method(Consumer.aclose)
 
 
-class AsyncioGroup(GroupFacade[AsyncioConsumer]):
+class AsyncioGroup(GroupFacade[AsyncioConsumer], AsyncioForm):
     """One consumer group; see `tremula.client.group.Group`."""
 
     _consumer = AsyncioConsumer
 
-    create = async_method(Group.create)
-    describe = async_method(Group.describe)
-    pause = async_method(Group.pause)
-    resume = async_method(Group.resume)
-    seek = async_method(Group.seek)
-    skip = async_method(Group.skip)
-    delete = async_method(Group.delete)
-    dead_letters = async_method(Group.dead_letters)
-    redrive = async_method(Group.redrive)
-    purge = async_method(Group.purge)
 
-
-class AsyncioCollection(CollectionFacade):
+class AsyncioCollection(CollectionFacade, AsyncioForm):
     """Records with secondary indexes; see `tremula.client.collection.Collection`."""
 
-    get = async_method(Collection.get)
-    put = async_method(Collection.put)
-    delete = async_method(Collection.delete)
-    update = async_method(Collection.update)
-    lookup = async_method(Collection.lookup)
-    scan = async_iterator_method(Collection.scan)
-    backfill = async_method(Collection.backfill)
-    drop_index = async_method(Collection.drop_index)
 
-
-class AsyncioHooks(Facade[Hooks]):
+class AsyncioHooks(HooksFacade, AsyncioForm):
     """The handlers of the cluster; see `tremula.client.hooks.Hooks`."""
 
-    list = async_method(Hooks.list)
-    info = async_method(Hooks.info)
-    metrics = async_method(Hooks.metrics)
-    trigger = async_method(Hooks.trigger)
-    enable = async_method(Hooks.enable)
-    disable = async_method(Hooks.disable)
-    forget = async_method(Hooks.forget)
-    settings = async_method(Hooks.settings)
-    set_publish_topics = async_method(Hooks.set_publish_topics)
-    events = async_method(Hooks.events)
-    explain = async_method(Hooks.explain)
-    test = async_method(Hooks.test)
-    history = async_method(Hooks.history)
-    wait = async_method(Hooks.wait)
 
-
-class AsyncioSchedules(Facade[Schedules]):
+class AsyncioSchedules(SchedulesFacade, AsyncioForm):
     """The cluster's schedules; see `tremula.client.schedules.Schedules`."""
 
-    add = async_method(Schedules.add)
-    list = async_method(Schedules.list)
-    info = async_method(Schedules.info)
-    next = async_method(Schedules.next)
-    pause = async_method(Schedules.pause)
-    resume = async_method(Schedules.resume)
-    run = async_method(Schedules.run)
-    backfill = async_method(Schedules.backfill)
-    remove = async_method(Schedules.remove)
 
-
-class AsyncioWebhooks(Facade[Webhooks]):
+class AsyncioWebhooks(WebhooksFacade, AsyncioForm):
     """The cluster's webhooks; see `tremula.client.webhooks.Webhooks`."""
 
-    create = async_method(Webhooks.create)
-    list = async_method(Webhooks.list)
-    info = async_method(Webhooks.info)
-    update = async_method(Webhooks.update)
-    delete = async_method(Webhooks.delete)
-    rotate = async_method(Webhooks.rotate)
-    enable = async_method(Webhooks.enable)
-    disable = async_method(Webhooks.disable)
-    test = async_method(Webhooks.test)
-    deliveries = async_method(Webhooks.deliveries)
-    answer = async_method(Webhooks.answer)
-    resend = async_method(Webhooks.resend)
-    recover = async_method(Webhooks.recover)
 
-
-class AsyncioVetoes(Facade[Vetoes]):
+class AsyncioVetoes(VetoesFacade, AsyncioForm):
     """The cluster's veto rules; see `tremula.client.vetoes.Vetoes`."""
 
-    set = async_method(Vetoes.set)
-    list = async_method(Vetoes.list)
-    info = async_method(Vetoes.info)
-    enable = async_method(Vetoes.enable)
-    disable = async_method(Vetoes.disable)
-    remove = async_method(Vetoes.remove)
 
-
-class AsyncioTokens(Facade[Tokens]):
+class AsyncioTokens(TokensFacade, AsyncioForm):
     """Tokens and roles; see `tremula.client.tokens.Tokens`."""
 
-    create = async_method(Tokens.create)
-    list = async_method(Tokens.list)
-    info = async_method(Tokens.info)
-    change = async_method(Tokens.change)
-    rotate = async_method(Tokens.rotate)
-    revoke = async_method(Tokens.revoke)
-    roles = async_method(Tokens.roles)
-    set_role = async_method(Tokens.set_role)
-    remove_role = async_method(Tokens.remove_role)
-    create_ticket = async_method(Tokens.create_ticket)
-    certificate_role = async_method(Tokens.certificate_role)
-    set_certificate_role = async_method(Tokens.set_certificate_role)
-    revoke_certificate = async_method(Tokens.revoke_certificate)
-    revoked_certificates = async_method(Tokens.revoked_certificates)
 
-
-class AsyncioJob(JobFacade):
+class AsyncioJob(JobFacade, AsyncioForm):
     """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
-
-    complete = async_method(Job.complete)
-    fail = async_method(Job.fail)
-    snooze = async_method(Job.snooze)
-    give_up = async_method(Job.give_up)
-    progress = async_method(Job.progress)
 
     async def __aenter__(self) -> Self:
         return self
@@ -308,33 +212,12 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
     aclose = async_method(Jobs.aclose)
 
 
-class AsyncioJobHandle(JobHandleFacade):
+class AsyncioJobHandle(JobHandleFacade, AsyncioForm):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
 
-    info = async_method(JobHandle.info)
-    wait = async_method(JobHandle.wait)
-    cancel = async_method(JobHandle.cancel)
-    retry = async_method(JobHandle.retry)
-    change = async_method(JobHandle.change)
-    move = async_method(JobHandle.move)
 
-
-class AsyncioQueue(QueueFacade):
+class AsyncioQueue(QueueFacade, AsyncioForm):
     """A queue; see `tremula.client.jobs.Queue`."""
-
-    define = async_method(Queue.define)
-    info = async_method(Queue.info)
-    pause = async_method(Queue.pause)
-    resume = async_method(Queue.resume)
-    remove = async_method(Queue.remove)
-    list = async_method(Queue.list)
-    find = async_method(Queue.find)
-    every_id = async_iterator_method(Queue.every_id)
-    every_job = async_iterator_method(Queue.every_job)
-    cancel = async_method(Queue.cancel)
-    retry = async_method(Queue.retry)
-    change = async_method(Queue.change)
-    move = async_method(Queue.move)
 
 
 def _submit_method(
@@ -349,13 +232,8 @@ def _submit_method(
     return call
 
 
-class AsyncioErasures(Facade[Erasures]):
+class AsyncioErasures(ErasuresFacade, AsyncioForm):
     """The cluster's erasures; see `tremula.client.erasure.Erasures`."""
-
-    start = async_method(Erasures.start)
-    get = async_method(Erasures.get)
-    list = async_method(Erasures.list)
-    wait = async_method(Erasures.wait)
 
 
 class AsyncioClient(
@@ -373,6 +251,7 @@ class AsyncioClient(
     ],
     LockingFacade[AsyncioLock, AsyncioElection],
     _AsyncClosing,
+    AsyncioForm,
 ):
     """A cluster client for asyncio. Every method may raise a `TremulaError`."""
 
@@ -389,38 +268,6 @@ class AsyncioClient(
     _lock = AsyncioLock
     _election = AsyncioElection
 
-    request = async_method(Client.request)
-    put = async_method(Client.put)
-    delete = async_method(Client.delete)
-    batch = async_method(Client.batch)
-    txn = async_method(Client.txn)
-    get = async_method(Client.get)
-    range = async_method(Client.range)
-    every_key = async_iterator_method(Client.every_key)
-    count = async_method(Client.count)
-    publish = async_method(Client.publish)
-    publish_batch = async_method(Client.publish_batch)
-    publish_all = async_method(Client.publish_all)
-    publish_later = async_method(Client.publish_later)
-    emit = async_method(Client.emit)
-    emit_and_wait = async_method(Client.emit_and_wait)
-    reply = async_method(Client.reply)
-    respond = async_method(Client.respond)
-    cancel_delayed = async_method(Client.cancel_delayed)
-    delayed_events = async_method(Client.delayed_events)
-    topics = async_method(Client.topics)
-    read_events = async_method(Client.read_events)
-    event = async_method(Client.event)
-    query_events = async_method(Client.query_events)
-    every_event = async_iterator_method(Client.every_event)
-    trace_events = async_method(Client.trace_events)
-    status = async_method(Client.status)
-    members = async_method(Client.members)
-    groups = async_method(Client.groups)
-    wait_handled = async_method(Client.wait_handled)
-    queues = async_method(Client.queues)
-    locks = async_method(Client.locks)
-    contenders = async_method(Client.contenders)
     submit = _submit_method(Client.submit)
 
     @property

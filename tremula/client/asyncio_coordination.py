@@ -6,20 +6,20 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Self
 
-from tremula.client.asyncio_methods import async_iterator_method, async_method
-from tremula.client.facade import Facade, LeaseFacade
+from tremula.client.admin_facades import (
+    LeasesFacade,
+)
+from tremula.client.asyncio_methods import AsyncioForm
+from tremula.client.facade import LeaseFacade
 from tremula.client.leases.lease import Lease
-from tremula.client.leases.requests import LeaseOrId, Leases
-from tremula.client.locks import Election
+from tremula.client.leases.requests import LeaseOrId
 from tremula.client.locks.facade import ElectionFacade, HeldLockFacade, LockFacade
 from tremula.client.locks.held_lock import HeldLock
 from tremula.errors import LockTimeout
 
 
-class AsyncioLease(LeaseFacade):
+class AsyncioLease(LeaseFacade, AsyncioForm):
     """A lease that is renewed during `async with`; see `tremula.client.leases.lease.Lease`."""
-
-    wait_lost = async_method(Lease.wait_lost)
 
     async def __aenter__(self) -> Self:
         try:
@@ -33,14 +33,8 @@ class AsyncioLease(LeaseFacade):
         await asyncio.shield(asyncio.wrap_future(self._exit(error)))
 
 
-class AsyncioLeases(Facade[Leases]):
+class AsyncioLeases(LeasesFacade, AsyncioForm):
     """The cluster's leases; see `tremula.client.leases.requests.Leases`."""
-
-    grant = async_method(Leases.grant)
-    renew = async_method(Leases.renew)
-    revoke = async_method(Leases.revoke)
-    info = async_method(Leases.info)
-    list = async_method(Leases.list)
 
     def keep_alive(self, lease: LeaseOrId) -> AsyncioLease:
         """Return an existing lease that `async with` renews, but does not revoke."""
@@ -48,13 +42,8 @@ class AsyncioLeases(Facade[Leases]):
         return AsyncioLease(self._lifetime, portal, leases.keep_alive(lease))
 
 
-class AsyncioHeldLock(HeldLockFacade):
+class AsyncioHeldLock(HeldLockFacade, AsyncioForm):
     """An acquired lock. After a loss, `async with` cancels its block and raises `LockLost`."""
-
-    wait_lost = async_method(HeldLock.wait_lost)
-    proclaim = async_method(HeldLock.proclaim)
-    release = resign = async_method(HeldLock.release)
-    detach = async_method(HeldLock.detach)
 
     async def __aenter__(self) -> Self:
         # A timeout without a deadline is asyncio's cancel scope.
@@ -114,10 +103,7 @@ class AsyncioLock(LockFacade[AsyncioHeldLock]):
         return held
 
 
-class AsyncioElection(ElectionFacade[AsyncioLock]):
+class AsyncioElection(ElectionFacade[AsyncioLock], AsyncioForm):
     """An election; see `tremula.client.locks.Election`."""
 
     _lock = AsyncioLock
-
-    leader = async_method(Election.leader)
-    observe = async_iterator_method(Election.observe)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
-from tremula.client.facade import Facade
-from tremula.client.proxy import Proxy
+from tremula.client.proxy import Form, Proxy, SharedIterator, SharedMethod
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -29,11 +28,11 @@ def async_method(
 
 def async_iterator_method(
     method: Callable[Concatenate[S, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Facade[S], P], AsyncIterator[T]]:
+) -> Callable[Concatenate[Proxy[S], P], AsyncIterator[T]]:
     """Wrap a trio iterator method as an asyncio iterator."""
 
     @wraps(method)
-    async def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+    async def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         portal, target = self._resolve()
         iterator = method(target, *args, **kwargs)
         while True:
@@ -44,3 +43,9 @@ def async_iterator_method(
             yield item
 
     return call
+
+
+class AsyncioForm(Form):
+    """A proxy whose shared methods are asyncio coroutines."""
+
+    _wrappers: ClassVar = {SharedMethod: async_method, SharedIterator: async_iterator_method}

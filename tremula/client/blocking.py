@@ -16,24 +16,30 @@ on exit its acks are committed, and unacknowledged events go to other members at
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from types import TracebackType
-from typing import Concatenate, ParamSpec, Self, TypeVar, Unpack
+from typing import Concatenate, ParamSpec, Self, Unpack
 
 import trio
 
+from tremula.client.admin_facades import (
+    ErasuresFacade,
+    HooksFacade,
+    LeasesFacade,
+    SchedulesFacade,
+    TokensFacade,
+    VetoesFacade,
+    WebhooksFacade,
+)
 from tremula.client.client import Client
 from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
-from tremula.client.delivery import Delivery as TrioDelivery
-from tremula.client.erasure import Erasures
 from tremula.client.facade import (
     ClientFacade,
     CollectionFacade,
     ConsumerFacade,
     DeliveryFacade,
-    Facade,
     GroupFacade,
     JobHandleFacade,
     JobsFacade,
@@ -41,58 +47,26 @@ from tremula.client.facade import (
     QueueFacade,
     SubscriptionFacade,
 )
-from tremula.client.group import Group
-from tremula.client.hooks import Hooks
 from tremula.client.indexes import Codec, Index, Layout
-from tremula.client.jobs import JobHandle, Queue
+from tremula.client.jobs import JobHandle
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import BlockingJob as BlockingJob
 from tremula.client.jobs.options import Function, Working
 from tremula.client.leases.lease import Lease
-from tremula.client.leases.requests import LeaseOrId, Leases
-from tremula.client.locks import Election
+from tremula.client.leases.requests import LeaseOrId
 from tremula.client.locks.facade import BlockingLock, ElectionFacade, LockingFacade
-from tremula.client.proxy import blocking, wait_for_result
+from tremula.client.proxy import BlockingForm, blocking, wait_for_result
 from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
-from tremula.client.schedules import Schedules
 from tremula.client.stop_signals import SIGNAL_POLL_S
-from tremula.client.tokens import Tokens
 from tremula.client.tuples import Key, Subspace
-from tremula.client.vetoes import Vetoes
-from tremula.client.webhooks import Webhooks
 from tremula.effects import Effect
 
 P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
 
 
-def _iterator_method(
-    method: Callable[Concatenate[S, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Facade[S], P], Iterator[T]]:
-    """Wrap a trio iterator method as a blocking iterator."""
-
-    @wraps(method)
-    def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        portal, target = self._resolve()
-        iterator = method(target, *args, **kwargs)
-        while True:
-            try:
-                yield wait_for_result(portal.call(lambda: anext(iterator)))
-            except StopAsyncIteration:
-                return
-
-    return call
-
-
-class BlockingDelivery(DeliveryFacade):
+class BlockingDelivery(DeliveryFacade, BlockingForm):
     """A delivered event; see `tremula.client.delivery.Delivery`."""
-
-    ack = blocking(TrioDelivery.ack)
-    nack = blocking(TrioDelivery.nack)
-    dead_letter = blocking(TrioDelivery.dead_letter)
-    extend = blocking(TrioDelivery.extend)
 
 
 class _Closing:
@@ -126,7 +100,7 @@ class BlockingSubscription(SubscriptionFacade, _Closing):
         return event
 
 
-class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Closing):
+class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Closing, BlockingForm):
     """An iterator of deliveries; see `tremula.client.consumer.Consumer`."""
 
     _delivery = BlockingDelivery
@@ -145,106 +119,37 @@ class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Closing):
         wait_for_result(self._begin(Consumer.__aenter__))
         return self
 
-    flush = blocking(Consumer.flush)
     close = blocking(Consumer.aclose)
 
 
-class BlockingGroup(GroupFacade[BlockingConsumer]):
+class BlockingGroup(GroupFacade[BlockingConsumer], BlockingForm):
     """One consumer group; see `tremula.client.group.Group`."""
 
     _consumer = BlockingConsumer
 
-    create = blocking(Group.create)
-    describe = blocking(Group.describe)
-    pause = blocking(Group.pause)
-    resume = blocking(Group.resume)
-    seek = blocking(Group.seek)
-    skip = blocking(Group.skip)
-    delete = blocking(Group.delete)
-    dead_letters = blocking(Group.dead_letters)
-    redrive = blocking(Group.redrive)
-    purge = blocking(Group.purge)
 
-
-class BlockingCollection(CollectionFacade):
+class BlockingCollection(CollectionFacade, BlockingForm):
     """Records with secondary indexes; see `tremula.client.collection.Collection`."""
 
-    get = blocking(Collection.get)
-    put = blocking(Collection.put)
-    delete = blocking(Collection.delete)
-    update = blocking(Collection.update)
-    lookup = blocking(Collection.lookup)
-    scan = _iterator_method(Collection.scan)
-    backfill = blocking(Collection.backfill)
-    drop_index = blocking(Collection.drop_index)
 
-
-class BlockingHooks(Facade[Hooks]):
+class BlockingHooks(HooksFacade, BlockingForm):
     """The handlers of the cluster; see `tremula.client.hooks.Hooks`."""
 
-    list = blocking(Hooks.list)
-    info = blocking(Hooks.info)
-    metrics = blocking(Hooks.metrics)
-    trigger = blocking(Hooks.trigger)
-    enable = blocking(Hooks.enable)
-    disable = blocking(Hooks.disable)
-    forget = blocking(Hooks.forget)
-    settings = blocking(Hooks.settings)
-    set_publish_topics = blocking(Hooks.set_publish_topics)
-    events = blocking(Hooks.events)
-    explain = blocking(Hooks.explain)
-    test = blocking(Hooks.test)
-    history = blocking(Hooks.history)
-    wait = blocking(Hooks.wait)
 
-
-class BlockingSchedules(Facade[Schedules]):
+class BlockingSchedules(SchedulesFacade, BlockingForm):
     """The cluster's schedules; see `tremula.client.schedules.Schedules`."""
 
-    add = blocking(Schedules.add)
-    list = blocking(Schedules.list)
-    info = blocking(Schedules.info)
-    next = blocking(Schedules.next)
-    pause = blocking(Schedules.pause)
-    resume = blocking(Schedules.resume)
-    run = blocking(Schedules.run)
-    backfill = blocking(Schedules.backfill)
-    remove = blocking(Schedules.remove)
 
-
-class BlockingWebhooks(Facade[Webhooks]):
+class BlockingWebhooks(WebhooksFacade, BlockingForm):
     """The cluster's webhooks; see `tremula.client.webhooks.Webhooks`."""
 
-    create = blocking(Webhooks.create)
-    list = blocking(Webhooks.list)
-    info = blocking(Webhooks.info)
-    update = blocking(Webhooks.update)
-    delete = blocking(Webhooks.delete)
-    rotate = blocking(Webhooks.rotate)
-    enable = blocking(Webhooks.enable)
-    disable = blocking(Webhooks.disable)
-    test = blocking(Webhooks.test)
-    deliveries = blocking(Webhooks.deliveries)
-    answer = blocking(Webhooks.answer)
-    resend = blocking(Webhooks.resend)
-    recover = blocking(Webhooks.recover)
 
-
-class BlockingVetoes(Facade[Vetoes]):
+class BlockingVetoes(VetoesFacade, BlockingForm):
     """The cluster's veto rules; see `tremula.client.vetoes.Vetoes`."""
 
-    set = blocking(Vetoes.set)
-    list = blocking(Vetoes.list)
-    info = blocking(Vetoes.info)
-    enable = blocking(Vetoes.enable)
-    disable = blocking(Vetoes.disable)
-    remove = blocking(Vetoes.remove)
 
-
-class BlockingLease(LeaseFacade):
+class BlockingLease(LeaseFacade, BlockingForm):
     """A lease that is renewed during `with`; see `tremula.client.leases.lease.Lease`."""
-
-    wait_lost = blocking(Lease.wait_lost)
 
     def __enter__(self) -> Self:
         try:
@@ -258,14 +163,8 @@ class BlockingLease(LeaseFacade):
         wait_for_result(self._exit(error))
 
 
-class BlockingLeases(Facade[Leases]):
+class BlockingLeases(LeasesFacade, BlockingForm):
     """The cluster's leases; see `tremula.client.leases.requests.Leases`."""
-
-    grant = blocking(Leases.grant)
-    renew = blocking(Leases.renew)
-    revoke = blocking(Leases.revoke)
-    info = blocking(Leases.info)
-    list = blocking(Leases.list)
 
     def keep_alive(self, lease: LeaseOrId) -> BlockingLease:
         """Return an existing lease that `with` renews, but does not revoke."""
@@ -273,32 +172,14 @@ class BlockingLeases(Facade[Leases]):
         return BlockingLease(self._lifetime, portal, leases.keep_alive(lease))
 
 
-class BlockingElection(ElectionFacade[BlockingLock]):
+class BlockingElection(ElectionFacade[BlockingLock], BlockingForm):
     """An election; see `tremula.client.locks.Election`."""
 
     _lock = BlockingLock
 
-    leader = blocking(Election.leader)
-    observe = _iterator_method(Election.observe)
 
-
-class BlockingTokens(Facade[Tokens]):
+class BlockingTokens(TokensFacade, BlockingForm):
     """Tokens and roles; see `tremula.client.tokens.Tokens`."""
-
-    create = blocking(Tokens.create)
-    list = blocking(Tokens.list)
-    info = blocking(Tokens.info)
-    change = blocking(Tokens.change)
-    rotate = blocking(Tokens.rotate)
-    revoke = blocking(Tokens.revoke)
-    roles = blocking(Tokens.roles)
-    set_role = blocking(Tokens.set_role)
-    remove_role = blocking(Tokens.remove_role)
-    create_ticket = blocking(Tokens.create_ticket)
-    certificate_role = blocking(Tokens.certificate_role)
-    set_certificate_role = blocking(Tokens.set_certificate_role)
-    revoke_certificate = blocking(Tokens.revoke_certificate)
-    revoked_certificates = blocking(Tokens.revoked_certificates)
 
 
 class BlockingJobs(JobsFacade[BlockingJob]):
@@ -328,33 +209,12 @@ class BlockingJobs(JobsFacade[BlockingJob]):
     close = blocking(Jobs.aclose)
 
 
-class BlockingJobHandle(JobHandleFacade):
+class BlockingJobHandle(JobHandleFacade, BlockingForm):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
 
-    info = blocking(JobHandle.info)
-    wait = blocking(JobHandle.wait)
-    cancel = blocking(JobHandle.cancel)
-    retry = blocking(JobHandle.retry)
-    change = blocking(JobHandle.change)
-    move = blocking(JobHandle.move)
 
-
-class BlockingQueue(QueueFacade):
+class BlockingQueue(QueueFacade, BlockingForm):
     """A queue; see `tremula.client.jobs.Queue`."""
-
-    define = blocking(Queue.define)
-    info = blocking(Queue.info)
-    pause = blocking(Queue.pause)
-    resume = blocking(Queue.resume)
-    remove = blocking(Queue.remove)
-    list = blocking(Queue.list)
-    find = blocking(Queue.find)
-    every_id = _iterator_method(Queue.every_id)
-    every_job = _iterator_method(Queue.every_job)
-    cancel = blocking(Queue.cancel)
-    retry = blocking(Queue.retry)
-    change = blocking(Queue.change)
-    move = blocking(Queue.move)
 
 
 def _submit_method(
@@ -369,13 +229,8 @@ def _submit_method(
     return call
 
 
-class BlockingErasures(Facade[Erasures]):
+class BlockingErasures(ErasuresFacade, BlockingForm):
     """The cluster's erasures; see `tremula.client.erasure.Erasures`."""
-
-    start = blocking(Erasures.start)
-    get = blocking(Erasures.get)
-    list = blocking(Erasures.list)
-    wait = blocking(Erasures.wait)
 
 
 class BlockingClient(
@@ -393,6 +248,7 @@ class BlockingClient(
     ],
     LockingFacade[BlockingLock, BlockingElection],
     _Closing,
+    BlockingForm,
 ):
     """A blocking cluster client. Every method may raise a `TremulaError`."""
 
@@ -409,38 +265,6 @@ class BlockingClient(
     _lock = BlockingLock
     _election = BlockingElection
 
-    request = blocking(Client.request)
-    put = blocking(Client.put)
-    delete = blocking(Client.delete)
-    batch = blocking(Client.batch)
-    txn = blocking(Client.txn)
-    get = blocking(Client.get)
-    range = blocking(Client.range)
-    every_key = _iterator_method(Client.every_key)
-    count = blocking(Client.count)
-    publish = blocking(Client.publish)
-    publish_batch = blocking(Client.publish_batch)
-    publish_all = blocking(Client.publish_all)
-    publish_later = blocking(Client.publish_later)
-    emit = blocking(Client.emit)
-    emit_and_wait = blocking(Client.emit_and_wait)
-    reply = blocking(Client.reply)
-    respond = blocking(Client.respond)
-    cancel_delayed = blocking(Client.cancel_delayed)
-    delayed_events = blocking(Client.delayed_events)
-    topics = blocking(Client.topics)
-    read_events = blocking(Client.read_events)
-    event = blocking(Client.event)
-    query_events = blocking(Client.query_events)
-    every_event = _iterator_method(Client.every_event)
-    trace_events = blocking(Client.trace_events)
-    status = blocking(Client.status)
-    members = blocking(Client.members)
-    groups = blocking(Client.groups)
-    wait_handled = blocking(Client.wait_handled)
-    queues = blocking(Client.queues)
-    locks = blocking(Client.locks)
-    contenders = blocking(Client.contenders)
     submit = _submit_method(Client.submit)
 
     @property

@@ -5,11 +5,11 @@ The two differ only in whether a method returns a value or a coroutine.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 from ssl import SSLContext
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack
 
 from tremula.client.client import Client
 from tremula.client.collection import Collection
@@ -27,7 +27,7 @@ from tremula.client.leases.lease import Lease
 from tremula.client.lifetime import Lifetime
 from tremula.client.options import ClientOptions
 from tremula.client.portal import CrossThreadBuffer, Portal
-from tremula.client.proxy import Proxy
+from tremula.client.proxy import Proxy, SharedIterator, SharedMethod
 from tremula.client.publishing import Meta, trace_of
 from tremula.client.results import Event
 from tremula.client.schedules import Schedules
@@ -37,8 +37,6 @@ from tremula.client.tuples import Subspace
 from tremula.client.vetoes import Vetoes
 from tremula.client.webhooks import Webhooks
 
-P = ParamSpec("P")
-T = TypeVar("T")
 S_co = TypeVar("S_co", covariant=True)
 
 
@@ -53,16 +51,6 @@ class Facade(Proxy[S_co]):
     def _resolve(self) -> tuple[Portal, S_co]:
         portal = self._lifetime.portal
         return portal, self._find(portal.client)
-
-    def _begin(
-        self,
-        method: Callable[Concatenate[S_co, P], Awaitable[T]],
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> Future[T]:
-        """Call a method of the object in the portal's thread."""
-        portal, target = self._resolve()
-        return portal.call(lambda: method(target, *args, **kwargs))
 
 
 class ProcessBoundFacade(Facade[S_co]):
@@ -79,6 +67,11 @@ class ProcessBoundFacade(Facade[S_co]):
 
 class DeliveryFacade(ProcessBoundFacade[Delivery]):
     """A delivered event; see `tremula.client.delivery.Delivery`."""
+
+    ack = SharedMethod(Delivery.ack)
+    nack = SharedMethod(Delivery.nack)
+    dead_letter = SharedMethod(Delivery.dead_letter)
+    extend = SharedMethod(Delivery.extend)
 
     @property
     def event(self) -> Event:
@@ -142,6 +135,8 @@ class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
 
     _delivery: type[D]
 
+    flush = SharedMethod(Consumer.flush)
+
     def __init__(
         self, lifetime: Lifetime, portal: Portal, target: Consumer, auto_ack: bool
     ) -> None:
@@ -177,6 +172,17 @@ class GroupFacade(Facade[Group], Generic[C]):
     """One consumer group; see `tremula.client.group.Group`."""
 
     _consumer: type[C]
+
+    create = SharedMethod(Group.create)
+    describe = SharedMethod(Group.describe)
+    pause = SharedMethod(Group.pause)
+    resume = SharedMethod(Group.resume)
+    seek = SharedMethod(Group.seek)
+    skip = SharedMethod(Group.skip)
+    delete = SharedMethod(Group.delete)
+    dead_letters = SharedMethod(Group.dead_letters)
+    redrive = SharedMethod(Group.redrive)
+    purge = SharedMethod(Group.purge)
 
     @property
     def name(self) -> str:
@@ -217,6 +223,13 @@ class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
 class JobHandleFacade(Facade[JobHandle]):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
 
+    info = SharedMethod(JobHandle.info)
+    wait = SharedMethod(JobHandle.wait)
+    cancel = SharedMethod(JobHandle.cancel)
+    retry = SharedMethod(JobHandle.retry)
+    change = SharedMethod(JobHandle.change)
+    move = SharedMethod(JobHandle.move)
+
     def __init__(
         self, lifetime: Lifetime, find: Callable[[Client], Client], queue: str, identity: int
     ) -> None:
@@ -232,6 +245,15 @@ class JobHandleFacade(Facade[JobHandle]):
 class CollectionFacade(Facade[Collection]):
     """Records with secondary indexes; see `tremula.client.collection.Collection`."""
 
+    get = SharedMethod(Collection.get)
+    put = SharedMethod(Collection.put)
+    delete = SharedMethod(Collection.delete)
+    update = SharedMethod(Collection.update)
+    lookup = SharedMethod(Collection.lookup)
+    scan = SharedIterator(Collection.scan)
+    backfill = SharedMethod(Collection.backfill)
+    drop_index = SharedMethod(Collection.drop_index)
+
     @property
     def records(self) -> Subspace:
         """The subspace of the records without the indexes, for watches and handlers."""
@@ -241,6 +263,20 @@ class CollectionFacade(Facade[Collection]):
 class QueueFacade(Facade[Queue]):
     """A queue; see `tremula.client.jobs.Queue`."""
 
+    define = SharedMethod(Queue.define)
+    info = SharedMethod(Queue.info)
+    pause = SharedMethod(Queue.pause)
+    resume = SharedMethod(Queue.resume)
+    remove = SharedMethod(Queue.remove)
+    list = SharedMethod(Queue.list)
+    find = SharedMethod(Queue.find)
+    every_id = SharedIterator(Queue.every_id)
+    every_job = SharedIterator(Queue.every_job)
+    cancel = SharedMethod(Queue.cancel)
+    retry = SharedMethod(Queue.retry)
+    change = SharedMethod(Queue.change)
+    move = SharedMethod(Queue.move)
+
     @property
     def name(self) -> str:
         """The queue's name."""
@@ -249,6 +285,8 @@ class QueueFacade(Facade[Queue]):
 
 class LeaseFacade(ProcessBoundFacade[Lease]):
     """A lease that the client's thread renews; see `tremula.client.leases.lease.Lease`."""
+
+    wait_lost = SharedMethod(Lease.wait_lost)
 
     def __index__(self) -> int:
         return self._target.id
@@ -314,6 +352,39 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
     _handle: type[A]
     _queue: type[Q]
     _jobs: type[W]
+
+    request = SharedMethod(Client.request)
+    put = SharedMethod(Client.put)
+    delete = SharedMethod(Client.delete)
+    batch = SharedMethod(Client.batch)
+    txn = SharedMethod(Client.txn)
+    get = SharedMethod(Client.get)
+    range = SharedMethod(Client.range)
+    every_key = SharedIterator(Client.every_key)
+    count = SharedMethod(Client.count)
+    publish = SharedMethod(Client.publish)
+    publish_batch = SharedMethod(Client.publish_batch)
+    publish_all = SharedMethod(Client.publish_all)
+    publish_later = SharedMethod(Client.publish_later)
+    emit = SharedMethod(Client.emit)
+    emit_and_wait = SharedMethod(Client.emit_and_wait)
+    reply = SharedMethod(Client.reply)
+    respond = SharedMethod(Client.respond)
+    cancel_delayed = SharedMethod(Client.cancel_delayed)
+    delayed_events = SharedMethod(Client.delayed_events)
+    topics = SharedMethod(Client.topics)
+    read_events = SharedMethod(Client.read_events)
+    event = SharedMethod(Client.event)
+    query_events = SharedMethod(Client.query_events)
+    every_event = SharedIterator(Client.every_event)
+    trace_events = SharedMethod(Client.trace_events)
+    status = SharedMethod(Client.status)
+    members = SharedMethod(Client.members)
+    groups = SharedMethod(Client.groups)
+    wait_handled = SharedMethod(Client.wait_handled)
+    queues = SharedMethod(Client.queues)
+    locks = SharedMethod(Client.locks)
+    contenders = SharedMethod(Client.contenders)
 
     @classmethod
     def open(

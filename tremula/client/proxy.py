@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future, wait
 from functools import wraps
-from typing import Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    overload,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -27,6 +38,10 @@ class Caller(Protocol):
 class Proxy(Generic[S_co]):
     """A proxy for an object that lives in the client's thread."""
 
+    def _resolve(self) -> tuple[Caller, S_co]:
+        """Return that thread's portal, and the object."""
+        raise NotImplementedError
+
     def _begin(
         self,
         method: Callable[Concatenate[S_co, P], Awaitable[T]],
@@ -34,7 +49,8 @@ class Proxy(Generic[S_co]):
         **kwargs: P.kwargs,
     ) -> Future[T]:
         """Call a method of the object in that thread."""
-        raise NotImplementedError
+        portal, target = self._resolve()
+        return portal.call(lambda: method(target, *args, **kwargs))
 
 
 def wait_for_result(future: Future[T], poll_interval_s: float | None = _POLL_S) -> T:
@@ -57,3 +73,72 @@ def blocking(
         return wait_for_result(self._begin(method, *args, **kwargs))
 
     return call
+
+
+def blocking_iterator(method: Callable[..., AsyncIterator[T]]) -> Callable[..., Iterator[T]]:
+    """Wrap a trio iterator method as a blocking iterator."""
+
+    @wraps(method)
+    def call(self: Proxy[Any], /, *args: Any, **kwargs: Any) -> Iterator[T]:
+        portal, target = self._resolve()
+        iterator = method(target, *args, **kwargs)
+        while True:
+            try:
+                yield wait_for_result(portal.call(lambda: anext(iterator)))
+            except StopAsyncIteration:
+                return
+
+    return call
+
+
+class Form:
+    """Replaces the shared methods that a class inherits with functions of one calling style."""
+
+    _wrappers: ClassVar[dict[type, Callable[[Any], object]]]
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        for name in dir(cls):
+            declared: Any = getattr(cls, name, None)
+            if wrap := cls._wrappers.get(type(declared)):
+                setattr(cls, name, wrap(declared.method))
+
+
+class SharedMethod(Generic[P, T]):
+    """Declares a trio method once for the blocking and the asyncio form of a proxy."""
+
+    def __init__(self, method: Callable[Concatenate[Any, P], Awaitable[T]]) -> None:
+        self.method = method
+
+    if TYPE_CHECKING:
+
+        @overload
+        def __get__(self, proxy: None, owner: type) -> Callable[Concatenate[Any, P], Any]: ...
+        @overload
+        def __get__(self, proxy: BlockingForm, owner: type) -> Callable[P, T]: ...
+        @overload
+        def __get__(self, proxy: Form, owner: type) -> Callable[P, Coroutine[Any, Any, T]]: ...
+        def __get__(self, proxy: Form | None, owner: type) -> Any: ...
+
+
+class SharedIterator(Generic[P, T]):
+    """Like `SharedMethod`, for a method that returns an async iterator."""
+
+    def __init__(self, method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> None:
+        self.method = method
+
+    if TYPE_CHECKING:
+
+        @overload
+        def __get__(self, proxy: None, owner: type) -> Callable[Concatenate[Any, P], Any]: ...
+        @overload
+        def __get__(self, proxy: BlockingForm, owner: type) -> Callable[P, Iterator[T]]: ...
+        @overload
+        def __get__(self, proxy: Form, owner: type) -> Callable[P, AsyncIterator[T]]: ...
+        def __get__(self, proxy: Form | None, owner: type) -> Any: ...
+
+
+class BlockingForm(Form):
+    """A proxy whose shared methods block."""
+
+    _wrappers: ClassVar = {SharedMethod: blocking, SharedIterator: blocking_iterator}

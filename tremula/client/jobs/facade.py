@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 from tremula.client.jobs.handle import Job
-from tremula.client.proxy import Caller, Proxy, blocking, wait_for_result
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from tremula.client.proxy import (
+    BlockingForm,
+    Caller,
+    Proxy,
+    SharedMethod,
+    wait_for_result,
+)
 
 
 class JobFacade(Proxy[Job]):
     """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
+
+    complete = SharedMethod(Job.complete)
+    fail = SharedMethod(Job.fail)
+    snooze = SharedMethod(Job.snooze)
+    give_up = SharedMethod(Job.give_up)
+    progress = SharedMethod(Job.progress)
 
     def __init__(self, lifetime: object, portal: Caller, target: Job) -> None:
         self._lifetime = lifetime  # keeps the client open
         self._portal = portal
         self._target = target
 
-    def _begin(
-        self, method: Callable[Concatenate[Job, P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
-    ) -> Future[T]:
-        return self._portal.call(lambda: method(self._target, *args, **kwargs))
+    def _resolve(self) -> tuple[Caller, Job]:
+        return self._portal, self._target
 
     def __repr__(self) -> str:
         return repr(self._target)
@@ -89,14 +94,8 @@ class JobFacade(Proxy[Job]):
         return self._target.payload()
 
 
-class BlockingJob(JobFacade):
+class BlockingJob(JobFacade, BlockingForm):
     """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
-
-    complete = blocking(Job.complete)
-    fail = blocking(Job.fail)
-    snooze = blocking(Job.snooze)
-    give_up = blocking(Job.give_up)
-    progress = blocking(Job.progress)
 
     def __enter__(self) -> Self:
         return self

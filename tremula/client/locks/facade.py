@@ -12,12 +12,22 @@ from tremula.client.facade import Facade, ProcessBoundFacade
 from tremula.client.lifetime import Lifetime
 from tremula.client.locks import Election, Lock, LockOptions, OpenBlocks
 from tremula.client.locks.held_lock import HeldLock
-from tremula.client.proxy import blocking, wait_for_result
+from tremula.client.proxy import (
+    BlockingForm,
+    SharedIterator,
+    SharedMethod,
+    wait_for_result,
+)
 from tremula.errors import LockTimeout
 
 
 class HeldLockFacade(ProcessBoundFacade[HeldLock]):
     """An acquired lock; see `tremula.client.locks.held_lock.HeldLock`."""
+
+    wait_lost = SharedMethod(HeldLock.wait_lost)
+    proclaim = SharedMethod(HeldLock.proclaim)
+    release = resign = SharedMethod(HeldLock.release)
+    detach = SharedMethod(HeldLock.detach)
 
     @property
     def name(self) -> str:
@@ -91,6 +101,9 @@ class ElectionFacade(Facade[Election], Generic[L]):
 
     _lock: type[L]
 
+    leader = SharedMethod(Election.leader)
+    observe = SharedIterator(Election.observe)
+
     def campaign(self, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
         """Return a lock whose holder is the leader. Observers see its `value`."""
         return self._lock(self._lifetime, lambda c: self._find(c).campaign(value, **options))
@@ -124,14 +137,8 @@ class LockingFacade(Facade[Client], Generic[L, E]):
         return self._election(self._lifetime, lambda client: self._find(client).election(name))
 
 
-class BlockingHeldLock(HeldLockFacade):
+class BlockingHeldLock(HeldLockFacade, BlockingForm):
     """An acquired lock. `with` releases it, and raises `LockLost` on exit if it was lost."""
-
-    wait_lost = blocking(HeldLock.wait_lost)
-    proclaim = blocking(HeldLock.proclaim)
-    release = blocking(HeldLock.release)
-    resign = release
-    detach = blocking(HeldLock.detach)
 
     def __enter__(self) -> Self:
         return self
