@@ -8,6 +8,7 @@ attributes is needed, because it may be a script.
 This module must work before any of our other packages is imported, so it imports none of them.
 """
 
+import gc
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -29,6 +30,8 @@ def find(location: str) -> object:
     """Import our "module:name" or "module:". If a user's file prevents that, name the file."""
     user_files = [file for file in map(_share_with_program, _PACKAGES) if file]
     module_name, _, attribute = location.partition(":")
+    was_collecting = gc.isenabled()
+    gc.disable()  # imported objects live until exit, so collections would only cost time
     try:
         module = import_module(module_name)
         return getattr(module, attribute) if attribute else module
@@ -43,6 +46,9 @@ def find(location: str) -> object:
         raise ImportError(
             f"{' and '.join(files)} {verb} {victim}: rename yours ({error})"
         ) from error
+    finally:
+        if was_collecting:
+            gc.enable()
 
 
 def share_with_folders(folders: Sequence[str]) -> None:

@@ -89,7 +89,7 @@ async def _import_etcd(
     cluster's revisions continue above etcd's. Run it again to finish an interrupted import.
     """
     if missing_packages():
-        hint = "Install the extra `etcd`: pip install 'tremula[etcd]'"
+        hint = "Install the extra `etcd`: pip install '.[etcd]' in a checkout"
         raise Failure("the libraries for etcd's API are missing", hint=hint, code=Exit.USAGE)
     from cluster.transfer.etcd.channel import CallFailed, Channel, NoResponse
     from cluster.transfer.etcd.snapshot import Snapshot

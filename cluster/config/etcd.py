@@ -133,4 +133,4 @@ def missing_packages() -> str | None:
     """Return what to do if the packages of the etcd port are not installed."""
     if all(map(find_spec, ("jh2", "google", "google.protobuf"))):
         return None
-    return "the etcd port needs the extra `etcd`: pip install 'tremula[etcd]'"
+    return "the etcd port needs the extra `etcd`: pip install '.[etcd]' in a checkout"

@@ -12,6 +12,8 @@ from importlib.metadata import Distribution
 from typing import Final
 
 DISTRIBUTION: Final = "tremula"
+_CLIENT: Final = "tremula-client"  # a subset of our files
+_WORKLOADS: Final = "tremula-workloads"  # only adds files to `simulation`
 PACKAGES: Final = ("cluster", "hooks", "pubsub", "simulation", "tremula")
 _FILE_LISTS: Final = ("top_level.txt", "RECORD", "SOURCES.txt")
 """The metadata files that name a distribution's packages or files. The first one found counts."""
@@ -26,10 +28,15 @@ class Conflict:
     distribution: str
 
     def __str__(self) -> str:
+        if self.distribution == _CLIENT:
+            return (
+                f"{_CLIENT} and {DISTRIBUTION}, which contains it, overwrite each other's files: "
+                f"run `pip uninstall {_CLIENT} {DISTRIBUTION}`, and install only one of them again"
+            )
         return (
             f'the distribution "{self.distribution}" also owns the Python package "{self.package}" '
             f"in this environment: install Tremula into an environment of its own "
-            f"(`pipx install {DISTRIBUTION}`), or uninstall {self.distribution}"
+            f"(`pipx install .` in a checkout), or uninstall {self.distribution}"
         )
 
 
@@ -44,7 +51,7 @@ def conflicts(installed: Iterable[Distribution]) -> list[Conflict]:
         for distribution in installed
         for package in _our_packages_in(distribution)
     )
-    return [conflict for conflict in found if conflict.distribution.lower() != DISTRIBUTION]
+    return [each for each in found if each.distribution.lower() not in (DISTRIBUTION, _WORKLOADS)]
 
 
 def _our_packages_in(distribution: Distribution) -> list[str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from simulation.__main__ import main
+from simulation.command_line import main
 from simulation.replay import Outcome, RunSpec
 from simulation.shrinking import shrink
 

@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 import random
 import subprocess
-import sys
-import sysconfig
 import tempfile
-import venv
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.distributions.environments import Environment, build
 from tests.test_layers import ROOT
 from tests.waiting import TIMEOUT_S
 
@@ -27,19 +25,6 @@ def folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as name:
         os.chmod(name, 0o755)
         yield Path(name)
-
-
-def install_wheel(folder: Path) -> Path:
-    """Install the wheel in a new environment that borrows this one's dependencies."""
-    python = folder / "venv/bin/python"
-    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder]
-    subprocess.run(build, cwd=ROOT, check=True)
-    venv.create(folder / "venv", symlinks=True)
-    install = ["install", "--quiet", "--no-deps", "--no-index", *folder.glob("*.whl")]
-    subprocess.run([sys.executable, "-m", "pip", "--python", python, *install], check=True)
-    (packages,) = folder.glob("venv/lib/python*/site-packages")
-    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    return python.parent
 
 
 def unprivileged(python: Path) -> dict[str, Any]:
@@ -56,7 +41,9 @@ def unprivileged(python: Path) -> dict[str, Any]:
 def test_six_commands(folder: Path) -> None:
     """The commands run as an unprivileged user, without waiting for each other. The HTTP API and
     the manual then work too."""
-    programs = install_wheel(folder)
+    installed = Environment(folder / "venv")
+    installed.install_offline(build(ROOT, folder))
+    programs = installed.python.parent
     empty = folder / "empty"
     empty.mkdir()
     empty.chmod(0o777)

@@ -27,7 +27,7 @@ def test_other_owner_of_a_package_is_named(tmp_path: Path, file: str, listing: s
     """A distribution that provides one of Tremula's packages is reported with a remedy."""
     (found,) = conflicts([install(tmp_path, "PyPubSub", file, listing)] * 2)
     assert (found.package, found.distribution) == ("pubsub", "PyPubSub")
-    assert "pipx install tremula" in str(found)
+    assert "pipx install ." in str(found)
 
 
 def test_similar_paths_are_no_conflict(tmp_path: Path) -> None:
@@ -44,3 +44,9 @@ def test_our_own_distribution_is_no_conflict(tmp_path: Path) -> None:
 def test_this_environment_is_clean() -> None:
     """The environment that the tests run in has no conflict."""
     assert conflicts(distributions()) == []
+
+
+def test_the_client_beside_the_server_is_a_conflict(tmp_path: Path) -> None:
+    """Uninstalling only one of them would delete the files that they share."""
+    (found,) = conflicts([install(tmp_path, "tremula-client", "RECORD", "tremula/errors.py,,\n")])
+    assert "pip uninstall tremula-client tremula" in str(found)

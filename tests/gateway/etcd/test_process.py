@@ -60,7 +60,7 @@ def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The message has the command that installs it."""
     assert missing_packages() is None
     monkeypatch.setitem(sys.modules, "jh2", None)
-    assert "pip install 'tremula[etcd]'" in missing_packages()
+    assert "pip install '.[etcd]'" in missing_packages()
 
 
 @pytest.mark.slow

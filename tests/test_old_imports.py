@@ -1,0 +1,25 @@
+"""The import paths that earlier releases documented lead to the same objects as today's."""
+
+import subprocess
+import sys
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("statement", "check"),
+    [
+        ("from cluster.client import Client", "Client is tremula.TrioClient"),
+        ("from cluster import client", "client.open_client is tremula.open_trio_client"),
+        ("import cluster.client.blocking", "cluster.client.blocking.BlockingJob is tremula.Job"),
+        ("from cluster.client.jobs.handle import Job", "Job is tremula.TrioJob"),
+        ("from cluster.client.effects import put", "put('k', 'v') == tremula.put('k', 'v')"),
+        ("from cluster.errors import Rejected", "Rejected is tremula.Rejected"),
+        ("from hooks.effects import put", "put is tremula.put"),
+        ("from hooks.registry import GiveUp, HookContext, hook", "hook is tremula.hook"),
+    ],
+)
+def test_an_old_path_works_as_the_first_import(statement: str, check: str) -> None:
+    """A second copy of a class would defeat `except` and `isinstance`."""
+    program = f"{statement}\nimport tremula\nassert {check}"
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)
