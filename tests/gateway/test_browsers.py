@@ -23,7 +23,7 @@ from tests.real.ports import free_port_numbers
 from tremula.client import ClientOptions
 from tremula.client.blocking import Client, open_client
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/browsers.md"
+GUIDE = Path(__file__).parents[2] / "docs/guides/http.md"
 JWT = f'[jwt]\nissuer = "{ISSUER}"\nkeys = "idp.pem"\nalgorithm = "ES256"\n'
 
 
