@@ -19,7 +19,7 @@ FUNCTION_LINES_MAX = 70
 
 # Every module of pubsub, hooks and cluster is pure, except these and those in IO_FOLDERS.
 IO_MODULES = {
-    "hooks": "callables connecting ports registry system_ports",
+    "hooks": "callables connecting ports registry system_ports worker_process",
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"

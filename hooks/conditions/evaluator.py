@@ -4,27 +4,26 @@ Cheap evaluations run in the loop, in time slices. Costly ones run in a worker p
 libraries hold the GIL. The worker starts with the first costly evaluation and stops when idle.
 """
 
-import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property
-from subprocess import PIPE
 from typing import Final
 
-import msgpack
 import trio
 
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.variables import TooCostly
 from hooks.system_ports import Spawn
+from hooks.worker_process import WorkerProcess
 from tremula.handlers.context import Log
 
 SLICE_S: Final = 0.005  # continuous evaluation in the event loop; heartbeats are 50 ms apart
 EVALUATION_CPU_S_MAX: Final = 10.0  # per evaluation in the worker; others wait meanwhile
 WORKER_IDLE_S: Final = 300.0
 RESTART_DELAY_S: Final = 1.0
+_WORKER: Final = "hooks.conditions.worker_main"
 
 
 class TimeSlice:
@@ -78,9 +77,9 @@ class WorkerEvaluator(Evaluator):
 
     def __init__(self, spawn: Spawn, environment: Mapping[str, str], log: Log) -> None:
         self._spawn = spawn
-        self._environment = {**environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+        self._environment = environment
         self._log = log
-        self._process: trio.Process | None = None
+        self._process: WorkerProcess | None = None
         # Unbuffered: the evaluation of a cancelled caller leaves the queue.
         self._send, self._receive = trio.open_memory_channel[tuple[Evaluation, trio.Event]](0)
 
@@ -108,9 +107,13 @@ class WorkerEvaluator(Evaluator):
     async def _evaluate(self, evaluation: Evaluation) -> None:
         """Try twice, because the worker may have been killed or be out of memory from earlier
         work."""
+        wire = evaluation.delivery and evaluation.delivery.to_wire()
+        request = evaluation.kind, evaluation.text, wire, EVALUATION_CPU_S_MAX
         for _ in range(2):
             self._process = self._process or await self._start()
-            if await _exchange(self._process, evaluation):
+            with suppress(trio.BrokenResourceError):
+                failed, result, evaluation.cpu_s = await self._process.exchange(request)
+                evaluation.result = ConditionFailed(result) if failed else result
                 return
             status = await self._stop()
             self._log.warning("the evaluation worker was terminated", status=status)
@@ -121,14 +124,11 @@ class WorkerEvaluator(Evaluator):
             reason = "it needs too much memory or crashes the evaluation worker"
         evaluation.result, evaluation.cpu_s = ConditionFailed(reason), EVALUATION_CPU_S_MAX
 
-    async def _start(self) -> trio.Process:
+    async def _start(self) -> WorkerProcess:
         """Start a worker, retrying until it works. A failure to spawn must not become a result."""
-        command = [sys.executable, "-P", "-m", "hooks.conditions.worker_main"]
         while True:
             try:
-                return await self._spawn(
-                    command, stdin=PIPE, stdout=PIPE, start_new_session=True, env=self._environment
-                )
+                return await WorkerProcess.start(_WORKER, self._spawn, self._environment)
             except OSError as error:
                 self._log.error("cannot start the evaluation worker", reason=str(error))
                 await trio.sleep(RESTART_DELAY_S)
@@ -136,29 +136,4 @@ class WorkerEvaluator(Evaluator):
     async def _stop(self) -> int | None:
         """Terminate the worker, if there is one, and return its exit status."""
         process, self._process = self._process, None
-        if process is None:
-            return None
-        with trio.CancelScope(shield=True):
-            process.kill()
-            assert process.stdio is not None, "it has both pipes"
-            await process.stdio.aclose()
-            await process.wait()
-        return process.returncode
-
-
-async def _exchange(process: trio.Process, evaluation: Evaluation) -> bool:
-    """Send an evaluation to the worker and set its result. Returns False if the worker exited."""
-    assert process.stdio is not None, "it has both pipes"
-    wire = evaluation.delivery and evaluation.delivery.to_wire()
-    request = msgpack.packb((evaluation.kind, evaluation.text, wire, EVALUATION_CPU_S_MAX))
-    try:
-        await process.stdio.send_all(request)
-    except trio.BrokenResourceError:
-        return False
-    responses = msgpack.Unpacker()
-    while data := await process.stdio.receive_some():
-        responses.feed(data)
-        for failed, result, evaluation.cpu_s in responses:
-            evaluation.result = ConditionFailed(result) if failed else result
-            return True
-    return False
+        return None if process is None else await process.stop()

@@ -5,21 +5,19 @@ template reads anything else, that is fetched on demand and the render is repeat
 output always comes from one revision.
 """
 
-import os
-import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from subprocess import PIPE
 from typing import Any, Final
 
-import msgpack
 import trio
 
 from hooks.limits import TEMPLATE_WORKERS_MAX, HookLimits
 from hooks.processes.command import describe_status
 from hooks.system_ports import Spawn
 from hooks.templates.store import Query, RenderError, Store, TooMuchData, View
+from hooks.worker_process import WorkerProcess
 
+_WORKER: Final = "hooks.templates.worker_main"
 _PASSES_MAX: Final = 5
 _START_S: Final = 30.0  # for a new worker to load Python and Jinja2; not part of the timeout
 
@@ -29,14 +27,11 @@ class TemplateRenderer:
 
     def __init__(self, spawn: Spawn, environment: Mapping[str, str], limits: HookLimits) -> None:
         self._spawn = spawn
-        self._environment = {
-            **environment,
-            "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
-            "PYTHONHASHSEED": "0",  # so that a set has the same order in every worker
-        }
+        # With a fixed seed, a set has the same order in every worker.
+        self._environment = {**environment, "PYTHONHASHSEED": "0"}
         self._limits = limits
         self._slots = trio.CapacityLimiter(TEMPLATE_WORKERS_MAX)
-        self._idle: _Worker | None = None
+        self._idle: WorkerProcess | None = None
         self._last_used: dict[Store, list[Query]] = {}
 
     async def render(
@@ -66,10 +61,10 @@ class TemplateRenderer:
             await worker.stop()
 
     @asynccontextmanager
-    async def _worker(self) -> AsyncIterator["_Worker"]:
+    async def _worker(self) -> AsyncIterator[WorkerProcess]:
         """Lend a worker. After an error it may be in the middle of a render, so it is stopped."""
         async with self._slots:
-            spare: _Worker | None
+            spare: WorkerProcess | None
             spare = worker = await self._take_worker()
             try:
                 yield worker
@@ -78,19 +73,15 @@ class TemplateRenderer:
                 if spare is not None:
                     await spare.stop()
 
-    async def _take_worker(self) -> "_Worker":
+    async def _take_worker(self) -> WorkerProcess:
         if self._idle is not None and self._idle.process.poll() is None:
             worker, self._idle = self._idle, None
             return worker
         await self.aclose()
-        command = [sys.executable, "-P", "-m", "hooks.templates.worker_main"]
         try:
-            process = await self._spawn(
-                command, stdin=PIPE, stdout=PIPE, start_new_session=True, env=self._environment
-            )
+            return await WorkerProcess.start(_WORKER, self._spawn, self._environment)
         except OSError as error:
             raise RenderError(f"cannot start the template worker: {error}") from None
-        return _Worker(process)
 
     async def _read_last_used(self, store: Store) -> View:
         try:
@@ -100,7 +91,7 @@ class TemplateRenderer:
 
     async def _run(
         self,
-        worker: "_Worker",
+        worker: WorkerProcess,
         path: str,
         source: bytes | None,
         view: View,
@@ -113,7 +104,9 @@ class TemplateRenderer:
         message: object = (path, source, [*view.items()], bytes_max, left_s + 1)
         keys = size = 0
         try:
-            await worker.wait_ready()
+            if not worker.has_responded:
+                with trio.fail_after(_START_S):
+                    await worker.receive()  # ["ready"]
             while True:
                 started_at = trio.current_time()
                 with trio.fail_after(max(left_s, 0)):
@@ -129,40 +122,6 @@ class TemplateRenderer:
                     raise TooMuchData(view, keys_max, bytes_max)
         except trio.TooSlowError:
             raise RenderError(f"{path} was not rendered within {timeout_ms} ms") from None
-        except (trio.BrokenResourceError, trio.EndOfChannel):
+        except trio.BrokenResourceError:
             status = describe_status(await worker.process.wait())
             raise RenderError(f"{path}: the template worker exited: {status}") from None
-
-
-class _Worker:
-    """A worker process and its message stream (see `worker_main`)."""
-
-    def __init__(self, process: trio.Process) -> None:
-        assert process.stdio is not None, "it has both pipes"
-        self.process = process
-        self._stream = process.stdio
-        self._responses = msgpack.Unpacker()
-        self._is_ready = False
-
-    async def wait_ready(self) -> None:
-        if not self._is_ready:
-            with trio.fail_after(_START_S):
-                await self._receive()
-            self._is_ready = True
-
-    async def exchange(self, message: object) -> list[Any]:
-        await self._stream.send_all(msgpack.packb(message))
-        return await self._receive()
-
-    async def _receive(self) -> list[Any]:
-        while (response := next(self._responses, None)) is None:
-            if not (data := await self._stream.receive_some()):
-                raise trio.EndOfChannel
-            self._responses.feed(data)
-        return list(response)
-
-    async def stop(self) -> None:
-        with trio.CancelScope(shield=True):
-            self.process.kill()
-            await self._stream.aclose()
-            await self.process.wait()
