@@ -42,6 +42,8 @@ class Provider(NamedTuple):
     """How long the gateway may take, so that its response arrives before the sender gives up."""
     retries: bool = True
     """Whether the sender retries a failed delivery automatically."""
+    checks_idempotency_key: bool = True
+    """False if `Idempotency-Key` is only a delivery's id, and the body of a retry may differ."""
     decodes_forms: bool = False
     """The default of `decode_forms`."""
     ack_status: Callable[[bytes], HTTPStatus] = lambda body: HTTPStatus.NO_CONTENT
@@ -179,6 +181,7 @@ PROVIDERS: Final[Mapping[str, Provider]] = {
         kept_headers=("x-gitlab-instance", "x-gitlab-event-uuid"),
         timeout_ms=9_000,
         retries=False,
+        checks_idempotency_key=False,
     ),
     "stripe": Provider(signatures.stripe, _id("id"), _field("type")),
     "slack": Provider(

@@ -148,8 +148,7 @@ class Receiver:
         waits = self._reply_within_ms is not None and sender.wants_reply(body)
         return _Delivery(
             id=sender.dedup_id(headers, body),
-            # For GitLab it is the delivery's id, and the body of a retry may differ.
-            key=None if incoming.sender == "gitlab" else headers.get("idempotency-key"),
+            key=headers.get("idempotency-key") if sender.checks_idempotency_key else None,
             body=body,
             topic=topic_of(incoming.topic, event, nested=incoming.nested_topics),
             payload=payload,
