@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from html import escape
 from itertools import pairwise
 
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
 from cluster import manual
+from cluster.gateway.html_head import html_head
 
 
 def render(name: str) -> bytes:
@@ -24,18 +24,7 @@ def render(name: str) -> bytes:
         for child in token.children or ():
             _unlink_repository(child, depth=name.count("/"))
     at = "../" * (name.count("/") + 1)  # relative, because a proxy may add a path prefix
-    return f"""<!doctype html>
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<meta name="color-scheme" content="light dark">
-<title>{escape(title)} · Tremula</title>
-<link rel="icon" href="{at}icon.svg" type="image/svg+xml">
-<link rel="stylesheet" href="{at}style.css">
-<link rel="stylesheet" href="{at}reference.css">
-<script src="{at}theme.js"></script>
-</head>
+    return f"""{html_head(title, at)}
 <body>
 <header id="header"><a class="brand" href="{at}"><img src="{at}icon.svg" alt="">Tremula</a>
 <a class="cluster" href="{at}docs/README.md">Manual</a></header>

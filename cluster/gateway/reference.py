@@ -23,6 +23,7 @@ from cluster.api.schema import REFERENCE, Schema, description_of, type_name
 from cluster.gateway import openapi, pages
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
+from cluster.gateway.html_head import html_head
 from cluster.gateway.pages import HEADERS, TYPES
 from cluster.gateway.preconditions import conditional
 from cluster.gateway.routes import ROUTES, STREAM, Route
@@ -57,18 +58,7 @@ def page() -> bytes:
     links = "".join(f'<a href="#{name}">{TITLES[name]}</a>' for name, _ in parts)
     chapters = "".join(_chapter(name, rows) for name, rows in parts)
     at = f"../..{pages.DASHBOARD_PATH}"  # relative, because a proxy may add a path prefix
-    return f"""<!doctype html>
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<meta name="color-scheme" content="light dark">
-<title>HTTP API · Tremula</title>
-<link rel="icon" href="{at}icon.svg" type="image/svg+xml">
-<link rel="stylesheet" href="{at}style.css">
-<link rel="stylesheet" href="{at}reference.css">
-<script src="{at}theme.js"></script>
-</head>
+    return f"""{html_head("HTTP API", at)}
 <body class="reference">
 <a class="skip" href="#content">Skip to the content</a>
 <header id="header"><a class="brand" href="{at}"><img src="{at}icon.svg" alt="">Tremula</a>
