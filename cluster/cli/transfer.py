@@ -146,7 +146,8 @@ async def _import(
             changed_only=changed_only,
             notify=context.notify,
         )
-        source, text = (file_format, context.text) if file_format else detect(context.text)
+        warn = partial(cli.out.note, style="yellow")
+        source, text = (file_format, context.text) if file_format else detect(context.text, warn)
         if source not in (CONSUL, ETCD):
             return await importer.run(export.filter_leased(read(text))), export
         async with spooled(export.read(source, text)) as records:

@@ -8,9 +8,9 @@ Both can be of any size, and etcdctl writes a single line, so they are read one 
 
 import base64
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 from cluster.transfer.documents import Document, TextCursor
@@ -22,7 +22,13 @@ ETCD: Final = "etcd"
 EXAMPLES_MAX: Final = 5  # keys that a warning names
 _SHOWN_CHARS_MAX: Final = 80
 _UNSET: Final = (None, 0, "0")  # the HTTP API of etcd writes numbers as strings
-SAMPLE_CHARS_MAX: Final = 8 << 20  # of an array whose records may be Consul's or ours
+SAMPLE_CHARS_MAX: Final = 8 << 20  # of records that may be Consul's or ours
+_SAMPLE_RECORDS_MAX: Final = 100  # outside an array, where a slow pipe may send them
+_OWN_START: Final = '{"key": "'  # of `kv export`; Consul and jq space their output differently
+_AMBIGUOUS: Final = (
+    "has a value that looks like base64; pass --format consul to decode the values, or "
+    "--format ndjson to store them as they are"
+)
 _MARKERS: Final = {
     **dict.fromkeys(("flags", "namespace", "partition"), CONSUL),
     **dict.fromkeys(("header", "kvs"), ETCD),
@@ -42,10 +48,11 @@ _WARNINGS: Final = {
 }
 
 
-def detect(chunks: Iterator[str]) -> tuple[str | None, Iterator[str]]:
+def detect(chunks: Iterator[str], warn: Callable[[str], None]) -> tuple[str | None, Iterator[str]]:
     """Return CONSUL, ETCD or None, and an iterator of all the text.
 
-    Raises BadRecord if the text is as likely to be Consul's export as our own records.
+    Raises BadRecord if the text is as likely to be Consul's export as our own records. If it
+    is laid out like our own export, which must always import, that is only a warning.
     """
     seen: list[str] = []
     error: BadRecord | None = None
@@ -61,40 +68,38 @@ def detect(chunks: Iterator[str]) -> tuple[str | None, Iterator[str]]:
         except BadRecord as undecodable:
             error = undecodable
 
-    found = _source(TextCursor(sample()))
+    found, encoded_line = _source(TextCursor(sample()))
     if error is not None:
         raise error
+    if encoded_line is not None:
+        if not "".join(seen).startswith(_OWN_START):
+            raise BadRecord(encoded_line, _AMBIGUOUS)
+        warn(f"warning: no value is decoded, but line {encoded_line} {_AMBIGUOUS}")
     return found, chain(seen, chunks)
 
 
-def _source(text: TextCursor) -> str | None:
-    """Look for a field that our own records must not have: in the first object, and in an array
-    for as long as the values could be base64."""
+def _source(text: TextCursor) -> tuple[str | None, int | None]:
+    """Look for a field that our own records must not have, for as long as the values could be
+    base64. Return the source, or the line of an encoded value if the source remains ambiguous."""
     encoded_line = None
     with suppress(BadRecord):  # the parser of the other formats reports it
-        is_array = text.consume("[")
-        for _ in text.items("]") if is_array else (None,):
+        separate = islice(iter(text.peek, ""), _SAMPLE_RECORDS_MAX)
+        for _ in text.items("]") if text.consume("[") else separate:
             fields: dict[str, Any] = {}
             for name in text.members():
                 if name in _MARKERS:
-                    return _MARKERS[name]
+                    return _MARKERS[name], None
                 fields[name] = text.value().value
             value = fields.get("value")
             if value is not None and _decoded(value) is None:
-                return None
+                return None, None
             if "mod_revision" in fields and _looks_encoded(fields.get("key")):
-                return ETCD  # only its `kvs`
-            if not is_array or not fields.keys() <= _FIELDS[CONSUL]:
-                return None
+                return ETCD, None  # only its `kvs`
+            if not fields.keys() <= _FIELDS[CONSUL]:
+                return None, None
             if encoded_line is None and _looks_encoded(value):
                 encoded_line = text.line
-    if encoded_line is not None:
-        raise BadRecord(
-            encoded_line,
-            "has a value that looks like base64; pass --format consul to decode the values, or "
-            "--format ndjson to store them as they are",
-        )
-    return None
+    return None, encoded_line
 
 
 def _decoded(text: object) -> bytes | None:

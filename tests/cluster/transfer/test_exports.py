@@ -45,7 +45,7 @@ ETCD_KEYS = {"/app/bin": b"\xff\0", "/app/empty": b""}
 
 
 def _read(text: str, size: int = 1 << 20, **options: bool) -> tuple[dict[str, bytes], list[str]]:
-    source, chunks = detect(text[at : at + size] for at in range(0, len(text), size))
+    source, chunks = detect((text[at : at + size] for at in range(0, len(text), size)), pytest.fail)
     assert source is not None
     reader = ExportReader(**options)
     keys = {record.key: record.value for record in reader.read(source, chunks)}
@@ -146,7 +146,7 @@ def test_a_bad_export_is_reported_with_a_reason(text: str, reason: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        '{"key": "a", "value": "eA=="}',
+        '{"key":"a","value":"eA=="}\n{"key":"b","value":"plain text"}',
         '[{"key": "a", "value": "eA=="}, {"key": "b", "value": "plain text"}]',
         '[{"key": "a", "value": "eA==", "ttl": "1h"}]',
         '[{"key": "a", "value": "true"}, {"key": "b", "value": "8080"}, {"key": "c", "value": ""}]',
@@ -161,7 +161,7 @@ def test_a_bad_export_is_reported_with_a_reason(text: str, reason: str) -> None:
 )
 def test_other_files_are_left_alone(text: str) -> None:
     """In particular, a value that only looks like base64 is not decoded."""
-    source, chunks = detect(iter(text))
+    source, chunks = detect(iter(text), pytest.fail)
     assert (source, "".join(chunks)) == (None, text)
 
 
@@ -170,9 +170,26 @@ def test_consul_records_without_flags_need_a_format(value: str) -> None:
     """They could also be our own, unless a later one has flags."""
     records: list[object] = [{"key": "app/", "value": None}, {"key": "app/a", "value": value}]
     with pytest.raises(BadRecord, match=r"--format consul .* --format ndjson"):
-        detect(iter([json.dumps(records)]))
+        detect(iter([json.dumps(records)]), pytest.fail)
     records.append({"key": "app/b", "value": "", "flags": 1})
     assert _read(json.dumps(records))[0]["app/a"] == base64.b64decode(value)
+
+
+@pytest.mark.parametrize("separator", ["", "\n  "])
+def test_consul_records_on_separate_lines_need_a_format(separator: str) -> None:
+    """This is what `jq '.[] | {key, value}'` prints, with and without -c."""
+    text = f'{{{separator}"key":"app/","value":""}}\n{{{separator}"key":"a","value":"eA=="}}\n'
+    with pytest.raises(BadRecord, match=r"--format consul .* --format ndjson"):
+        detect(iter(text), pytest.fail)
+    assert _read(text + '{"key":"b","flags":1}')[0]["a"] == b"x"
+
+
+def test_our_own_export_of_base64_values_is_left_alone_with_a_warning() -> None:
+    """`kv export | kv import -` copies any values."""
+    text, warnings = '{"key": "a", "value": "eA=="}\n', list[str]()
+    source, chunks = detect(iter(text), warnings.append)
+    assert (source, "".join(chunks)) == (None, text)
+    assert "--format consul" in warnings[0]
 
 
 def test_the_keys_of_etcd_are_recognized_without_their_response() -> None:
@@ -188,10 +205,10 @@ def test_detection_reads_only_the_first_object() -> None:
         yield '{"key": "a", "value": 1}\n'
         pytest.fail("it waited for the second record")
 
-    assert detect(pipe())[0] is None
+    assert detect(pipe(), pytest.fail)[0] is None
 
 
 def test_detection_does_not_hide_a_wrong_encoding() -> None:
     """The text would otherwise seem to end there."""
     with pytest.raises(BadRecord, match="is not UTF-8"):
-        detect(decode_chunks(io.BytesIO(b'{"key": "\xe9", "value": 1}')))
+        detect(decode_chunks(io.BytesIO(b'{"key": "\xe9", "value": 1}')), pytest.fail)
