@@ -18,7 +18,7 @@ import trio
 from cluster.cli.outcome import Exit, Failure
 from hooks.processes import keeper_main
 from hooks.processes.command import Command
-from hooks.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_strings
+from hooks.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_variable
 
 # The keeper starts quickly without site-packages, and ignores the user's PYTHON* variables.
 _KEEPER: Final = (
@@ -68,7 +68,8 @@ class KeptCommand(Command):
     ) -> None:
         """A foreground command shares this process's group, and so its terminal."""
         environment = {**keeper_main.initial_environment(), **variables}
-        super().__init__(arguments, environment, marks=variables if is_foreground else ())
+        super().__init__(arguments, environment)
+        self._marks = variables if is_foreground else {}
         self._program = find_program(arguments[0])
         self._group = os.getpgrp() if is_foreground else -1
         self._ignored = [
@@ -95,8 +96,8 @@ class KeptCommand(Command):
         """Have all processes end in the margin before `deadline`, even if this one is paused."""
         if deadline > self._deadline:
             self._deadline = deadline
-            left_s = deadline - trio.current_time()
-            ends_at = time.monotonic() + left_s
+            # With the clocks read in this order, a pause between them cannot extend the lease.
+            ends_at = time.monotonic() + deadline - trio.current_time()
             self._send("lease", ends_at - margin_s * _TERM_SHARE, ends_at - margin_s * _KILL_SHARE)
 
     async def follow_lease(self, deadline: Callable[[], float], margin_s: float) -> None:
@@ -144,7 +145,8 @@ class KeptCommand(Command):
         """Recognize what a killed keeper has left, by the command's pid, session or variables."""
         if self._reports.get("started", -1) in (process.pid, process.session):
             return True
-        return bool(self._marks) and self._marks <= set(read_strings(process.pid, "environ"))
+        found = (read_variable(process.pid, name) == value for name, value in self._marks.items())
+        return bool(self._marks) and all(found)
 
     def _send(self, word: str, *numbers: float) -> None:
         with suppress(OSError):  # The keeper has exited.

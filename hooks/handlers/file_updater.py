@@ -187,10 +187,13 @@ class FileUpdater:
         output, timeout_ms = OutputTail(self._limits.error_bytes_max // 2), file.handler.timeout_ms
         try:
             async with command.communicate(b"", output.add, output.add):
-                with trio.move_on_after(timeout_ms / 1000) as timeout:
-                    await command.process.wait()
-                if timeout.cancelled_caught:
-                    await command.stop(grace_s)
+                try:
+                    with trio.move_on_after(timeout_ms / 1000) as timeout:
+                        await command.process.wait()
+                finally:  # No other node takes over a file, so a cancellation can wait too.
+                    if command.process.returncode is None:
+                        with trio.CancelScope(shield=True):
+                            await command.stop(grace_s)
         finally:
             on_exit(arguments, command.process.returncode)
         if timeout.cancelled_caught:

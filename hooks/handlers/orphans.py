@@ -25,19 +25,20 @@ import signal
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import trio
 
 from hooks.handlers.shell import ATTEMPT_VARIABLE, HANDLER_VARIABLE, KEEP_VARIABLE
 from hooks.processes import process_tree
-from hooks.processes.process_tree import GRACE_S, read_process, read_strings
+from hooks.processes.process_tree import GRACE_S, read_process, read_strings, read_variable
 from tremula.handlers.context import Log
 
 MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"
 _IDLE_SECONDS: Final = 5.0  # the scan interval when idle
 _BUSY_SECONDS: Final = 0.5  # the interval while a command runs or a stray is known
 _SCAN_GAP_SECONDS: Final = 0.1  # the minimum time between scans
+_Child = tuple[int, int]  # the pid and the start time of a `Process`
 
 
 @dataclass(slots=True)
@@ -54,13 +55,6 @@ class _Started:
         if self.process is None:
             return True
         return self.is_command and self.process.returncode is None
-
-
-class _Child(NamedTuple):
-    """A child of this process. The start time distinguishes it from a later one with its pid."""
-
-    pid: int
-    start_time: int
 
 
 @dataclass(slots=True)
@@ -149,40 +143,38 @@ class StrayReaper:
         self._orphans = {
             child: self._orphans.get(child) or _Orphan(self._serial)
             for child in sorted(children)
-            if child.pid not in known
+            if child[0] not in known
         }
         # A process that started after an orphan was seen cannot be its origin. A process that is
         # still starting may itself be the "orphan", and must not be reaped here.
         starting = min((n for n, s in running.items() if s.process is None), default=inf)
         active = min((n for n, s in running.items() if s.is_active), default=inf)
-        for child, orphan in self._orphans.items():
-            process = read_process(child.pid)
-            if process is None or process.start_time != child.start_time:
+        for (pid, start_time), orphan in self._orphans.items():
+            process = read_process(pid)
+            if process is None or process.start_time != start_time:
                 continue
             if process.parent != os.getpid():
                 continue
             if process.is_dead:
                 if starting > orphan.serial:
-                    _reap(child.pid)
+                    _reap(pid)
                 continue
             # Remember a match, because a later exec may clear the environment.
-            orphan.is_stray = orphan.is_stray or self._is_stray(child.pid)
+            orphan.is_stray = orphan.is_stray or self._is_stray(pid)
             if orphan.is_stray and active > orphan.serial:
                 if is_last or (orphan.kill_at or inf) <= trio.current_time():
-                    self._signal(child.pid, orphan, signal.SIGKILL)
+                    self._signal(pid, orphan, signal.SIGKILL)
                 elif orphan.kill_at is None:
-                    self._signal(child.pid, orphan, signal.SIGTERM)
+                    self._signal(pid, orphan, signal.SIGTERM)
 
     def _is_stray(self, pid: int) -> bool:
-        return (
-            not self._has_foreign_orphans or _environment_variable(pid, MARK_VARIABLE) == self._mark
-        )
+        return not self._has_foreign_orphans or read_variable(pid, MARK_VARIABLE) == self._mark
 
     def _signal(self, pid: int, orphan: _Orphan, number: int) -> None:
         fields = {
             "pid": pid,
             "command": _command(pid),
-            "handler": _environment_variable(pid, HANDLER_VARIABLE),
+            "handler": read_variable(pid, HANDLER_VARIABLE),
         }
         try:
             if os.getpgid(pid) == pid:
@@ -230,17 +222,8 @@ def _children() -> set[_Child]:
     """Return this process's children."""
     pids, read = process_tree.list_processes()
     found = filter(None, map(read, pids))
-    return {_Child(each.pid, each.start_time) for each in found if each.parent == os.getpid()}
+    return {(each.pid, each.start_time) for each in found if each.parent == os.getpid()}
 
 
 def _command(pid: int) -> str:
     return b" ".join(read_strings(pid, "cmdline")).decode(errors="replace").strip()
-
-
-def _environment_variable(pid: int, name: str) -> str | None:
-    """Return a variable from a process's initial environment, or None if it is unavailable."""
-    start = f"{name}=".encode()
-    for each in read_strings(pid, "environ"):
-        if each.startswith(start):
-            return each.removeprefix(start).decode(errors="replace")
-    return None

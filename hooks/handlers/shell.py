@@ -46,7 +46,6 @@ BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.
 ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # set for every command
 HANDLER_VARIABLE: Final = "TREMULA_HOOK_HANDLER"
 KEEP_VARIABLE: Final = "TREMULA_HOOK_KEEP_BACKGROUND"  # exempts a command from `orphans`
-_MARKS: Final = (HANDLER_VARIABLE, "TREMULA_HOOK_EVENT_ID", ATTEMPT_VARIABLE)  # of one attempt
 
 
 class ShellRunner(Runner):
@@ -84,7 +83,6 @@ class ShellRunner(Runner):
             working_dir=settings.working_dir,
             keep_background=settings.keep_background,
             grace_s=self._limits.shell_grace_ms / 1000,
-            marks=() if settings.keep_background else _MARKS,
             spawn=self._spawn,
         )
         try:

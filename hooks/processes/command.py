@@ -2,26 +2,33 @@
 
 A command runs in its own session. Its result is known when its first process exits, even if a
 background process still holds the pipes. The rest of its process tree then gets SIGTERM, and
-SIGKILL after a grace period.
+SIGKILL after a grace period. If this process dies first, a watchdog kills them (docs/adr/0054).
 """
 
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 from subprocess import DEVNULL, PIPE
 from typing import Any, Final
 
 import trio
 
 from hooks.processes import process_tree
-from hooks.processes.process_tree import GRACE_S, Process, ProcessTree
+from hooks.processes.process_tree import GRACE_S, ID_VARIABLE, Process, ProcessTree
 from hooks.system_ports import Spawn
 
 _READ_BYTES: Final = 64 * 1024
 _PIPE_BYTES_MAX: Final = 1024 * 1024  # the most that Linux buffers in a pipe
 _POLL_S_MAX: Final = 0.25
 _DISCARD: Final = ("/bin/sh", "-c", "exec 3<&0; command -p cat <&3 &")
+# A shell starts much faster than Python, which runs only if the input ends.
+_WATCHDOG: Final = (
+    "/bin/sh", "-c", 'read -r session; read -r end; exec "$@" "$session"', "watchdog",
+    sys.executable, "-I", "-S", process_tree.__file__,
+)  # fmt: skip
 
 OnOutput = Callable[[bytes], None]
 
@@ -39,22 +46,20 @@ class Command:
         working_dir: str | None = None,
         keep_background: bool = False,
         grace_s: float = GRACE_S,
-        marks: Collection[str] = (),
         spawn: Spawn = trio.lowlevel.open_process,
     ) -> None:
-        """With `keep_background`, other processes survive if the first one exits by itself.
-
-        The variables in `marks` identify this command's daemons among the orphans of a node.
-        """
+        """With `keep_background`, other processes survive if the first one exits by itself."""
         self._arguments = arguments
         self._environment = environment
         self._working_dir = working_dir
         self._keep_background = keep_background
         self._grace_s = grace_s
-        self._marks = {os.fsencode(f"{name}={environment[name]}") for name in marks}
+        self._id = os.urandom(8).hex()
         self._spawn = spawn
         self._tree = ProcessTree(self._is_root)
         self._first: Process | None = None
+        self._watchdog: trio.Process | None = None
+        self._is_stopping = False
         self._is_over = False  # nothing is left to end
 
     async def start(self) -> None:
@@ -86,6 +91,7 @@ class Command:
             if not keeps:
                 await self.kill()
             with trio.CancelScope(shield=True):
+                await self._stop_watchdog()
                 await process.stdin.aclose()
                 for pipe in pipes:
                     with closing(pipe):
@@ -98,13 +104,14 @@ class Command:
         await self.process.wait()
         if self._keep_background or self._is_over:
             return
-        if await self._wait_while(self._has_session, min(process_tree.LINGER_S, self._grace_s)):
+        linger_s = min(process_tree.LINGER_S, self._grace_s)
+        if self._is_stopping or await self._wait_while(self._has_session, linger_s):
             await self.stop(self._grace_s)
         self._is_over = True
 
     def request_stop(self) -> None:
         """Send SIGTERM to all processes."""
-        self._keep_background = False
+        self._keep_background, self._is_stopping = False, True
         try:
             self._tree.terminate()
         except OSError:  # No descriptor is free.
@@ -127,13 +134,26 @@ class Command:
             self._is_over = True
 
     async def _open(self, **streams: Any) -> trio.Process:
-        return await self._spawn(
-            self._arguments,
-            cwd=self._working_dir,
-            env=self._environment,
-            start_new_session=True,
-            **streams,
-        )
+        spawn = partial(self._spawn, start_new_session=True)
+        watchdog = [*_WATCHDOG, self._id]
+        self._watchdog = await spawn(watchdog, stdin=PIPE, stdout=DEVNULL, env=self._environment)
+        assert self._watchdog.stdin is not None, "opened as a pipe"
+        env = {**self._environment, ID_VARIABLE: self._id}
+        try:
+            process = await spawn(self._arguments, cwd=self._working_dir, env=env, **streams)
+        except BaseException:
+            await self._stop_watchdog()
+            raise
+        with trio.CancelScope(shield=True), suppress(trio.BrokenResourceError):
+            await self._watchdog.stdin.send_all(b"%d\n" % process.pid)
+        return process
+
+    async def _stop_watchdog(self) -> None:
+        if self._watchdog and self._watchdog.stdin:
+            self._watchdog.kill()
+            with trio.CancelScope(shield=True):
+                await self._watchdog.wait()
+                await self._watchdog.stdin.aclose()
 
     async def _wait_while(self, scan: Callable[[], bool], timeout_s: float) -> bool:
         """Repeat a scan of all processes while it finds some. Return whether the time ran out."""
@@ -155,10 +175,8 @@ class Command:
     def _is_root(self, process: Process) -> bool:
         if process.session == self.process.pid:
             return True
-        if not (self._marks and self._first) or process.start_time < self._first.start_time:
-            return False
-        is_adopted = process.parent == os.getpid()
-        return is_adopted and self._marks <= set(process_tree.read_strings(process.pid, "environ"))
+        is_newer = self._first is None or process.start_time >= self._first.start_time
+        return is_newer and process_tree.read_variable(process.pid, ID_VARIABLE) == self._id
 
     async def _discard(self, pipe: "_OutputPipe") -> None:
         """Pass a pipe to a reader that lives as long as its writers, which would get SIGPIPE."""

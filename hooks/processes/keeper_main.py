@@ -107,7 +107,10 @@ class _Keeper:
             os.setsid()  # to outlive a SIGKILL or a SIGSTOP for the wrapper's group
         signal.pthread_sigmask(signal.SIG_UNBLOCK, CAUGHT)
         self._report("started", self._pid)
-        os.write(opener, b".")
+        self._receive(0)
+        if time.monotonic() < self._lease_term_at:  # The wrapper may have been paused until now.
+            os.write(opener, b".")
+        os.close(opener)
 
     def run(self) -> None:
         """Return when the command and all of its descendants have exited."""

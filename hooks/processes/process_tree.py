@@ -1,11 +1,14 @@
 """Find and signal all processes that descend from a command, in any process group or session.
 
 Every keeper imports this module at its start, so it uses only a few standard modules.
+The watchdog of a `Command` runs it as a script.
 """
 
 import ctypes
 import os
 import signal
+import sys
+import time
 from collections import namedtuple
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -16,6 +19,7 @@ KILL_WAIT_S = 2.0  # a process that outlasts SIGKILL for so long is stuck, or an
 POLL_S = 0.02
 SET_DEATH_SIGNAL = 1  # the prctl option for a signal when the parent exits
 SET_CHILD_SUBREAPER = 36  # the prctl option to adopt orphaned descendants
+ID_VARIABLE = "TREMULA_COMMAND_ID"  # identifies descendants that have left a command's session
 _STAT_BYTES_MAX = 4096
 _HAS_PROC = os.path.exists("/proc/self/stat")
 
@@ -143,7 +147,32 @@ def read_strings(pid: int, name: str) -> list[bytes]:
         return []
 
 
+def read_variable(pid: int, name: str) -> str | None:
+    """Return a variable from a process's initial environment, or None if it is unavailable."""
+    start = f"{name}=".encode()
+    for each in read_strings(pid, "environ"):
+        if each.startswith(start):
+            return each.removeprefix(start).decode(errors="replace")
+    return None
+
+
 def prctl(option: int, value: int) -> bool:
     """Set an option of this process. Return False if the system does not have it."""
     function = getattr(ctypes.CDLL(None), "prctl", None)
     return function is not None and function(option, value, 0, 0, 0) == 0
+
+
+def _kill_command(command_id: str, session: str) -> None:
+    """Kill the processes of a command whose parent has died. `session` is empty if unknown."""
+
+    def is_root(each: Process) -> bool:
+        return str(each.session) == session or read_variable(each.pid, ID_VARIABLE) == command_id
+
+    tree = ProcessTree(is_root)
+    deadline = time.monotonic() + KILL_WAIT_S
+    while tree.kill() and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+
+
+if __name__ == "__main__":
+    _kill_command(*sys.argv[1:])

@@ -1,4 +1,4 @@
-"""Commands under `lock`, `lease run` and `job work`: their processes, signals and terminal."""
+"""Commands that the CLI runs, such as under `lock`: their processes, signals and terminal."""
 
 import os
 import pty
@@ -12,12 +12,17 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import trio
 
+from cluster.cli.kept_command import KeptCommand
 from tests.cluster.cli_node import run, running_node
 from tests.hooks.process_state import is_alive
 from tests.real.ports import free_ports
+from tests.real.previous_release import previous_release
+from tests.real.processes import RealCluster
 from tests.waiting import TIMEOUT_S, until_sync
 from tremula.client.blocking import open_client
+from tremula.errors import LockLost
 
 CLUSTER = (sys.executable, "-m", "cluster.cli")
 LOCK = ("lock", "unit", "--ttl", "5s", "--")
@@ -157,6 +162,54 @@ def test_a_paused_wrapper_does_not_let_its_command_outlive_the_lease(endpoint: s
         assert wrapper.wait(TIMEOUT_S) == 3
 
 
+async def test_a_command_does_not_start_after_its_lease_has_expired() -> None:
+    """The wrapper may be paused between acquiring a lock and starting the keeper."""
+    command = KeptCommand(["touch", "started"], {})
+    command.renew(trio.current_time(), 1.0)
+    await command.start()
+    async with command.communicate(b"", print, print):
+        await command.wait()
+    assert (command.is_expired, await trio.Path("started").exists()) == (True, False)
+
+
+def test_only_a_revoked_lock_delays_the_next_command(endpoint: str) -> None:
+    """A release does not, whatever the command's exit status."""
+    assert run("lock", "prompt", "--", "false").code == 1
+    with open_client(endpoint) as client:
+        with client.lock("prompt") as held:
+            assert client.request("lock.delay", [held.key]) == 0
+        with suppress(LockLost), client.lock("prompt") as held:
+            client.leases.revoke(held.lease)
+            assert client.request("lock.delay", [held.key]) > 0
+
+
+@pytest.mark.slow
+async def test_a_lock_works_with_a_node_of_release_0_3(tmp_path: Path) -> None:
+    """That node does not know `lock.delay`."""
+    old = previous_release(tmp_path / "release", 10)
+    async with RealCluster(tmp_path, "a", environment=old) as cluster:
+        words, environment = [*CLUSTER, *LOCK, "echo", "ran"], cluster.cli_environment()
+        ran = await trio.run_process(words, env=environment, capture_stdout=True)
+    assert ran.stdout == b"ran\n"
+
+
+@pytest.mark.parametrize(
+    ("option", "number", "cleaned"),
+    [("--check", signal.SIGTERM, 3), ("--reload", signal.SIGKILL, 0)],
+)
+def test_the_commands_of_a_template_end_with_their_parent(
+    option: str, number: int, cleaned: int
+) -> None:
+    """After SIGTERM they get the grace period."""
+    Path("template").write_text("text")
+    script = TREE.replace("env -i", "") + "wait # {file}"
+    with wrapped("template", "watch", "template", "out", option, script, servers=3) as wrapper:
+        os.killpg(wrapper.pid, number)
+        wrapper.wait(TIMEOUT_S)
+        until_sync(lambda: not survivors())
+    assert len(lines("clean")) == cleaned
+
+
 def test_a_signal_arrives_once() -> None:
     """It does not matter whether it is sent to the wrapper or to its process group."""
     with wrapped(*LOCK, sys.executable, "-c", COUNTER) as wrapper:
@@ -234,9 +287,12 @@ def enter(terminal: int, typed: str, expected: str) -> None:
 
 def test_the_command_reads_the_terminal_and_follows_job_control() -> None:
     """Ctrl-Z and `fg` work. Ctrl-C also ends the script around it, and SIGQUIT releases too."""
+    Path("edit").write_text("echo $$ >pids; exec sed s/in/out/")
     with interactive_shell() as terminal:
-        enter(terminal, "bash -c '$LOCK sed s/in/out/; touch next'\nin 1\n", "out 1")
+        enter(terminal, "bash -c '$LOCK sh edit; touch next'\nin 1\n", "out 1")
         enter(terminal, "\x1a", "prompt>")
+        # Until the command has stopped too, it could read the shell's input.
+        until_sync(lambda: ") T " in Path(f"/proc/{lines('pids')[0]}/stat").read_text())
         enter(terminal, "fg\nin 2\n", "out 2")
         enter(terminal, "\x03", "prompt>")
         enter(terminal, "echo status $?\n", "status 130")

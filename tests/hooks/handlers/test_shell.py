@@ -48,6 +48,7 @@ async def test_a_command_gets_the_event_on_stdin_and_details_in_the_environment(
     )
     for name in ("PWD", "OLDPWD", "SHLVL", "_"):  # the shell's own
         variables.pop(name, None)
+    assert variables.pop("TREMULA_COMMAND_ID")
     assert variables == {
         **BASE_ENVIRONMENT,
         "PASSED": "yes",
@@ -261,6 +262,18 @@ async def test_every_descendant_gets_the_grace_period(
     )  # fmt: skip
     await ShellRunner({}, ListLog()).execute(attempt(handler))
     assert (tmp_path / "clean").exists()
+
+
+async def test_a_cancelled_job_waits_for_its_daemon_and_then_kills_it(tmp_path: Path) -> None:
+    """The daemon has lost its parent and ignores SIGTERM, while the script exits at once."""
+    note, cancelled = tmp_path / "pid", trio.Event()
+    script = f"(trap '' TERM; setsid sh -c 'echo $$ >{note}; exec sleep 60' &); sleep 60"
+    job = attempt(definition(type="shell", shell=True, command=script), cancel_signal=cancelled)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ShellRunner({}, ListLog(), limits=LIMITS).execute, job)
+        await until(lambda: note.exists() and note.read_text())
+        cancelled.set()
+    assert not is_alive(int(note.read_text()))
 
 
 async def test_keep_background_lets_a_process_run_and_print(tmp_path: Path) -> None:
