@@ -103,7 +103,7 @@ async def _create(
         ),
     ] = False,
 ) -> None:
-    """Create a consumer group, or change its definition with a higher --version."""
+    """Create a consumer group, or replace its whole definition with a higher --version."""
     if problem := validate_name(name, "group"):
         raise typer.BadParameter(problem)
     if mode not in MODES:

@@ -95,7 +95,7 @@ async def _cap(
     max_bytes: MaxBytes = None,
     off: Annotated[bool, typer.Option("--off", help="Remove the cap.")] = False,
 ) -> None:
-    """Limit the size of the whole log.
+    """Limit the size of the whole log. This replaces both limits of an earlier cap.
 
     The cap also removes events that groups have not read. A hooks.system.retention_capped event
     then names those groups.

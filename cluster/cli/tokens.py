@@ -236,7 +236,7 @@ async def _set_role(
     ],
     grant: Grants = None,
 ) -> None:
-    """Create or update a role, for use with `cluster token create --role`."""
+    """Create a role or replace all of its grants, for use with `cluster token create --role`."""
     if not grant:
         raise typer.BadParameter("specify at least one --grant ACTION:SCOPE")
     async with cli.client() as client:

@@ -113,7 +113,7 @@ async def _set(
         int | None, typer.Option("--priority", help="Evaluation order, lowest first. Default: 100.")
     ] = None,
 ) -> None:
-    """Create or update a veto rule on every node."""
+    """Create or replace a veto rule on every node. Omitted options return to their defaults."""
     async with cli.client() as client:
         changed = await client.vetoes.set(
             name, require, schema=_schema(schema), ask=ask,

@@ -93,7 +93,7 @@ async def _add(
         ),
     ] = None,
 ) -> None:
-    """Create or update a schedule that publishes an event, writes a key or submits a job."""
+    """Create or replace a schedule that publishes an event, writes a key or submits a job."""
     if [publish, put, job].count(None) != 2:
         raise typer.BadParameter(
             "specify exactly one of: --publish TOPIC, --put KEY, --job QUEUE/NAME"
