@@ -330,7 +330,7 @@ async def _rotate_ca(
 async def _query_members(cli: Cli) -> list[dict[str, Any]]:
     """Return each member's `certificate.status`, or only its name and a `problem`."""
     async with cli.client() as client:
-        members = [member[0] for member in await client.request("members")]
+        members = [member.name for member in await client.members()]
         addresses = (await client.status())["client_addresses"]
     responses = await request_all(cli, "certificate.status")
     found = {each["node"]: each for each in responses if not isinstance(each, TremulaError)}

@@ -5,18 +5,18 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from cluster.access.group_permissions import need_for_name
 from cluster.cli.events import cluster_id_of, event_line
-from cluster.cli.files import OutputFile, open_output, value_bytes
+from cluster.cli.files import OutputFile, Payload, PayloadFile, open_output, value_bytes
 from cluster.cli.jobs import print_attempts
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import has_action, has_grant
+from cluster.cli.publish import parse_headers
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import show_time
 from hooks.configuration.definition import GROUP_PREFIX
@@ -158,12 +158,8 @@ async def _edit(
     cli: Cli,
     group: GroupArgument,
     revision: RevisionArgument,
-    payload: Annotated[
-        str | None, typer.Argument(help="The payload, or - to read it from standard input.")
-    ] = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", help="Read the payload from this file.")
-    ] = None,
+    payload: Payload = None,
+    file: PayloadFile = None,
     content_type: Annotated[
         str | None, typer.Option("--content-type", help="New content type. Default: unchanged.")
     ] = None,
@@ -176,12 +172,7 @@ async def _edit(
 ) -> None:
     """Change the payload that a redrive delivers. The event in the log is not changed."""
     data = value_bytes(payload, file)
-    headers: dict[str, str] = {}
-    for text in header or ():
-        name, equals, value = text.partition("=")
-        if not equals or not name:
-            raise typer.BadParameter(f"--header must be NAME=VALUE, got {text!r}")
-        headers[name] = value
+    headers = parse_headers(header)
     async with cli.client() as client:
         group = await _resolve_group(client, group)
         letter, event = await _get_dead_letter(client, group, revision)
@@ -211,7 +202,7 @@ async def _redrive(
         wanted = await _select_revisions(client, group, revisions, error)
         left = wanted
         while left:
-            done = await client.request("dlq.redrive", [group, left[:DEAD_LETTERS_PER_REQUEST]])
+            done = await client.group(group).redrive(left[:DEAD_LETTERS_PER_REQUEST])
             redriven += done
             known = {revision for revision, _ in done}
             # The rest either did not fit in one request or do not exist; retry to find out.
@@ -249,9 +240,8 @@ async def _purge(
         group = await _resolve_group(client, group)
         wanted = await _select_revisions(client, group, revisions, error)
         for start in range(0, len(wanted), DEAD_LETTERS_PER_REQUEST):
-            purged += await client.request(
-                "group.discard", [group, wanted[start : start + DEAD_LETTERS_PER_REQUEST]]
-            )
+            batch = wanted[start : start + DEAD_LETTERS_PER_REQUEST]
+            purged += await client.group(group).purge(batch)
             if every and start + DEAD_LETTERS_PER_REQUEST < len(wanted):
                 cli.out.note(f"{purged} of {len(wanted)}")
     cli.out.print_result(f"{purged} purged", {"group": group, "purged": purged})
@@ -286,7 +276,7 @@ async def _export(
 async def _iter_dead_letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any], None]:
     """Yield all dead letters of a group, page by page."""
     after = 0
-    while page := await client.request("dlq.list", [group, after]):
+    while page := await client.group(group).dead_letters(after):
         for letter in page:
             yield letter
         after = page[-1]["revision"]
@@ -324,7 +314,7 @@ async def _resolve_group(client: Client, name: str) -> str:
 
     async def refusal(group: str) -> Forbidden | Rejected | None:
         try:
-            await client.request("dlq.list", [group, 0, 1])
+            await client.group(group).dead_letters(limit=1)
         except (Forbidden, Rejected) as error:
             return error
         return None

@@ -218,7 +218,7 @@ async def _start(out: Output, nodes: list[DevNode]) -> None:
 
 async def _print_summary(out: Output, nodes: list[DevNode], cluster: DevCluster) -> None:
     async with _client(nodes, cluster) as client:
-        leader = (await client.request("status")).get("leader")
+        leader = (await client.status()).get("leader")
         load_problems = (await client.hooks.settings())["load_problems"]
     details = [
         {
@@ -268,7 +268,7 @@ async def _report_exit(out: Output, node: DevNode) -> None:
 
 async def _follow(out: Output, nodes: list[DevNode], cluster: DevCluster) -> None:
     async with _client(nodes, cluster) as client:
-        cluster_id = (await client.request("status"))["cluster_id"]
+        cluster_id = (await client.status())["cluster_id"]
         async with client.subscribe(">") as events:
             async for event in events:
                 show_event(out, event, cluster_id)

@@ -24,6 +24,12 @@ STDIN: Final = Path("-")
 PROGRESS_LINE_EVERY_S: Final = 5.0
 
 Advance = Callable[[int, int], None]  # takes the position and the record count
+Payload = Annotated[
+    str | None, typer.Argument(help="The payload, or - to read it from standard input.")
+]
+PayloadFile = Annotated[
+    Path | None, typer.Option("--file", help="Read the payload from this file.")
+]
 
 
 def output_path(text: str) -> Path:

@@ -10,7 +10,7 @@ from cluster.cli.events import cluster_id_of, show_event
 from cluster.cli.kv import Local, entry_fields
 from cluster.cli.output import Brief
 from cluster.cli.session import Cli, client_command
-from cluster.cli.start_position import START_HELP, parse_start
+from cluster.cli.start_position import Count, Start, parse_start
 from tremula.client import Client, Entry
 from tremula.protocol import LINEARIZABLE, LOCAL, prefix_range
 
@@ -67,10 +67,8 @@ async def _list(
 async def _watch(
     cli: Cli,
     prefix: Prefix = "",
-    start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
-    count: Annotated[
-        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
-    ] = None,
+    start: Start = "latest",
+    count: Count = None,
 ) -> None:
     """Print changes to keys as they happen, until Ctrl-C."""
     async with cli.client() as client:

@@ -2,18 +2,22 @@
 
 import json
 from datetime import datetime
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import value_bytes
+from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from tremula.events.topics import validate_topic
 from tremula.values import exact_json
 from tremula.values.traceparent import validate_traceparent
+
+OrderingKey = Annotated[
+    str | None,
+    typer.Option("--key", help="Ordering key. Events with the same key are handled in order."),
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -23,16 +27,9 @@ def register(app: typer.Typer) -> None:
 async def _pub(
     cli: Cli,
     topic: Annotated[str, typer.Argument(help="Topic, such as orders.created.")],
-    payload: Annotated[
-        str | None, typer.Argument(help="The payload, or - to read it from standard input.")
-    ] = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", help="Read the payload from this file.")
-    ] = None,
-    key: Annotated[
-        str | None,
-        typer.Option("--key", help="Ordering key. Events with the same key are handled in order."),
-    ] = None,
+    payload: Payload = None,
+    file: PayloadFile = None,
+    key: OrderingKey = None,
     content_type: Annotated[
         str | None,
         typer.Option(
@@ -89,7 +86,7 @@ async def _pub(
     common: dict[str, Any] = {
         "key": key,
         "content_type": content_type or content_type_of(data),
-        "headers": _headers(header) or None,
+        "headers": parse_headers(header) or None,
         "message_id": message_id,
         "schema_version": schema_version,
         "correlation_id": correlation_id,
@@ -126,7 +123,7 @@ def _check_delay_options(
         raise typer.BadParameter("--wait-for cannot be used with --delay or --at")
 
 
-def _headers(texts: list[str] | None) -> dict[str, str]:
+def parse_headers(texts: list[str] | None) -> dict[str, str]:
     headers: dict[str, str] = {}
     for text in texts or ():
         name, equals, value = text.partition("=")

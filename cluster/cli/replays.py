@@ -14,6 +14,7 @@ from cluster.cli.quantities import count_of
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import parse_time
 from tremula.client import Client
+from tremula.client.event_store import EventFilter
 from tremula.errors import HistoryChanged, UnknownRequest
 from tremula.events.topics import validate_pattern
 
@@ -141,7 +142,7 @@ async def check_retained(
     if start == EARLIEST:
         return
     first, last = position
-    wanted = pattern or (await client.request("group.describe", [group]))["pattern"]
+    wanted = pattern or (await client.group(group).describe())["pattern"]
     # A time may refer to the previous event; all that can be known is whether that one is gone.
     requested = first if start.isdigit() else max(1, first - 1)
     try:
@@ -175,16 +176,13 @@ async def revision_at(client: Client, text: str, option: str, *, before: bool = 
     wall_ms = parse_time(text, is_end=before)
     if wall_ms is None:
         raise typer.BadParameter(f"{option}: {POSITION_HELP} Got {text!r}")
-    bounds = {"to_ms": wall_ms} if before else {"from_ms": wall_ms}
-    cursor: int | None = None
-    while True:  # an empty page is not necessarily the last
-        arguments = [bounds, cursor, 1, before]
-        found, cursor, _ = await client.request("events.query", arguments)
-        if found:
-            return int(found[0][0])
-        if cursor is None:
-            when = "before" if before else "since"
-            raise Failure(f"{option}: there is no event {when} {text}", hint=RETENTION_HINT)
+    bounds: EventFilter = {"to_ms": wall_ms} if before else {"from_ms": wall_ms}
+    async with aclosing(client.every_event(limit=1, descending=before, **bounds)) as pages:
+        async for page in pages:
+            if page.events:  # an empty page is not necessarily the last
+                return page.events[0].revision
+    when = "before" if before else "since"
+    raise Failure(f"{option}: there is no event {when} {text}", hint=RETENTION_HINT)
 
 
 def _row(replay: dict[str, Any]) -> list[object]:

@@ -1,26 +1,21 @@
 """`cluster request ...`: send requests and reply to them."""
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from cluster.cli.events import cluster_id_of, show_event
-from cluster.cli.files import value_bytes
+from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.outcome import Failure
 from cluster.cli.patterns import check_pattern
-from cluster.cli.publish import content_type_of
+from cluster.cli.publish import OrderingKey, content_type_of
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.cli.start_position import START_HELP, parse_start
+from cluster.cli.start_position import Count, Start, parse_start
 from tremula.client.results import Reply
 from tremula.errors import Timeout
 from tremula.events.topics import validate_topic
 
-Payload = Annotated[
-    str | None, typer.Argument(help="The payload, or - to read it from standard input.")
-]
-File = Annotated[Path | None, typer.Option("--file", help="Read the payload from this file.")]
 Raw = Annotated[bool, typer.Option("--raw", help="Print only the reply bytes, without a newline.")]
 RequestIdArgument = Annotated[
     int, typer.Argument(metavar="ID", min=1, help="Request ID, which is the revision of its event.")
@@ -40,11 +35,8 @@ async def _send(
     cli: Cli,
     topic: Annotated[str, typer.Argument(help="Topic, such as prices.get.")],
     payload: Payload = None,
-    file: File = None,
-    key: Annotated[
-        str | None,
-        typer.Option("--key", help="Ordering key. Events with the same key are handled in order."),
-    ] = None,
+    file: PayloadFile = None,
+    key: OrderingKey = None,
     within_ms: Annotated[
         int | None,
         duration_option(
@@ -91,10 +83,8 @@ async def _listen(
     pattern: Annotated[
         str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
     ] = ">",
-    start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
-    count: Annotated[
-        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
-    ] = None,
+    start: Start = "latest",
+    count: Count = None,
 ) -> None:
     """Print matching requests as they arrive, until Ctrl-C. Each line starts with the request
     ID."""
@@ -115,7 +105,7 @@ async def _answer(
     cli: Cli,
     identity: RequestIdArgument,
     payload: Payload = None,
-    file: File = None,
+    file: PayloadFile = None,
     break_glass: BreakGlass = None,
 ) -> None:
     """Reply to a request. Only the first reply is accepted."""

@@ -1,8 +1,8 @@
-"""Parse the log position at which a reader starts."""
+"""Parse the log position at which a reader starts, and the number of events that it reads."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
 import typer
 
@@ -11,6 +11,8 @@ from cluster.cli.times import parse_time
 START_HELP: Final = (
     'Log position: "latest", "earliest", a revision, a time (2026-01-31T12:00) or an age (10m).'
 )
+Start = Annotated[str, typer.Option("--from", help=START_HELP)]
+Count = Annotated[int | None, typer.Option("--count", min=1, help="Exit after this many events.")]
 
 
 def parse_start(text: str, now_ms: int | None = None) -> int | str | list[object]:

@@ -123,7 +123,7 @@ async def _query(cli: Cli, node: _Node) -> None:
     probe_ms = int(min(PROBE_TIMEOUT_S, cli.timeout_s) * 1000)
     async with cli.client([node.endpoint]) as client:
         try:
-            node.status = await client.request("status", timeout_ms=probe_ms)
+            node.status = await client.status(timeout_ms=probe_ms)
             try:
                 node.report = await client.request("support.report")
             except TremulaError as error:  # an older node, or a caller who may only observe

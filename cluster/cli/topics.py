@@ -7,7 +7,7 @@ import typer
 from cluster.cli.events import cluster_id_of, show_event
 from cluster.cli.patterns import check_pattern, warn_if_unmatched, warn_if_unpublished
 from cluster.cli.session import Cli, client_command
-from cluster.cli.start_position import START_HELP, parse_start
+from cluster.cli.start_position import Count, Start, parse_start
 from tremula.events.topics import Pattern, validate_pattern
 
 LISTED_DEFAULT = 1_000
@@ -25,10 +25,8 @@ async def _sub(
     pattern: Annotated[
         str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
     ] = ">",
-    start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
-    count: Annotated[
-        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
-    ] = None,
+    start: Start = "latest",
+    count: Count = None,
 ) -> None:
     """Print matching events as they arrive, until Ctrl-C."""
     known = check_pattern(pattern)

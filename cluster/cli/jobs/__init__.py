@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 import typer
 
 from cluster.access.grants import Need
-from cluster.cli.files import value_bytes
+from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.jobs import worker as job_worker
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output
@@ -80,12 +79,8 @@ async def _submit(
     context: typer.Context,
     queue: QueueArgument,
     name: Annotated[str, typer.Argument(help="Job name, such as send.")],
-    payload: Annotated[
-        str | None, typer.Argument(help="The payload, or - to read it from standard input.")
-    ] = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", help="Read the payload from this file.")
-    ] = None,
+    payload: Payload = None,
+    file: PayloadFile = None,
     priority: Annotated[
         str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
     ] = None,
