@@ -7,10 +7,10 @@ skipped here: the state machine rejects them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import starmap
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from cluster.etcd import items as etcd_items
+from cluster.machine.entry import Entry
+from cluster.machine.plugins import plugins
 from pubsub.group_state.effect_unit import operations_of
 from tremula.requests import Request
 
@@ -18,12 +18,27 @@ Call = tuple[Any, Any]
 """The name and the arguments of an operation, as the client sent them."""
 
 
+class Nesting(NamedTuple):
+    """How a kind of request contains other operations."""
+
+    contents: Callable[[list[Any]], Iterable[Call]]
+    is_atomic: bool = False  # a savepoint can undo all of it
+    # `(args, result)`: the arguments without the branches that were not taken
+    applied: Callable[[list[Any], Any], list[Any]] | None = None
+    # The size of the stored values that it writes again
+    rewritten_bytes: Callable[[Entry, list[Any]], int] = lambda apply, args: 0
+
+
+def nesting_of(row: Request) -> Nesting:
+    return _NESTINGS.get(row.nests) or plugins().nestings[row.nests]
+
+
 def contents(row: Request, args: list[Any]) -> Iterable[Call]:
     """Return the operations directly inside a request."""
-    return _CONTENTS[row.nests](args) if row.nests else ()
+    return nesting_of(row).contents(args) if row.nests else ()
 
 
-def _lists(values: Iterable[Any]) -> Iterator[list[Any]]:
+def inner_lists(values: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield the non-empty lists inside the lists among `values`."""
     for value in values:
         if type(value) is list:
@@ -31,20 +46,31 @@ def _lists(values: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 def _effects(args: list[Any]) -> Iterable[Call]:
-    for unit in _lists(args[3:4]):
+    for unit in inner_lists(args[3:4]):
         try:
             operations = operations_of(unit)
         except IndexError:
             continue
-        yield from ((each[0], each[-1]) for each in _lists([operations]))
+        yield from ((each[0], each[-1]) for each in inner_lists([operations]))
 
 
-_CONTENTS: Final[dict[str, Callable[[list[Any]], Iterable[Call]]]] = {
-    "items": lambda args: ((item[0], item[1:]) for item in _lists(args[:1])),
-    "branches": lambda args: ((item[0], item[1:]) for item in _lists(args[1:3])),
-    "etcd": lambda args: starmap(etcd_items.as_native, etcd_items.parts(args)),
-    "events": lambda args: (("publish", item) for item in _lists(args[:1])),
-    "effects": _effects,
-    "schedule": lambda args: ((each[0], each[-1]) for each in _lists(args[2:3])),
-    "request": lambda args: [(args[1], args[2])] if len(args) > 2 else [],
+def _items(lists: list[Any]) -> Iterable[Call]:
+    return ((item[0], item[1:]) for item in inner_lists(lists))
+
+
+def _events(args: list[Any]) -> Iterable[Call]:
+    return (("publish", item) for item in inner_lists(args[:1]))
+
+
+_NESTINGS: Final = {
+    "": Nesting(lambda args: ()),
+    "items": Nesting(lambda args: _items(args[:1]), is_atomic=True),
+    "branches": Nesting(
+        lambda args: _items(args[1:3]),
+        is_atomic=True,
+        applied=lambda args, result: [[], *(args[1:2] if result[0] else args[2:3])],
+    ),
+    "events": Nesting(_events, is_atomic=True),
+    "effects": Nesting(_effects),
+    "request": Nesting(lambda args: [(args[1], args[2])] if len(args) > 2 else []),
 }

@@ -2,7 +2,7 @@
 
 The state names its owners by principal. When a name is used again, whatever has the old principal
 passes to `token:NAME#N`, which nobody can sign in as, or is deleted. A new table that gives rights
-to a principal, or charges one, must be added here. Pure code.
+to a principal, or charges one, must be in `MachinePlugin.owner_columns`. Pure code.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Final
 from cluster.access import quota_table
 from cluster.access import state as access_state
 from cluster.machine.entry import Entry
+from cluster.machine.plugins import plugins
 
 SEPARATED_SINCE: Final = 11
 """The entry version from which a new token inherits nothing."""
 _OWNER_COLUMNS: Final = (
-    ("leases", "owner"), ("lock_contenders", "actor"), ("reply_waits", "asker"),
-    ("schedules", "actor"), ("replays", "actor"), ("access_quotas", "principal"),
+    ("reply_waits", "asker"), ("replays", "actor"), ("access_quotas", "principal"),
 )  # fmt: skip
 
 
@@ -28,7 +28,7 @@ def separate(apply: Entry, name: str) -> None:
         return
     execute, principal = apply.connection.execute, quota_table.principal_of(name, is_token=True)
     former = f"{principal}#{access_state.changes(apply.connection)}"
-    for table, column in _OWNER_COLUMNS:
+    for table, column in _OWNER_COLUMNS + plugins().owner_columns:
         execute(
             f"UPDATE OR REPLACE {table} SET {column} = ? WHERE {column} = ?", (former, principal)
         )

@@ -1,7 +1,7 @@
 """The daily write quotas of tokens and certificates, and how much of them is used.
 
 A row belongs to a principal, so a rotation does not affect it. It outlives its token for as long
-as a schedule writes in that name. A day ends at 00:00 UTC on the cluster's clock.
+as the cluster writes in that name. A day ends at 00:00 UTC on the cluster's clock.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from cluster.machine.plugins import plugins
 from tremula.errors import QuotaExceeded
 from tremula.values.rejection import Rejection
 
@@ -82,11 +83,14 @@ def store(connection: apsw.Connection, principal: str, quota_bytes: int) -> None
     if not quota_bytes:
         connection.execute("DELETE FROM access_quotas WHERE principal = ?", (principal,))
         return
+    is_no_payer = "".join(
+        f" AND principal NOT IN (SELECT {column} FROM {table} WHERE {column} IS NOT NULL)"
+        for table, column in plugins().payer_columns
+    )
     connection.execute(
         "DELETE FROM access_quotas WHERE NOT EXISTS (SELECT 1 FROM access_tokens"
         " WHERE name IN (substr(principal, 7), principal)"
-        " AND iif(identity IS NULL, name, 'token:' || name) = principal)"
-        " AND principal NOT IN (SELECT actor FROM schedules WHERE actor IS NOT NULL)"
+        " AND iif(identity IS NULL, name, 'token:' || name) = principal)" + is_no_payer
     )
     connection.execute(
         "INSERT INTO access_quotas VALUES(?1, ?2, 0, 0) ON CONFLICT DO UPDATE SET quota_bytes = ?2",

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from cluster.access import quota_table
-from cluster.etcd import kept_values
-from cluster.etcd.items import applied_items
 from cluster.growth import added_bytes
 from cluster.machine.entry import Entry
 from cluster.machine.registry import Operation
+from cluster.nesting import nesting_of
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
-
-_ATOMIC: Final = ("items", "branches", "events", "etcd")
 
 
 def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) -> Any:
@@ -40,14 +37,12 @@ def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) 
     if refusal is None:
         return charged()
     # It may turn out to add nothing, like a repeated message id. That takes a savepoint to see.
-    return apply.atomically(charged) if row.effect or row.nests in _ATOMIC else refusal
+    return apply.atomically(charged) if row.effect or nesting_of(row).is_atomic else refusal
 
 
 def _size(apply: Entry, name: str, args: list[Any]) -> int:
     """Return the bytes that a request writes, including stored values that it writes again."""
-    is_keeping = name == "etcd.txn" and apply.version >= kept_values.SINCE
-    kept = kept_values.size_bytes(apply.connection, args) if is_keeping else 0
-    return added_bytes(name, args) + kept
+    return added_bytes(name, args) + nesting_of(REQUESTS[name]).rewritten_bytes(apply, args)
 
 
 def _run_and_charge(
@@ -58,17 +53,15 @@ def _run_and_charge(
     args: list[Any],
     run: Callable[[], Any],
 ) -> Any:
-    nests, connection = REQUESTS[name].nests, apply.connection
+    row, connection = REQUESTS[name], apply.connection
     changes, first_event = connection.total_changes(), len(apply.packed_events)
     outer = apply.payer, apply.is_prepaid
-    apply.payer, apply.is_prepaid = account.principal, bool(nests)
+    apply.payer, apply.is_prepaid = account.principal, bool(row.nests)
     result = run()
     apply.payer, apply.is_prepaid = outer
     is_rejected = isinstance(result, Rejection)
-    if nests == "branches" and not is_rejected:  # only the branch that was taken counts
-        size = added_bytes(name, [[], *(args[1:2] if result[0] else args[2:3])])
-    elif nests == "etcd" and not is_rejected:
-        size = _size(apply, name, [[], [*applied_items(args, *result[2:])]])
+    if not is_rejected and (applied := nesting_of(row).applied):
+        size = _size(apply, name, applied(args, result))
     emitted = sum(map(len, apply.packed_events[first_event:]))
     has_written = emitted or (not is_rejected and connection.total_changes() != changes)
     if not size or not has_written:

@@ -14,6 +14,7 @@ from cluster.etcd import kept_values
 from cluster.machine import kv
 from cluster.machine.entry import Entry
 from cluster.machine.operations import is_text
+from cluster.vetoes.operations import RuleCache
 from pubsub import log
 from pubsub.publishing import delayed
 from tremula.events.addressing import original_revision
@@ -94,7 +95,8 @@ def _target_event(apply: Entry, erasure: Erasure, revision: Any) -> Rejection | 
         erasure.subject = event.topic
     if apply.version >= kept_values.SINCE:
         at = {**position(erasure), "origin": revision}
-        if apply.vetoes is not None and any(rule.ask for rule in apply.vetoes.rules):
+        active = apply.states[RuleCache].active
+        if active is not None and any(rule.ask for rule in active.rules):
             at["log"] = 0  # the question of such a rule precedes the event
         erasure.scan = msgpack.packb(at)
     return None

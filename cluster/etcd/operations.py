@@ -36,13 +36,15 @@ def declare(
     apply: Entry, node: Any, url: Any, max_age_ms: Any = None, max_bytes: Any = None
 ) -> bool | Rejection:
     """Apply `etcd.declare`, and return whether the history is on."""
+    if rejection := apply.reject_non_member(node):
+        return rejection
     limits = max_age_ms or HISTORY_AGE_MS_DEFAULT, max_bytes or HISTORY_BYTES_DEFAULT
     if not (is_text(node, ETCD_URL_BYTES_MAX) and is_text(url or "", ETCD_URL_BYTES_MAX)):
         return malformed(f"etcd.declare: a URL is a string of at most {ETCD_URL_BYTES_MAX} bytes")
     if not all(map(is_count, limits)) or limits[0] > TTL_MS_MAX:
         return malformed("etcd.declare: the bounds of the history must be positive integers")
     if not url:
-        forget_node(apply, node)
+        apply.release_history(node)
         return apply.history is not None
     apply.execute("REPLACE INTO etcd_members VALUES(?, ?, ?, ?)", (node, url, *limits))
     if apply.history is None:
@@ -55,18 +57,6 @@ def declare(
             apply.execute("UPDATE key_history_bounds SET floor = -1, intact_from = -1")
         apply.reload_history()
     return True
-
-
-def forget_node(apply: Entry, node: str) -> None:
-    """Forget a member's etcd port. Without the last one, the history is off and is deleted,
-    and so are the alarms, which only that port shows."""
-    if declaration_of(apply.connection, node) is not None:
-        apply.execute("DELETE FROM etcd_members WHERE node = ?", (node,))
-        apply.reload_history()
-        if apply.history is None:
-            history.restart(apply.connection, apply.revision + 1)
-            apply.execute("DELETE FROM etcd_alarms")
-            apply.reload_alarms()
 
 
 def compact(apply: Entry, revision: Any) -> list[int] | Rejection:
@@ -104,7 +94,7 @@ def raise_revision(apply: Entry, revision: Any) -> list[int] | Rejection:
     if apply.history is not None and apply.history.head > revision:
         return [apply.history.head, apply.term]
     if revision > apply.revision:
-        if apply.packed_events:  # an entry's events are consecutive; see `operations.is_exclusive`
+        if apply.packed_events:  # an entry's events are consecutive; see machine_plugin.py
             return Rejection("try_again", "other writes were in the same log entry: try again")
         cluster_id = apply.execute("SELECT cluster_id FROM meta").get or ""
         gap = Ancestor(cluster_id, apply.revision, revision + 1)

@@ -180,7 +180,7 @@ class _Transaction:
         if end:
             self._check_entry()
         rows: list[Any] = connection.execute(
-            f"SELECT key, length(value), {leases.LEASE_OF_KEY} FROM kv"
+            f"SELECT key, length(value), {kv.LEASE_OF_KEY} FROM kv"
             f" WHERE {keys.condition(key, end)} ORDER BY key LIMIT :limit",
             {**keys.bindings(key, end), "limit": self._steps // _DELETED_STEPS + 1},
         ).fetchall()

@@ -12,6 +12,8 @@ from typing import Any, Final
 from cluster.leases import table
 from cluster.machine import kv
 from cluster.machine.entry import Entry
+from cluster.machine.plugins import plugins
+from tremula.events.event import KV_DELETE_COMMITTED, KV_TTL_EXPIRED
 from tremula.limits.keys import (
     EXPIRED_KEYS_MAX,
     LEASE_BYTES_MAX,
@@ -132,5 +134,35 @@ def expire(apply: Entry, up_to_elapsed_ms: Any, limit: Any) -> int | Rejection:
 
 
 def _delete(apply: Entry, ended: Mapping[int, int | None]) -> None:
-    apply.connection.executemany("DELETE FROM leases WHERE id = ?", zip(ended))
-    kv.delete_leased(apply, ended)
+    """Delete leases and their keys, lease by lease and in key order.
+
+    `ended` has the time on the wall clock at which each lease expired, or None if it was revoked.
+    """
+    execute_many, history = apply.connection.executemany, apply.history
+    execute_many("DELETE FROM leases WHERE id = ?", zip(ended))
+    rows: list[Any] = execute_many(
+        "SELECT key_id, create_revision, mod_revision, version, kv.key, lease,"
+        f" {'NULL' if history is None else 'value'}, size_bytes FROM lease_keys"
+        " JOIN kv ON kv.id = key_id WHERE lease = ? ORDER BY lease_keys.key",
+        zip(ended),
+    ).fetchall()
+    row_ids = [row[:1] for row in rows]
+    execute_many("DELETE FROM kv WHERE id = ?", row_ids)
+    execute_many("DELETE FROM lease_keys WHERE key_id = ?", row_ids)
+    previous_lease = None
+    for row in rows:
+        _, _, revision, version, key, lease, _, size = row
+        expired_ms = ended[lease]
+        if history is not None:
+            if lease != previous_lease:  # for etcd's clients, its keys go at one revision
+                history.shared, previous_lease = apply.revision + 1, lease
+            kv.record_delete(apply, key, row[:7])
+        apply.rows.pop(key, None)
+        if expired_ms is None:
+            apply.emit(KV_DELETE_COMMITTED, key, (revision, version, lease), apply.meta)
+        else:
+            apply.emit(KV_TTL_EXPIRED, key, (revision, version, expired_ms, lease), apply.meta)
+        for hook in plugins().on_key_detached:
+            hook(apply, key, lease, size, table.REVOKED if expired_ms is None else table.EXPIRED)
+    if history is not None:
+        history.shared = 0

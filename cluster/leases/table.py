@@ -1,4 +1,4 @@
-"""The replicated tables of leases and of the keys that are attached to them.
+"""The replicated tables of leases, and the hooks that account for their keys.
 
 A lease is alive until the elapsed clock reaches its deadline. After that nothing can renew it or
 attach to it. Its row and its keys stay until `kv.expire_leases` deletes them together.
@@ -16,8 +16,8 @@ from tremula.protocol import prefix_range
 from tremula.values.lease_ids import format_lease_id
 from tremula.values.rejection import Rejection
 
-LEASES_SINCE: Final = 10
-"""The entry version that introduced leases."""
+REVOKED, EXPIRED = "lease_revoked", "lease_expired"
+"""The reasons for which keys are detached when their lease ends."""
 _UNLOGGED_MS: Final = 750  # an idle leader checks this every 250 ms
 
 SCHEMA: Final = """
@@ -30,13 +30,6 @@ CREATE TABLE IF NOT EXISTS leases(
     size_bytes INTEGER NOT NULL      -- of the values of its keys
 ) STRICT;
 CREATE INDEX IF NOT EXISTS leases_by_deadline ON leases(deadline_ms);
-CREATE TABLE IF NOT EXISTS lease_keys(
-    key_id INTEGER PRIMARY KEY,      -- kv.id
-    lease INTEGER NOT NULL,
-    key TEXT NOT NULL,
-    size_bytes INTEGER NOT NULL      -- of its value
-) STRICT;
-CREATE INDEX IF NOT EXISTS lease_keys_by_lease ON lease_keys(lease, key);
 CREATE TABLE IF NOT EXISTS lease_totals(
     id INTEGER PRIMARY KEY CHECK (id = 0),
     granted INTEGER NOT NULL,
@@ -45,9 +38,6 @@ CREATE TABLE IF NOT EXISTS lease_totals(
     last_id INTEGER NOT NULL         -- the newest generated id
 ) STRICT;
 """
-
-LEASE_OF_KEY: Final = "(SELECT lease FROM lease_keys WHERE key_id = kv.id)"
-"""A column for queries of `kv`: the key's lease, or NULL."""
 
 
 class Lease(NamedTuple):
@@ -163,19 +153,15 @@ def attach_problem(apply: Entry, lease_id: int, key_id: int | None, size: int) -
     return Rejection("limit_exceeded", f"put: a lease has at most {limit}; grant another lease")
 
 
-def attach(connection: apsw.Connection, lease_id: int, key_id: int, key: str, size: int) -> None:
-    """Attach a key that has no lease."""
-    connection.execute("INSERT INTO lease_keys VALUES(?, ?, ?, ?)", (key_id, lease_id, key, size))
-    _add_usage(connection, lease_id, 1, size)
+def key_attached(apply: Entry, key: str, lease_id: int, value: bytes, revision: int) -> None:
+    """Count a key toward the limits of its lease."""
+    _add_usage(apply.connection, lease_id, 1, len(value))
 
 
-def detach(connection: apsw.Connection, key_id: int) -> None:
-    """Detach a key from its lease."""
-    # Two statements are faster than RETURNING, which creates a temporary table.
-    query = "SELECT lease, size_bytes FROM lease_keys WHERE key_id = ?"
-    lease_id, size = connection.execute(query, (key_id,)).get
-    connection.execute("DELETE FROM lease_keys WHERE key_id = ?", (key_id,))
-    _add_usage(connection, lease_id, -1, -size)
+def key_detached(apply: Entry, key: str, lease_id: int, size: int, reason: str) -> None:
+    """Stop counting a key, unless its lease is deleted anyway."""
+    if reason not in (REVOKED, EXPIRED):
+        _add_usage(apply.connection, lease_id, -1, -size)
 
 
 def _add_usage(connection: apsw.Connection, lease_id: int, keys: int, size: int) -> None:

@@ -10,12 +10,14 @@ Each step reads the head of one queue, so its cost does not depend on the number
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import apsw
 
 from cluster.leases import table as leases
+from cluster.machine import kv
 from cluster.machine.entry import Entry
 from tremula.events.event import LOCK_ACQUIRED, LOCK_LOST, LOCK_RELEASED
 from tremula.limits.keys import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
@@ -39,6 +41,17 @@ WAITING, HELD, GONE = "waiting", "held", "gone"
 RELEASED: Final = "released"
 _SELECT: Final = "SELECT * FROM lock_contenders WHERE "
 _HEX: Final = re.compile(r"[0-9a-f]{1,16}")
+CHANGED_CONTENDERS_MAX: Final = 16_384  # beyond this, all waiters are checked
+
+
+class LockChanges:
+    """What apply reports to this node's waiters. It is not replicated."""
+
+    def __init__(self) -> None:
+        # The tokens of contenders whose state has changed. The client port drains it.
+        self.contenders: deque[int] = deque(maxlen=CHANGED_CONTENDERS_MAX)
+        # The locks last taken from a holder, each with its elapsed time.
+        self.broken: deque[tuple[str, int]] = deque(maxlen=CHANGED_CONTENDERS_MAX)
 
 
 class _Contender(NamedTuple):
@@ -75,26 +88,26 @@ def key_written(apply: Entry, key: str, lease: int, value: bytes, revision: int)
     _promote(apply, parsed[0])
 
 
-def key_detached(apply: Entry, key: str, reason: str) -> None:
+def key_detached(apply: Entry, key: str, lease: int, size: int, reason: str) -> None:
     """Remove a key that was just taken off its lease, and hand its lock over.
 
     `reason` is `RELEASED`, or that of `hooks.lock.lost`.
     """
-    if parse_key(key) is None:
+    if reason == kv.REATTACHED or parse_key(key) is None:
         return
     row = apply.execute(_SELECT + "key = ?", (key,)).get
     if row is None:
         return
     contender = _Contender(*row)
     apply.execute("DELETE FROM lock_contenders WHERE token = ?", (contender.token,))
-    apply.changed_contenders.append(contender.token)
+    apply.states[LockChanges].contenders.append(contender.token)
     if not contender.is_waiting:
         if reason == RELEASED:
             _emit(apply, LOCK_RELEASED, contender)
         else:
             _emit(apply, LOCK_LOST, contender, reason)
-            if reason != "lease_expired" and contender.kind is not None:  # It may still run.
-                apply.broken_locks.append((contender.name, apply.elapsed_ms))
+            if reason != leases.EXPIRED and contender.kind is not None:  # It may still run.
+                apply.states[LockChanges].broken.append((contender.name, apply.elapsed_ms))
     _promote(apply, contender.name)
 
 
@@ -172,7 +185,7 @@ def _promote(apply: Entry, name: str) -> None:
         and leases.is_alive(apply.connection, waiter.lease, apply.elapsed_ms)
     ):
         apply.execute("UPDATE lock_contenders SET is_waiting = 0 WHERE token = ?", (waiter.token,))
-        apply.changed_contenders.append(waiter.token)
+        apply.states[LockChanges].contenders.append(waiter.token)
         _emit(apply, LOCK_ACQUIRED, waiter)
         holders += 1
         waiter = _first(apply, name, is_waiting=True) if holders < first.holders_max else None

@@ -1,32 +1,54 @@
-"""The context that this package's operations use while an entry is applied."""
+"""The context that operations use while an entry is applied."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import apsw
 
 from cluster.access import quota_table
 from cluster.etcd.deferred import DeferredValues
-from cluster.etcd.history import Recorder
+from cluster.etcd.history import Recorder, restart
 from cluster.machine.sessions import Sessions
-from hooks import capture
-from hooks.vetoes import state as veto_state
+from hooks import capture, routing
+from hooks.replicated import settings
+from hooks.replicated.reports import AUDITED_SINCE
 from pubsub.apply import Apply, Run
 from pubsub.consumer_groups import sleeping
 from pubsub.wall_clock import correction_at
+from tremula.events.event import AUDIT_CHANGED
 from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
 from tremula.values.rejection import Rejection
+
+if TYPE_CHECKING:
+    from cluster.machine.state import Meta
 
 ROWS_MAX: Final = 16_384
 ROW_VALUE_BYTES_MAX: Final = 1024
 """The limits of the cache of recently used keys: at most 20 MiB."""
-CHANGED_CONTENDERS_MAX: Final = 16_384  # beyond this, all waiters are checked
 
 StoredRow = tuple[int, int, int, int, int | None, int | None, bytes]
 """`(id, create_revision, mod_revision, version, expires_ms, lease, value)`."""
+Admitted = tuple[str, Any, Callable[[], None] | None]
+"""The operation to apply, its arguments, and what to do first unless the request is a retry."""
+Gate = Callable[["Entry", str, list[Any]], Admitted | Rejection]
+"""Checks and unwraps each operation. Its rejection is not remembered, so a retry may pass."""
+_State = TypeVar("_State")
+
+
+class FeatureStates(dict[type, object]):
+    """The features' in-memory state: one instance of each class, created on first use.
+
+    It is not replicated or rolled back, and it is lost when a snapshot replaces the machine.
+    """
+
+    def __missing__(self, kind: type) -> object:
+        return self.setdefault(kind, kind())
+
+    if TYPE_CHECKING:
+
+        def __getitem__(self, kind: type[_State]) -> _State: ...
 
 
 class Entry(Apply):
@@ -37,30 +59,38 @@ class Entry(Apply):
     """
 
     __slots__ = (
-        "alarms", "broken_locks", "capture", "changed_contenders", "deferred", "execute", "history",
-        "is_prepaid", "is_result_needed", "operation", "own_leases_only", "payer", "quotas", "rows",
-        "sessions", "term", "vetoes",
+        "alarms", "capture", "deferred", "execute", "gate", "history", "is_prepaid", "is_published",
+        "is_result_needed", "members", "next_client_id", "operation", "own_leases_only", "payer",
+        "quotas", "rows", "run_request", "sessions", "states", "term",
     )  # fmt: skip
 
-    def __init__(self, connection: apsw.Connection, run: Run, sessions: Sessions) -> None:
-        super().__init__(connection, run)
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        meta: Meta,
+        run_request: Run,
+        run_effect: Run,
+        sessions: Sessions,
+    ) -> None:
+        super().__init__(connection, run_effect)
+        self.run_request = run_request  # applies any operation, as if the client had sent it
+        self.members = meta.members
+        self.next_client_id = meta.next_client_id
         self.sessions = sessions
         self.execute: Callable[..., Any] = connection.cursor().execute
         self.rows: dict[str, StoredRow] = {}
-        # The tokens of lock contenders whose state has changed. Not replicated; the port drains it.
-        self.changed_contenders: deque[int] = deque(maxlen=CHANGED_CONTENDERS_MAX)
-        # The locks last taken from a holder, each with its elapsed time. Not replicated.
-        self.broken_locks: deque[tuple[str, int]] = deque(maxlen=CHANGED_CONTENDERS_MAX)
         self.is_result_needed = True  # the result of the current operation is returned to a client
         self.own_leases_only = False  # the actor of the current operation lacks `leases.manage`
         self.correction = correction_at(connection)
         # How much of each value the log keeps; None means all of it.
         self.capture: capture.Rules | None = capture.load(connection)
-        # The veto rules that requests must have passed; None if there has never been a rule.
-        self.vetoes: veto_state.ActiveRules | None = veto_state.load(connection)
-        self.history = Recorder.load(connection)  # None while no member has the etcd port
+        # Which system topics reach subscribers; None means all.
+        self.is_published = routing.topic_filter(settings.publish_topics(connection))
+        self.gate: Gate | None = None
+        self.states = FeatureStates()
+        self.history = Recorder.load(connection)  # None while no member needs it
         self.deferred = DeferredValues(connection)
-        self.alarms: list[int] = []  # the member ids of cluster/etcd/alarms.py
+        self.alarms: list[int] = []  # by member id; any alarm counts as full disks
         self.reload_alarms()
         self.term = 0  # of the entry
         self.operation = 0  # the revision before the current request
@@ -89,6 +119,25 @@ class Entry(Apply):
             quota_table.charge(self.connection, account, size)
         return fits
 
+    def audit(self, request: str, name: Any, result: Any) -> None:
+        """Emit the audit event for an administrative change.
+
+        Effects of handlers and operations that wrote nothing are not audited.
+        """
+        if (
+            self.version >= AUDITED_SINCE
+            and self.is_result_needed
+            and result.__class__ is not Rejection
+        ):
+            data = (None, request, name if isinstance(name, str) else None)
+            self.emit(AUDIT_CHANGED, None, data, self.meta)
+
+    def reject_non_member(self, node: Any) -> Rejection | None:
+        """Reject a declaration from a removed node, because nothing would clean it up later."""
+        if not self.members or any(member[0] == node for member in self.members):
+            return None
+        return Rejection("unknown_member", "the node is not a member of the cluster")
+
     def cache_row(self, key: str, row: StoredRow) -> None:
         """Cache the new row of `key`. Hot path."""
         rows = self.rows
@@ -104,6 +153,17 @@ class Entry(Apply):
         if self.history is not None:
             self.history.flush()
         self.history = Recorder.load(self.connection)
+
+    def release_history(self, node: str) -> None:
+        """Record that a member no longer needs the key history. Without the last one, the history
+        is off and is deleted, and so are the alarms, which only those members can clear."""
+        self.execute("DELETE FROM etcd_members WHERE node = ?", (node,))
+        if self.connection.changes():
+            self.reload_history()
+            if self.history is None:
+                restart(self.connection, self.revision + 1)
+                self.execute("DELETE FROM etcd_alarms")
+                self.reload_alarms()
 
     def reload_alarms(self) -> None:
         """Read the alarms again, into the same list."""

@@ -8,7 +8,8 @@ no read or operation finds it, at the same log position on every node. Its row i
 expiry event emitted by `kv.expire` or by the next put of the key, whichever comes first. Each
 change is exactly one event, whose revision becomes the key's `mod_revision`.
 
-A key with a lease has no expiry time. It stays visible until it is deleted with its lease.
+A key with a lease has no expiry time. It stays visible until it is deleted with its lease. This
+module only stores that column and reports its changes to plugins, which give it a meaning.
 
 While the key history is on, each change is also recorded there (cluster/etcd/history.py).
 """
@@ -20,12 +21,10 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from cluster.leases import table as leases
-from cluster.leases.table import LEASE_OF_KEY
-from cluster.locks import queue as locks
 from cluster.machine.corruption import storage_error
 from cluster.machine.entry import Entry
 from cluster.machine.operations import is_text
+from cluster.machine.plugins import plugins
 from pubsub.wall_clock import OFFSET
 from tremula.events.event import KV_DELETE_COMMITTED, KV_TTL_EXPIRED, KV_WRITE_COMMITTED, Meta
 from tremula.limits.keys import (
@@ -55,6 +54,18 @@ CREATE TABLE kv(
 ) STRICT;
 CREATE INDEX kv_by_expiry ON kv(expires_ms, id) WHERE expires_ms IS NOT NULL;
 """
+# The `lease` column was added later, and few keys use it, so it has a table of its own.
+LEASE_COLUMN_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS lease_keys(
+    key_id INTEGER PRIMARY KEY,      -- kv.id
+    lease INTEGER NOT NULL,
+    key TEXT NOT NULL,
+    size_bytes INTEGER NOT NULL      -- of its value
+) STRICT;
+CREATE INDEX IF NOT EXISTS lease_keys_by_lease ON lease_keys(lease, key);
+"""
+LEASE_OF_KEY: Final = "(SELECT lease FROM lease_keys WHERE key_id = kv.id)"
+"""A column for queries of `kv`: the key's lease, or NULL."""
 
 _COLUMNS: Final = (
     f"create_revision, mod_revision, version, expires_ms + {OFFSET}, {LEASE_OF_KEY} FROM kv WHERE "
@@ -75,6 +86,8 @@ Before, it stayed visible until `kv.expire` was applied, and it still does on no
 releases.
 """
 LARGER_VALUES_SINCE: Final = 10
+REATTACHED: Final = "reattached"
+"""The reason for which a key is detached by a put that keeps its lease."""
 
 
 class Row(NamedTuple):
@@ -267,9 +280,9 @@ def store(
         select = _SELECT_WITHOUT_VALUE if history is None else _SELECT_STORED
         row = apply.execute(select, (key,)).get
     if lease is not None:
-        problem = leases.attach_problem(apply, lease, None if row is None else row[0], len(value))
-        if problem is not None:
-            return problem
+        for check in plugins().check_attach:
+            if problem := check(apply, lease, None if row is None else row[0], len(value)):
+                return problem
     if row is not None and row[4] is not None and _is_expired(apply, row[4]):
         if expected:
             return _mismatch(key, expected, 0)
@@ -306,13 +319,22 @@ def store(
         data = apply.capture.apply(key, data)
     apply.emit(KV_WRITE_COMMITTED, key, data, apply.meta)
     if old_lease is not None:
-        leases.detach(apply.connection, row_id)
-        if old_lease != lease:
-            locks.key_detached(apply, key, "overwritten")
+        _detach(apply, key, row_id, REATTACHED if old_lease == lease else "overwritten")
     if lease is not None:
-        leases.attach(apply.connection, lease, row_id, key, len(value))
-        locks.key_written(apply, key, lease, value, revision)
+        apply.execute("INSERT INTO lease_keys VALUES(?, ?, ?, ?)", (row_id, lease, key, len(value)))
+        for hook in plugins().on_key_attached:
+            hook(apply, key, lease, value, revision)
     return revision
+
+
+def _detach(apply: Entry, key: str, row_id: int, reason: str) -> None:
+    """Clear the `lease` column of a key."""
+    # Two statements are faster than RETURNING, which creates a temporary table.
+    query = "SELECT lease, size_bytes FROM lease_keys WHERE key_id = ?"
+    lease, size = apply.execute(query, (row_id,)).get
+    apply.execute("DELETE FROM lease_keys WHERE key_id = ?", (row_id,))
+    for hook in plugins().on_key_detached:
+        hook(apply, key, lease, size, reason)
 
 
 def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejection:
@@ -326,7 +348,7 @@ def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejec
 def remove(
     apply: Entry, key: str, expected: int | None = None, reason: str = "deleted"
 ) -> int | Rejection:
-    """Apply a delete whose arguments are valid. `reason` is for the event of a lock's holder."""
+    """Apply a delete whose arguments are valid. `reason` is passed to `on_key_detached`."""
     execute = apply.execute
     row = execute(_SELECT_WITHOUT_VALUE, (key,)).get
     if row is not None and _is_expired(apply, row[4]):
@@ -336,13 +358,12 @@ def remove(
         return _mismatch(key, expected, found)
     if row is None:
         return 0
-    _record_delete(apply, key)
+    record_delete(apply, key)
     execute("DELETE FROM kv WHERE id = ?", (row[0],))
     apply.rows.pop(key, None)
     revision = apply.emit(KV_DELETE_COMMITTED, key, row[2:4], apply.meta)
     if row[5] is not None:
-        leases.detach(apply.connection, row[0])
-        locks.key_detached(apply, key, reason)
+        _detach(apply, key, row[0], reason)
     return revision
 
 
@@ -354,7 +375,7 @@ def remove_all(apply: Entry, condition: str, bindings: Mapping[str, Any]) -> Non
     apply.execute(f"DELETE FROM kv WHERE {condition}", bindings)
     for key, *row in rows:
         row_id, _, revision, version, expires_ms, lease, _ = row
-        _record_delete(apply, key, row)
+        record_delete(apply, key, row)
         apply.rows.pop(key, None)
         if _is_expired(apply, expires_ms):
             wall_ms = expires_ms + apply.correction.offset_ms
@@ -362,48 +383,14 @@ def remove_all(apply: Entry, condition: str, bindings: Mapping[str, Any]) -> Non
         else:
             apply.emit(KV_DELETE_COMMITTED, key, (revision, version), apply.meta)
         if lease is not None:
-            leases.detach(apply.connection, row_id)
-            locks.key_detached(apply, key, "deleted")
+            _detach(apply, key, row_id, "deleted")
 
 
-def _record_delete(apply: Entry, key: str, row: Any = None) -> None:
+def record_delete(apply: Entry, key: str, row: Any = None) -> None:
     """Record in the history that the next event deletes a key. Without `row` it must be stored."""
     if apply.history is not None:
         row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
         apply.history.record(apply, apply.revision + 1, key, None, row)
-
-
-def delete_leased(apply: Entry, ended: Mapping[int, int | None]) -> None:
-    """Delete the keys of leases, lease by lease and in key order.
-
-    `ended` has the time on the wall clock at which each lease expired, or None if it was revoked.
-    """
-    execute_many, history = apply.connection.executemany, apply.history
-    rows: list[Any] = execute_many(
-        "SELECT key_id, create_revision, mod_revision, version, kv.key, lease,"
-        f" {'NULL' if history is None else 'value'} FROM lease_keys"
-        " JOIN kv ON kv.id = key_id WHERE lease = ? ORDER BY lease_keys.key",
-        zip(ended),
-    ).fetchall()
-    row_ids = [row[:1] for row in rows]
-    execute_many("DELETE FROM kv WHERE id = ?", row_ids)
-    execute_many("DELETE FROM lease_keys WHERE key_id = ?", row_ids)
-    previous_lease = None
-    for row in rows:
-        _, _, revision, version, key, lease, _ = row
-        expired_ms = ended[lease]
-        if history is not None:
-            if lease != previous_lease:  # for etcd's clients, its keys go at one revision
-                history.shared, previous_lease = apply.revision + 1, lease
-            _record_delete(apply, key, row)
-        apply.rows.pop(key, None)
-        if expired_ms is None:
-            apply.emit(KV_DELETE_COMMITTED, key, (revision, version, lease), apply.meta)
-        else:
-            apply.emit(KV_TTL_EXPIRED, key, (revision, version, expired_ms, lease), apply.meta)
-        locks.key_detached(apply, key, "lease_revoked" if expired_ms is None else "lease_expired")
-    if history is not None:
-        history.shared = 0
 
 
 def expire(apply: Entry, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX) -> int | Rejection:
@@ -469,7 +456,7 @@ def _expire_key(
     meta: Meta | None = _SYSTEM_META,
 ) -> None:
     """Delete an expired key and emit its event."""
-    _record_delete(apply, key)
+    record_delete(apply, key)
     apply.execute("DELETE FROM kv WHERE id = ?", (row_id,))
     apply.rows.pop(key, None)
     wall_ms = expires_ms + apply.correction.offset_ms

@@ -21,7 +21,6 @@ import msgpack
 
 from cluster.access.fingerprints import Fingerprints
 from cluster.access.quotas import run_metered
-from cluster.etcd import operations as etcd_operations
 from cluster.etcd.history import Bounds
 from cluster.machine import cluster_entries, idempotency, kv, state
 from cluster.machine.corruption import storage_error
@@ -30,45 +29,32 @@ from cluster.machine.operations import (
     EACH,
     MEMBERSHIP,
     NO_OP,
-    REFUSE,
     REGULAR,
     VERSION,
     VERSION_MIN,
     UnsupportedEntry,
-    is_text,
     unpack,
     unseal,
 )
+from cluster.machine.plugins import plugins
 from cluster.machine.publishing import publish_each
-from cluster.machine.registry import by_version, each_problem, operations_of
+from cluster.machine.registry import OPERATIONS, by_version, each_problem
 from cluster.machine.replaced import replaced_bytes
 from cluster.machine.results import Applied, Each, without_messages
-from cluster.machine.sessions import NEW, OPERATORS_SHARE_SINCE, OWNED_SINCE, Sessions
-from cluster.vetoes import operations as veto_operations
-from hooks import routing
-from hooks.replicated import registrations, reports, settings, waking
-from hooks.replicated.reports import AUDITED_SINCE
-from hooks.schedules import file_state
-from hooks.schedules import state as schedule_state
-from hooks.vetoes import state as veto_rules
-from hooks.vetoes.rule import NO_REASON
-from hooks.webhooks import state as webhook_state
+from cluster.machine.sessions import NEW, OPERATORS_SHARE_SINCE, Sessions
+from hooks.replicated import reports, waking
 from pubsub import history, log
 from pubsub.publishing import topic_tails
 from pubsub.released_wording import rejection_for_entry
 from tremula.events import ancestry
 from tremula.events.event import (
-    AUDIT_CHANGED,
     CLUSTER_LEADER_ELECTED,
     CLUSTER_MEMBERSHIP_CHANGED,
     CLUSTER_NODE_ADDED,
     CLUSTER_NODE_REMOVED,
-    VETO_OVERRIDDEN,
 )
-from tremula.limits.events import NAME_BYTES_MAX
-from tremula.limits.keys import DIGESTS_MAX, KEY_BYTES_MAX
-from tremula.requests import REQUESTS
-from tremula.values.arguments import is_count, malformed
+from tremula.limits.keys import DIGESTS_MAX
+from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 
 DIGEST_BYTES: Final = 32
@@ -92,31 +78,28 @@ class Machine:
         self.cluster_id = ancestry.ClusterId.of(meta.cluster_id or "", history.load(connection))
         self.members = meta.members
         self.entry_version = state.entry_version(connection)
-        # Which system topics reach subscribers; None means all.
-        self.is_published = routing.topic_filter(settings.publish_topics(connection))
         self.fingerprints = Fingerprints(connection)  # replaced after each change of access rights
         self.digests = {self.applied_index: self.digest}  # of the most recent entries, by index
         self.duplicates = 0  # requests answered from the retry window, since start
         self._leader = meta.leader
         self._leader_term = meta.leader_term
-        self._next_client_id = meta.next_client_id
         self._failed = False
         self._disk_error: Exception | None = None  # the cause of the failure
         self._uncommitted = 0  # entries
         self._uncommitted_bytes = 0
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self._sessions = Sessions(connection, aliases=self._operators)
-        self._apply = Entry(connection, self._run_nested, self._sessions)
-        self.changed_contenders = self._apply.changed_contenders
-        self.broken_locks = self._apply.broken_locks
-        self.deferred, self.etcd_alarms = self._apply.deferred, self._apply.alarms
-        self._apply.job_ended = schedule_state.job_ended
+        self._apply = Entry(connection, meta, self._run, self._run_nested, self._sessions)
+        self.states = self._apply.states
+        self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = partial(replaced_bytes, connection)
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
-        self._registries = by_version(operations_of(self))
+        self._registries = by_version(OPERATIONS)
         self._registry = self._registries[VERSION]  # of the entry in progress
         # name -> [done, rejected] since start; metrics, not state
         self.operations = {name: [0, 0] for name in self._registry}
+        for hook in plugins().on_open:
+            hook(self._apply)
 
     @property
     def offset_ms(self) -> int:
@@ -146,12 +129,17 @@ class Machine:
         return kv.over_ms(self.steady_ms, self.entry_version)
 
     @property
-    def vetoes(self) -> veto_rules.ActiveRules | None:
-        """The active veto rules, or None if the cluster has never had any."""
-        return self._apply.vetoes
+    def is_gated(self) -> bool:
+        """Whether a feature checks each operation before it is applied."""
+        return self._apply.gate is not None
 
     @property
-    def etcd_bounds(self) -> Bounds | None:
+    def is_published(self) -> Callable[[str], bool] | None:
+        """The filter of the system topics that reach subscribers; None means all."""
+        return self._apply.is_published
+
+    @property
+    def history_bounds(self) -> Bounds | None:
         """The bounds of the key history, or None if it is off."""
         return None if self._apply.history is None else self._apply.history.bounds
 
@@ -211,7 +199,7 @@ class Machine:
                     self.digest,
                     self.steady_ms,
                     self.elapsed_ms,
-                    self._next_client_id,
+                    self._apply.next_client_id,
                 ),
             )
             self.connection.execute("COMMIT")
@@ -252,7 +240,7 @@ class Machine:
         results = self._interpret(index, term, command)
         if apply.history is not None:
             apply.history.flush()
-        if apply.base_revision != self.revision:  # `etcd.raise_revision` has left a gap
+        if apply.base_revision != self.revision:  # an operation has skipped revisions
             self.cluster_id = ancestry.ClusterId.of(self.cluster_id, history.load(self.connection))
         batch, count = None, apply.revision - apply.base_revision
         if count:
@@ -278,7 +266,7 @@ class Machine:
         self, command: bytes, results: list[Any], packed_events: list[bytes]
     ) -> None:
         digest = blake2b(self.digest, digest_size=DIGEST_BYTES)
-        headers = (self.applied_index, self.applied_term, self.revision, self._next_client_id)
+        headers = (self.applied_index, self.applied_term, self.revision, self._apply.next_client_id)
         digest.update(self._pack(headers))
         digest.update(command)
         # a release may reword its error messages
@@ -307,7 +295,8 @@ class Machine:
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
         version = apply.version = self._sessions.version = items[0]
         if version > self.entry_version:
-            webhook_state.migrate(apply, self.entry_version)
+            for hook in plugins().on_upgrade:
+                hook(apply, self.entry_version)
             self.entry_version = version
             state.store_entry_version(self.connection, version)
         if kind == REGULAR:
@@ -338,24 +327,24 @@ class Machine:
             apply.operation = apply.revision
             run = self._run
             if key is not None:
-                # Before the veto rules, which may refuse now what was applied then.
+                # Before the gate, which may refuse now what was applied then.
                 known = idempotency.recall_logged(self.connection, apply.version, key, name)
                 if known is not NEW:
                     add_result(known)
                     continue
                 run = partial(idempotency.run_and_record, apply, idempotency.Key(*key), run)
-            if apply.vetoes is not None:
-                passed = veto_operations.check_verdict(apply, name, args)
+            if apply.gate is not None:
+                passed = apply.gate(apply, name, args)
                 if isinstance(passed, Rejection):
                     # Not remembered: the request is retried and evaluated again.
                     known = recall(client_id, seq, apply.actor) if client_id else NEW
                     add_result(passed if known is NEW or name == EACH else known)
                     continue
-                name, args, notes = passed
-                if notes and (
+                name, args, on_first_attempt = passed
+                if on_first_attempt and (
                     not client_id or name == EACH or recall(client_id, seq, apply.actor) is NEW
                 ):
-                    veto_rules.record_objections(apply, notes)
+                    on_first_attempt()
             if name == EACH and apply.version >= VERSION_MIN:
                 add_result(self._run_each(client_id, seq, args))
                 continue
@@ -420,31 +409,16 @@ class Machine:
         else:
             result = function(self._apply, *args)
         if audited_as and self.connection.total_changes() != written:
-            self._audit(audited_as, args[0] if args else None, result)
+            self._apply.audit(audited_as, args[0] if args else None, result)
         if changes_access:
             self.fingerprints = Fingerprints(self.connection)
         self.operations[name][result.__class__ is Rejection] += 1
         return result
 
-    def _audit(self, request: str, name: Any, result: Any) -> None:
-        """Emit the audit event for an administrative change.
-
-        Effects of handlers and operations that wrote nothing are not audited.
-        """
-        apply = self._apply
-        if (
-            apply.version >= AUDITED_SINCE
-            and apply.is_result_needed
-            and result.__class__ is not Rejection
-        ):
-            data = (None, request, name if isinstance(name, str) else None)
-            apply.emit(AUDIT_CHANGED, None, data, apply.meta)
-
     def _run_nested(self, name: str, args: Any) -> Any:
         """Apply a handler's effect inside the current checkpoint."""
         operation = self._registry.get(name)
-        # A node replaces vetoed effects with a refusal.
-        if operation is None or not (operation.nestable or name == REFUSE):
+        if operation is None or not (operation.nestable or name in plugins().internal_effects):
             return Rejection("unknown_operation", f'"{name[:64]}" cannot be an effect')
         if args.__class__ is not list:
             return malformed(f"{name}: the arguments must be a list")
@@ -493,107 +467,16 @@ class Machine:
         if change == "removed":
             emit(CLUSTER_NODE_REMOVED, None, (node,), None)
             reports.forget(self.connection, node)
-            registrations.remove_node(self._apply, node)
-            file_state.forget_node(self.connection, node)
-            veto_rules.forget_node(self._apply, node)
-            etcd_operations.forget_node(self._apply, node)
+            for hook in plugins().on_node_removed:
+                hook(self._apply, node)
+            self._apply.release_history(node)
         elif change.startswith("added_"):
             emit(CLUSTER_NODE_ADDED, None, (node, address, change.removeprefix("added_")), None)
-        self.members = members
+        self.members = self._apply.members = members
         self.connection.execute("UPDATE meta SET members = ?", (self._pack(members),))
         return [revision]
-
-    # --- operations that need more than the state ---
-
-    def open_session(self, apply: Entry) -> int | Rejection:
-        """`session.open []` -> client_id."""
-        owner = apply.actor if apply.version >= OWNED_SINCE else None
-        result = self._sessions.open(self._next_client_id, apply.elapsed_ms, owner)
-        if result.__class__ is int:
-            self._next_client_id += 1
-        return result
-
-    def close_session(self, apply: Entry, client_id: Any) -> bool | Rejection:
-        """`session.close [client_id]` -> whether the caller had such a session."""
-        if not is_count(client_id):
-            return malformed("session.close: expected an integer")
-        if not self._sessions.may_use(self._sessions.owner(client_id), apply.actor):
-            return False
-        return self._sessions.close(client_id)
 
     def _operators(self) -> set[str]:
         """Return the names that one operator token has on the members, so it can fail over."""
         members = self.members if self._apply.version >= OPERATORS_SHARE_SINCE else ()
         return {f"operator@{member[0]}" for member in members}
-
-    def expire_sessions(self, apply: Entry, up_to_elapsed_ms: Any) -> int | Rejection:
-        """`session.expire [up_to_elapsed_ms]` -> how many sessions expired, never beyond the
-        clock."""
-        if not is_count(up_to_elapsed_ms):
-            return malformed("session.expire: expected a non-negative integer")
-        return self._sessions.expire(min(up_to_elapsed_ms, apply.elapsed_ms))
-
-    def register_hooks(self, apply: Entry, node: Any, handlers: Any) -> list[Any] | Rejection:
-        """`hook.register [node, handlers]`."""
-        return self._reject_non_member(node) or registrations.register(apply, node, handlers)
-
-    def declare_vetoes(self, apply: Entry, node: Any, rules: Any) -> list[str] | Rejection:
-        """`veto.declare [node, rules]`."""
-        return self._reject_non_member(node) or veto_rules.declare(apply, node, rules)
-
-    def declare_etcd(self, apply: Entry, node: Any, *declaration: Any) -> bool | Rejection:
-        """`etcd.declare [node, url, max_age_ms, max_bytes]`."""
-        return self._reject_non_member(node) or etcd_operations.declare(apply, node, *declaration)
-
-    def override_vetoes(self, apply: Entry, reason: Any, name: Any, args: Any) -> Any:
-        """`veto.override [reason, name, args]`: apply an operation without evaluating the veto
-        rules, and emit an event that records the override."""
-        is_known = name.__class__ is str and name in self._registry
-        if not (is_known and REQUESTS[name].is_overridable):
-            return malformed("veto.override: expected a request that veto rules apply to")
-        if args.__class__ is not list:
-            return malformed("veto.override: expected the request's arguments as a list")
-        if not reason or not is_text(reason, NAME_BYTES_MAX):
-            return malformed(NO_REASON)
-        result = self._run(name, args)
-        if not isinstance(result, Rejection):
-            about = args[0] if args and is_text(args[0], KEY_BYTES_MAX) else None
-            apply.emit(VETO_OVERRIDDEN, None, (name, about, reason), apply.meta)
-        return result
-
-    def declare_schedule(
-        self,
-        apply: Entry,
-        node: Any,
-        name: Any,
-        definition: Any,
-        slot_ms: Any = None,
-        due_ms: Any = None,
-        shown_ms: Any = None,
-    ) -> str | Rejection:
-        """`schedule.declare [node, name, definition, slot_ms, due_ms, shown_ms]`."""
-        times = (slot_ms, due_ms, shown_ms)
-        return self._reject_non_member(node) or file_state.declare(
-            apply, node, name, definition, *times
-        )
-
-    def change_hook_settings(
-        self, apply: Entry, values: Any, node: Any = None
-    ) -> list[Any] | Rejection:
-        """`hook.settings [values, node]`. `node` is None if an operator sent it."""
-        refused = None if node is None else self._reject_non_member(node)
-        if refused is not None:
-            return refused
-        result = settings.change(apply, values, node)
-        if node is None and not isinstance(result, Rejection):  # files are not audited
-            changed = [name for name, _, became in result if became == settings.SET]
-            if changed:
-                self._audit("hook.settings", ", ".join(changed), result)
-        self.is_published = routing.topic_filter(settings.publish_topics(apply.connection))
-        return result
-
-    def _reject_non_member(self, node: Any) -> Rejection | None:
-        """Reject a declaration from a removed node, because nothing would clean it up later."""
-        if not self.members or any(member[0] == node for member in self.members):
-            return None
-        return Rejection("unknown_member", "the node is not a member of the cluster")

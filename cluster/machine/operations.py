@@ -24,31 +24,20 @@ Requests of one kind that a client sends together travel as one operation, `each
 requests of their own, applied or refused for themselves, and only what surrounds them is shared.
 """
 
-import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 import msgpack
 
-from cluster.etcd.items import is_costly
+from cluster.machine.plugins import plugins
+from cluster.raft.entry_format import VERSION as VERSION
+from cluster.raft.entry_format import VERSION_MIN as VERSION_MIN
+from cluster.raft.entry_format import seal as seal
 from tremula.errors import RIGHTS_CHANGED
 from tremula.events.event import Meta, compress_meta
 from tremula.limits.keys import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
-
-VERSION: Final = 11
-"""The newest entry version that this release supports.
-
-A leader writes a version only once every member supports it. A node stops at an unknown version,
-because its state would diverge.
-"""
-VERSION_MIN: Final = 3
-"""The version at which clusters of the first release start.
-
-Version 1 appears in the headers of entries without operations, and in those of `first_entries.py`.
-There is no version 2.
-"""
 
 PRECONDITIONS_SINCE: Final = 11
 """The entry version from which an operation may have preconditions."""
@@ -58,30 +47,12 @@ NO_OP: Final = 1
 MEMBERSHIP: Final = 2
 
 EACH: Final = "each"
-WITH_VERDICT: Final = "veto.judged"
-"""Wraps an operation with the verdict of the veto rules."""
-OVERRIDE: Final = "veto.override"
-"""Wraps an operation that bypasses the veto rules."""
-REFUSE: Final = "veto.refuse"
-"""Proposed instead of an operation that a rule has vetoed."""
 UNPACK_ERRORS: Final = (ValueError, TypeError, OverflowError, msgpack.UnpackException)
 """The exceptions that msgpack raises for undecodable bytes."""
 
 # one shared Packer: creating one costs more than packing, and only the engine's thread packs
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer(autoreset=True).pack
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
-
-
-_TXN: Final = msgpack.packb("txn")
-_RANGE: Final = msgpack.packb("range")
-_WRAPPED: Final = b"veto."  # an operation that wraps another
-_REVOKE: Final = msgpack.packb("lease.revoke")
-_ETCD_TXN: Final = msgpack.packb("etcd.txn")
-_RAISE: Final = msgpack.packb("etcd.raise_revision")
-_NAME_ENDS: Final = 1 + 9 + 9 + len(_RAISE)  # the name follows two integers
-_HAS_COSTLY_NAME: Final = re.compile(
-    b"|".join(map(re.escape, (_TXN, _WRAPPED, _REVOKE, _ETCD_TXN, _RAISE)))
-).search
 
 
 class UnsupportedEntry(Exception):
@@ -126,26 +97,9 @@ def pack(
     return _pack((client_id, request_seq, name, args, actor, meta))
 
 
-def reads_rows(payload: bytes) -> bool:
-    """Check whether a packed operation may be a transaction with ranges or the revocation of a
-    lease, whose cost does not follow from its size. Hot path."""
-    if _HAS_COSTLY_NAME(payload, 0, _NAME_ENDS) is None:
-        return False
-    if _ETCD_TXN in payload and not isinstance(operation := unpack(payload), Rejection):
-        name, args = unwrapped(*operation[2:4])
-        if name == "etcd.txn":  # most of its ranges are single keys
-            return is_costly(args)
-    return _RANGE in payload or _REVOKE in payload or is_exclusive(payload)
-
-
-def is_exclusive(payload: bytes) -> bool:
-    """Check whether an operation needs an entry of its own, because it skips revisions."""
-    return _RAISE in payload[:_NAME_ENDS]
-
-
 def unwrapped(name: str, args: list[Any]) -> tuple[str, list[Any]]:
-    """Return the operation inside a veto wrapper. A malformed wrapper is returned unchanged."""
-    if name not in (WITH_VERDICT, OVERRIDE) or len(args) < 2:
+    """Return the operation inside a wrapper. A malformed wrapper is returned unchanged."""
+    if name not in plugins().wrappers or len(args) < 2:
         return name, args
     *_, inner, arguments = args
     if inner.__class__ is not str or arguments.__class__ is not list:
@@ -202,11 +156,6 @@ def unpack(
         if traced is not None:
             return client_id, request_seq, name, args, traced or None, own_leases_only, key
     return Rejection("malformed", "an item of the operation has a wrong type or value")
-
-
-def seal(payloads: Sequence[bytes], wall_ms: int, elapsed_ms: int, version: int = VERSION) -> bytes:
-    """Return the body of a REGULAR entry. The packed operations are copied unchanged. Hot path."""
-    return _pack((version, wall_ms, elapsed_ms, payloads))
 
 
 def unseal(body: bytes) -> list[Any] | None:

@@ -10,20 +10,10 @@ from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Any, Final, NamedTuple
 
-from cluster.deployment.initial_settings import OPERATION as INITIALIZE
-from cluster.deployment.initial_settings import TOKEN_SINCE
-from cluster.leases.table import LEASES_SINCE
 from cluster.machine import first_entries
 from cluster.machine.operations import VERSION, VERSION_MIN
 from tremula.limits.keys import INTEGER_MAX, SERIES_CALLS_MAX
 from tremula.requests import REQUESTS, Request
-
-MACHINE_PREFIX: Final = "cluster.machine.machine:Machine."
-"""The prefix of functions that need more than the state, and are methods of the machine."""
-ACCESS_PREFIXES: Final = (
-    "cluster.access.state:", "cluster.access.revocations:", "cluster.deployment.initial_settings:",
-    "cluster.access.quota_operations:",
-)  # fmt: skip
 
 
 class Operation(NamedTuple):
@@ -39,31 +29,16 @@ class Operation(NamedTuple):
     changes_access: bool = False  # may change tokens, roles or the rights of certificates
 
     @classmethod
-    def of(cls, row: Request, function: Callable[..., Any]) -> Operation:
+    def of(cls, row: Request) -> Operation:
         """Create an operation from its row in the request table."""
-        least = sum(not argument.is_optional for argument in row.logged_arguments)
-        arguments = least, len(row.logged_arguments)
-        is_access = row.function.startswith(ACCESS_PREFIXES)
         return cls(
-            function, *arguments, row.effect, row.revocable, row.since, row.audited_as, is_access
-        )
+            resolve_name(row.function), *row.argument_counts(VERSION), row.effect, row.revocable,
+            row.since, row.audited_as, row.changes_access,
+        )  # fmt: skip
 
 
-OPERATIONS: Final[dict[str, Operation]] = {
-    name: Operation.of(row, resolve_name(row.function))
-    for name, row in REQUESTS.items()
-    if row.is_operation and not row.function.startswith(MACHINE_PREFIX)
-}
-
-
-def operations_of(machine: object) -> dict[str, Operation]:
-    """Return all operations, bound to one machine."""
-    own = {
-        name: Operation.of(row, getattr(machine, row.function.removeprefix(MACHINE_PREFIX)))
-        for name, row in REQUESTS.items()
-        if row.function.startswith(MACHINE_PREFIX)
-    }
-    return OPERATIONS | own
+OPERATIONS: Final = {name: Operation.of(row) for name, row in REQUESTS.items() if row.is_operation}
+_EXTENDED: Final = [row for row in REQUESTS.values() if row.arguments_since]
 
 
 def each_problem(
@@ -85,15 +60,12 @@ def each_problem(
 
 def by_version(operations: Mapping[str, Operation]) -> dict[int, dict[str, Operation]]:
     """Return the operations that exist in each entry version."""
-    before_leases = {**operations, "put": operations["put"]._replace(arguments_max=4)}
-    known = {
-        version: {
-            name: each
-            for name, each in (operations if version >= LEASES_SINCE else before_leases).items()
-            if each.since <= version
-        }
-        for version in range(VERSION_MIN, VERSION + 1)
-    }
-    for version in range(operations[INITIALIZE].since, TOKEN_SINCE):
-        known[version][INITIALIZE] = operations[INITIALIZE]._replace(arguments_max=4)
-    return {first_entries.VERSION: first_entries.version_1_operations(before_leases), **known}
+    known: dict[int, dict[str, Operation]] = {}
+    for version in range(VERSION_MIN, VERSION + 1):
+        current = {name: each for name, each in operations.items() if each.since <= version}
+        for row in _EXTENDED:
+            if row.name in current:
+                _, most = row.argument_counts(version)
+                current[row.name] = current[row.name]._replace(arguments_max=most)
+        known[version] = current
+    return {first_entries.VERSION: first_entries.version_1_operations(known[VERSION_MIN]), **known}

@@ -6,11 +6,10 @@ from typing import Any
 
 import apsw
 
-from cluster.locks import queue as locks
 from cluster.machine import kv
+from cluster.machine.plugins import plugins
 from cluster.nesting import contents
 from pubsub.publishing import delayed
-from tremula.limits.keys import LOCK_CONTENDER_BYTES
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count
 
@@ -39,8 +38,12 @@ def replaced_bytes(connection: apsw.Connection, operations: Any) -> int:
         elif name == "delayed.cancel" and args and is_count(args[0]):
             size += delayed.size_of(connection, args[0]) or 0
     distinct = {key for key in keys if type(key) is str}
-    size += LOCK_CONTENDER_BYTES * locks.count_among(connection, distinct)
-    return size + kv.stored_bytes(connection, distinct)
+    return size + overhead_bytes(connection, distinct) + kv.stored_bytes(connection, distinct)
+
+
+def overhead_bytes(connection: apsw.Connection, keys: set[str] | None = None) -> int:
+    """Return what the features' hooks add to the cost of replacing some keys, or all of them."""
+    return sum(measure(connection, keys) for measure in plugins().detach_bytes)
 
 
 def _is_on_key(name: Any) -> bool:

@@ -22,10 +22,7 @@ import msgpack
 
 from cluster.access import quota_table, revocations, tickets
 from cluster.access import state as access_state
-from cluster.erasure import table as erasure_table
 from cluster.etcd import history as key_history
-from cluster.leases import table as lease_table
-from cluster.locks import queue as lock_queue
 from cluster.machine import idempotency, kv, session_messages, sessions
 from cluster.machine.corruption import (
     CorruptState,
@@ -35,13 +32,10 @@ from cluster.machine.corruption import (
 )
 from cluster.machine.dense_copy import copy_rows
 from cluster.machine.operations import VERSION_MIN
+from cluster.machine.plugins import plugins
 from cluster.private_files import create_private_database
 from hooks import capture
-from hooks.replicated import attempt_log, registrations, reports, settings
-from hooks.schedules import state as schedule_state
-from hooks.vetoes import state as veto_state
-from hooks.webhooks import failure_state
-from hooks.webhooks import state as webhook_state
+from hooks.replicated import reports, settings
 from pubsub import groups, history, log, retention, wall_clock
 from pubsub.publishing import delayed, message_ids, replies, topic_tails
 
@@ -100,23 +94,15 @@ _SCHEMAS_ADDED: Final = (
     session_messages.SCHEMA,
     capture.SCHEMA,
     reports.SCHEMA,
-    registrations.SCHEMA,
     settings.SCHEMA,
     wall_clock.SCHEMA,
-    schedule_state.SCHEMA,
     access_state.SCHEMA,
     tickets.SCHEMA,
     quota_table.SCHEMA,
     revocations.SCHEMA,
     replies.SCHEMA,
-    failure_state.SCHEMA,
-    webhook_state.SCHEMA,
-    attempt_log.SCHEMA,
-    veto_state.SCHEMA,
-    lease_table.SCHEMA,
-    lock_queue.SCHEMA,
+    kv.LEASE_COLUMN_SCHEMA,
     history.SCHEMA,
-    erasure_table.SCHEMA,
     key_history.SCHEMA,
     idempotency.SCHEMA,
 )
@@ -124,12 +110,7 @@ _SCHEMAS_ADDED: Final = (
 
 An empty table behaves as in the releases that did not have it.
 """
-_NAMES_ADDED: Final = frozenset(
-    name
-    for schema in _SCHEMAS_ADDED
-    for name in re.findall(r"CREATE (?:TABLE|(?:UNIQUE )?INDEX) IF NOT EXISTS (\w+)", schema)
-)
-
+_CREATED: Final = re.compile(r"CREATE (?:TABLE|(?:UNIQUE )?INDEX) IF NOT EXISTS (\w+)")
 
 _OUTDATED: Final = (
     "was written before the first release, and this one cannot read it: export its keys and events "
@@ -344,7 +325,8 @@ def backup(
     Omits unused space if there is much, or if it may hold erased values. `on_step` is called every
     few milliseconds, and may sleep or raise.
     """
-    if not (_is_sparse(*sizes(connection)) or erasure_table.is_purge_pending(connection)):
+    is_sensitive = any(check(connection) for check in plugins().has_sensitive_free_space)
+    if not (is_sensitive or _is_sparse(*sizes(connection))):
         _copy_pages(connection, path, on_step, syncs)
         return
 
@@ -452,7 +434,7 @@ def _initialise(connection: apsw.Connection, path: str) -> None:
         connection.execute("BEGIN IMMEDIATE")
         connection.pragma("application_id", APPLICATION_ID)
         connection.pragma("user_version", FORMAT)
-        for schema in (*_SCHEMAS, *_SCHEMAS_ADDED):
+        for schema in (*_SCHEMAS, *_SCHEMAS_ADDED, *plugins().schemas):
             connection.execute(schema).fetchall()
         connection.execute("COMMIT")
     connection.pragma("journal_mode", "WAL")
@@ -462,12 +444,12 @@ def _lacks_tables(connection: apsw.Connection) -> bool:
     """Check whether the state was created before some of the tables were added."""
     rows = connection.execute("SELECT name FROM sqlite_schema").fetchall()
     existing = {name for (name,) in rows}
-    return not existing.issuperset(_NAMES_ADDED)
+    return not existing.issuperset(_CREATED.findall("".join(_SCHEMAS_ADDED + plugins().schemas)))
 
 
 def _add_tables(connection: apsw.Connection) -> None:
     connection.execute("BEGIN IMMEDIATE")
-    for schema in _SCHEMAS_ADDED:
+    for schema in _SCHEMAS_ADDED + plugins().schemas:
         connection.execute(schema).fetchall()
     connection.execute("COMMIT")
 

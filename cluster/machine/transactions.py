@@ -13,29 +13,26 @@ request thousands of rows. So reads have a budget, and effects, which have no re
     delete       key, expected_revision?                         revision, 0 if there was nothing
     publish      topic, key, payload, content_type?, headers?,   revision
                  options?
-    job.submit   queue, name, payload, content_type?,            [id, is new]
-                 headers?, options?
     emit         topic, key, payload, content_type, headers,     revision
                  options, timeout_ms
     get          key                                             row or nil
     range        start, end?, limit?, after?, keys_only?         [[row, ...], more]
 
 A row is `[key, value, create_revision, mod_revision, version, expires_ms]`, followed by the lease
-if the key has one.
+if the key has one. Features add items and fields to compare (plugins.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from cluster.jobs import operations as job_operations
-from cluster.leases.table import LEASES_SINCE
-from cluster.locks import queue as locks
 from cluster.machine import kv, replies
 from cluster.machine.entry import Entry
 from cluster.machine.operations import is_text
+from cluster.machine.plugins import plugins
 from cluster.machine.publishing import is_conditional, publish, publish_item_problem
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
@@ -48,6 +45,7 @@ from tremula.limits.keys import (
     TXN_RESULT_BYTES_MAX,
     TXN_ROWS_MAX,
 )
+from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -55,15 +53,13 @@ BOUNDED_SINCE: Final = 4
 """The entry version from which rows are limited, and not only the bytes of the result."""
 FEWER_ROWS_SINCE: Final = 10
 _OLDER_ROWS_MAX: Final = 20_000
-JOBS_SINCE: Final = 7
-REQUESTS_SINCE: Final = 9
 MIXED_BATCH_SINCE: Final = 10
 """The entry version from which a batch takes the same items as a transaction."""
 
 
 def batch(apply: Entry, items: Any) -> list[int] | Rejection:
     """`batch [[item, ...]]` -> [first_revision, count of events]."""
-    known = _TXN_ITEMS if apply.version >= MIXED_BATCH_SINCE else _BATCH_ITEMS
+    known = _txn_items(apply.version) if apply.version >= MIXED_BATCH_SINCE else _BATCH_ITEMS
     problem = _items_problem(apply, items, "batch", known)
     if problem is not None:
         return problem
@@ -87,9 +83,7 @@ def batch(apply: Entry, items: Any) -> list[int] | Rejection:
 def txn(apply: Entry, compares: Any, thens: Any, elses: Any = None) -> list[Any] | Rejection:
     """`txn [compares, thens, elses]` -> [succeeded, [result of each item of that branch]]."""
     elses = elses if elses is not None else []
-    known = _TXN_ITEMS if apply.version >= LEASES_SINCE else _BEFORE_LEASES
-    if apply.version < REQUESTS_SINCE:
-        known = _BEFORE_REQUESTS if apply.version >= JOBS_SINCE else _BEFORE_JOBS
+    known = _txn_items(apply.version)
     problem = (
         _compares_problem(apply, compares)
         or _items_problem(apply, thens, "txn", known, empty=True)
@@ -109,7 +103,7 @@ def txn(apply: Entry, compares: Any, thens: Any, elses: Any = None) -> list[Any]
     def run() -> list[Any] | Rejection:
         results: list[Any] = []
         for name, *args in items:
-            result = _TXN_ITEMS[name].run(apply, budget, args)
+            result = known[name].run(apply, budget, args)
             if result.__class__ is Rejection:
                 return result
             results.append(result)
@@ -239,9 +233,7 @@ _BATCH_ITEMS: Final = {
     "put": _Item(2, 4, _put_problem, lambda apply, budget, args: kv.store(apply, *args)),
     "delete": _Item(1, 2, _delete_problem, lambda apply, budget, args: kv.remove(apply, *args)),
 }
-_SUBMIT: Final = "job.submit"
-_EMIT: Final = "emit"
-_BEFORE_LEASES: Final = {
+_FIRST_TXN_ITEMS: Final = {
     **_BATCH_ITEMS,
     "publish": _Item(
         3,
@@ -251,19 +243,24 @@ _BEFORE_LEASES: Final = {
     ),
     "get": _Item(1, 1, _get_problem, _get),
     "range": _Item(1, 5, _range_problem, _range),
-    _SUBMIT: _Item(
-        3,
-        6,
-        lambda apply, args: None,
-        lambda apply, budget, args: job_operations.submit(apply, *args),
-    ),
-    _EMIT: _Item(
-        7, 7, lambda apply, args: None, lambda apply, budget, args: replies.emit(apply, *args)
-    ),
 }
-_TXN_ITEMS: Final = {**_BEFORE_LEASES, "put": _BATCH_ITEMS["put"]._replace(arguments_max=5)}
-_BEFORE_REQUESTS: Final = {name: item for name, item in _BEFORE_LEASES.items() if name != _EMIT}
-_BEFORE_JOBS: Final = {name: item for name, item in _BEFORE_REQUESTS.items() if name != _SUBMIT}
+
+
+@cache
+def _txn_items(version: int) -> dict[str, _Item]:
+    """Return the kinds of items in an entry version, in the order of their introduction."""
+    _, most = REQUESTS["put"].argument_counts(version)
+    items = {**_FIRST_TXN_ITEMS, "put": _BATCH_ITEMS["put"]._replace(arguments_max=most)}
+    added = {"emit": replies.emit, **plugins().txn_items}
+    for row in sorted((REQUESTS[name] for name in added), key=lambda row: row.since):
+        if row.since <= version:
+            items[row.name] = _operation_item(added[row.name], *row.argument_counts(version))
+    return items
+
+
+def _operation_item(function: Callable[..., Any], least: int, most: int) -> _Item:
+    """Return the item for an operation that validates its arguments when it runs."""
+    return _Item(least, most, lambda *_: None, lambda apply, budget, args: function(apply, *args))
 
 
 def _items_problem(
@@ -292,7 +289,7 @@ def _may_be_rejected(items: list[Any]) -> bool:
     """Check whether the items need a savepoint. Hot path."""
     if set(map(itemgetter(0), items)) == {"put"} and max(map(len, items)) <= 4:
         return False  # only unconditional puts, found without a call for each
-    return any(item[0] in _REFUSABLE or _is_conditional(item) for item in items)
+    return any(map(_is_conditional, items))
 
 
 def _is_conditional(item: list[Any]) -> bool:
@@ -302,11 +299,9 @@ def _is_conditional(item: list[Any]) -> bool:
         return is_conditional(item[1:])
     if name == "put":
         return len(item) > 4 and (item[4] is not None or item[-1] is not None)  # revision, lease
-    return name == "delete" and len(item) > 2 and item[2] is not None
+    return name != "delete" or (len(item) > 2 and item[2] is not None)
 
 
-_REFUSABLE: Final = ("get", "range", _SUBMIT, _EMIT)
-"""Items that may be rejected although they are well-formed."""
 _ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "=": lambda found, operand: found == operand,
     "!=": lambda found, operand: found != operand,
@@ -317,7 +312,12 @@ _ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 }
 _REVISIONS: Final = ("create_revision", "mod_revision", "version")  # as `kv.standing` has them
 _KEY_FIELDS: Final = ("value", "version", "create_revision", "mod_revision", "exists")
-_FIELDS: Final = (*_KEY_FIELDS, "lock")
+
+
+@cache
+def _fields(version: int) -> tuple[str, ...]:
+    added = (name for name, each in plugins().compares.items() if each.since <= version)
+    return (*_KEY_FIELDS, *added)
 
 
 def _compares_problem(apply: Entry, compares: Any) -> Rejection | None:
@@ -329,7 +329,7 @@ def _compares_problem(apply: Entry, compares: Any) -> Rejection | None:
 
 
 def _compare_problem(apply: Entry, compare: Any) -> Rejection | None:
-    fields = _FIELDS if apply.version >= LEASES_SINCE else _KEY_FIELDS
+    fields = _fields(apply.version)
     if compare.__class__ is not list or len(compare) != 4:
         return malformed("txn: a compare is [key, field, operator, operand]")
     key, field, operator, operand = compare
@@ -347,8 +347,8 @@ def _compare_problem(apply: Entry, compare: Any) -> Rejection | None:
             return malformed("txn: exists is compared by = or != with true or false")
     elif not is_count(operand):
         return malformed(f"txn: {field} must be compared with a non-negative integer")
-    elif field == "lock" and operator not in ("=", "!="):
-        return malformed("txn: a lock is compared by = or != with a fencing token")
+    elif field not in _KEY_FIELDS and operator not in ("=", "!="):
+        return malformed(f"txn: {plugins().compares[field].usage}")
     return None
 
 
@@ -360,8 +360,8 @@ def _evaluate_compare(apply: Entry, compare: list[Any], budget: _Budget) -> bool
     if budget.compared_bytes < 0:
         return False  # the transaction is rejected anyway
     key, field, operator, operand = compare
-    if field == "lock":
-        return locks.is_held(apply, key, operand) is bool(operator == "=")
+    if field not in _KEY_FIELDS:
+        return plugins().compares[field].is_equal(apply, key, operand) is bool(operator == "=")
     if field == "value":
         row = kv.get_cached(apply, key, budget.expired_until_ms)
         if row is None:

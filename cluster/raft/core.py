@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from cluster.machine.operations import seal
 from cluster.raft.batch_delay import BatchDelay
 from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
+from cluster.raft.entry_format import seal
 from cluster.raft.leader import Replicator
 from cluster.raft.log import Entry
 from cluster.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
@@ -56,11 +56,16 @@ class Core(Replicator):
     """See the module docstring for the call order. Every callback is called exactly once."""
 
     def __init__(
-        self, *, bounds: Bounds | None = None, held_version: int | None = None, **arguments: Any
+        self,
+        *,
+        bounds: Bounds | None = None,
+        held_version: int | None = None,
+        weigh: Callable[[bytes], int] = len,
+        **arguments: Any,
     ) -> None:
         now: float = arguments["now"]
         self.bounds = bounds or Bounds()
-        self.proposals = Proposals(arguments["random"].getrandbits(48))
+        self.proposals = Proposals(arguments["random"].getrandbits(48), weigh)
         self._leaderless_since = now
         self._batch_delay = BatchDelay()
         self._new_reads: list[ReadDone] = []

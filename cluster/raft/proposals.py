@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from cluster.machine.operations import is_exclusive, reads_rows
 from tremula.errors import DefiniteError, LeaderChanged, Overloaded
 
 Done = Callable[[object], None]
@@ -20,8 +19,8 @@ Done = Callable[[object], None]
 
 PENDING_BYTES_MAX = 64 << 20
 PENDING_OPERATIONS_MAX = 100_000
-ROWS_WEIGHT = 32 << 10  # see `_weight`
-EXCLUSIVE_WEIGHT = 4 << 20
+ROWS_WEIGHT = 32 << 10  # added for an operation that may read many rows: an entry has only one
+EXCLUSIVE_WEIGHT = 4 << 20  # added for an operation that needs an entry of its own
 WEIGHTED_ENTRY_BYTES_MAX = 2 * ROWS_WEIGHT  # whatever `entry_bytes_max` is
 
 
@@ -57,7 +56,8 @@ class Waiters(NamedTuple):
 class Proposals:
     """Bounded queues. Only `pending` operations can still fail definitely."""
 
-    def __init__(self, first_bundle_id: int = 0) -> None:
+    def __init__(self, first_bundle_id: int = 0, weigh: Callable[[bytes], int] = len) -> None:
+        self._weigh = weigh  # the cost of applying an operation, in bytes
         self.pending: deque[Proposal] = deque()
         self.pending_bytes = 0
         self._has_weights = False  # whether a pending operation may weigh more than its size
@@ -73,7 +73,7 @@ class Proposals:
 
     def add(self, payload: bytes, done: Done | None, origin: Forwarded | None = None) -> None:
         """Queue one packed operation; `done` gets its result, a Rejection or a TremulaError."""
-        size = _weight(payload)
+        size = self._weigh(payload)
         if done is not None and self.is_full(size):
             done(overloaded())
             return
@@ -103,7 +103,7 @@ class Proposals:
         size = 0
         while self.pending:
             head = self.pending[0]
-            weight = _weight(head.payload)
+            weight = self._weigh(head.payload)
             full = len(taken) >= operations_max or size + weight > bytes_max
             if taken and full and (head.origin is None or head.origin is not taken[-1].origin):
                 break
@@ -183,18 +183,8 @@ class Proposals:
             else:
                 bundles[id(proposal.origin)] = proposal.origin
         self.pending = kept
-        self.pending_bytes = sum(_weight(p.payload) for p in kept)
+        self.pending_bytes = sum(self._weigh(p.payload) for p in kept)
         return list(bundles.values())
-
-
-def _weight(payload: bytes) -> int:
-    """Return an operation's size, plus a weight if it may read many rows. Hot path.
-
-    An entry is applied without yielding, so it holds at most one such operation.
-    """
-    if not reads_rows(payload):
-        return len(payload)
-    return len(payload) + (EXCLUSIVE_WEIGHT if is_exclusive(payload) else ROWS_WEIGHT)
 
 
 def overloaded() -> Overloaded:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from cluster.machine.operations import VERSION, VERSION_MIN
+from cluster.raft.entry_format import VERSION, VERSION_MIN
 from cluster.raft.stock import Message
 
 

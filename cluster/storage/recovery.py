@@ -21,12 +21,12 @@ from cluster.etcd import history as key_history
 from cluster.machine import operations, state
 from cluster.machine.corruption import CorruptState, translate_errors
 from cluster.machine.machine import Machine
+from cluster.machine.plugins import plugins
 from cluster.raft.log import Entry
 from cluster.raft.membership import Membership, cluster_id
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir, DataDirError
-from hooks.configuration.definition import group_name
-from hooks.replicated import handler_groups, waking
+from hooks.replicated import waking
 from pubsub import history
 from pubsub import log as event_log
 from pubsub.group_state.group_settings import protected_floors
@@ -43,7 +43,6 @@ _COUNTERS: Final = (
     ("consumer_groups", "token"),
     ("group_partitions", "token"),  # this also fences the members of the old cluster
     ("meta", "next_client_id"),
-    ("lease_totals", "last_id"),
     ("delayed_totals", "next_id"),
     ("replay_state", "next_replay_id"),
 )
@@ -216,26 +215,18 @@ def _begin_history(
     event_log.append(connection, batch)
     waking.wake_outside_apply(connection, batch)
     connection.execute("UPDATE meta SET revision = ?", (first,))
-    key_history.restart(connection, first)  # etcd's clients may have seen changes that are lost
+    key_history.restart(connection, first)  # clients may have seen changes that are lost
     connection.execute("INSERT OR IGNORE INTO replay_state VALUES(0, 1)")
-    for table, column in _COUNTERS:
+    for table, column in _COUNTERS + plugins().id_counters:
         connection.execute(f"UPDATE {table} SET {column} = max({column} + ?, ?)", (margin, first))
 
 
 def _inherit(connection: apsw.Connection, node: str) -> None:
-    """Give a node with a new name what would otherwise be deleted with the old members.
-
-    It takes over the veto rules of their files, so that a disabled one stays disabled, until it
-    declares its own. If it replaces a single node, it also continues that node's own groups.
-    """
+    """Give a node with a new name what would otherwise be deleted with the old members."""
     names = [row[0] for row in state.load(connection).members]
-    if node in names:
-        return
-    connection.execute("UPDATE OR IGNORE veto_sources SET node = ? WHERE node != ''", (node,))
-    for handler, own in handler_groups.by_handler(connection).items():
-        if len(names) == 1 and (old := group_name(handler, names[0])) in own:
-            rename = "UPDATE OR IGNORE consumer_groups SET name = ? WHERE name = ?"
-            connection.execute(rename, (group_name(handler, node), old))
+    if node not in names:
+        for hook in plugins().on_members_replaced:
+            hook(connection, node, names)
 
 
 def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]) -> None:

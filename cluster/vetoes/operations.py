@@ -18,6 +18,8 @@ would have to agree on every detail. Pure code, no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -27,16 +29,26 @@ import msgpack
 from cluster.etcd import vetoes as etcd_vetoes
 from cluster.leases import table as lease_table
 from cluster.machine import kv
-from cluster.machine.entry import Entry
-from cluster.machine.operations import EACH, WITH_VERDICT
+from cluster.machine.entry import Admitted, Entry
+from cluster.machine.operations import EACH, is_text
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.limits import VETO_NOTES_MAX
 from hooks.vetoes import state as veto_state
-from hooks.vetoes.rule import Mode, Operation
+from hooks.vetoes.rule import NO_REASON, Mode, Operation
 from tremula.errors import VETO_REEVALUATE_CODES
+from tremula.events.event import VETO_OVERRIDDEN
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.limits.keys import KEY_BYTES_MAX
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+
+WITH_VERDICT: Final = "veto.judged"
+"""Wraps an operation with the verdict of the veto rules."""
+OVERRIDE: Final = "veto.override"
+"""Wraps an operation that bypasses the veto rules."""
+REFUSE: Final = "veto.refuse"
+"""Proposed instead of an operation that a rule has vetoed."""
 
 UNEVALUATED, OUTDATED = VETO_REEVALUATE_CODES
 """Rejection codes: the rules were not evaluated, or their inputs have changed since."""
@@ -54,19 +66,68 @@ OPERATIONS: Final = {
 """The veto operations that each request can perform. Rules never apply to other requests."""
 
 Note = tuple[str, veto_state.Objection]
-Work = tuple[str, Any, list[Note]]
-"""An operation, its arguments, and the objections of rules in warn or audit mode."""
+"""The mode and the objection of a rule in warn or audit mode."""
 
 
-def check_verdict(apply: Entry, name: str, args: list[Any]) -> Work | Rejection:
+class RuleCache:
+    """The active rules, or None if the cluster has never had any."""
+
+    active: veto_state.ActiveRules | None = None
+
+
+def load_rules(apply: Entry) -> None:
+    """Read the rules if they have changed. From the first one on, operations need a verdict."""
+    cache = apply.states[RuleCache]
+    version = apply.execute("SELECT version FROM veto_state").get
+    if version != (cache.active and cache.active.version):
+        cache.active = veto_state.load(apply.connection)
+        apply.gate = check_verdict
+
+
+def _change_rules(change: Callable[..., Any], apply: Entry, *args: Any) -> Any:
+    result = change(apply, *args)
+    load_rules(apply)
+    return result
+
+
+define: Final = partial(_change_rules, veto_state.define)
+remove: Final = partial(_change_rules, veto_state.remove)
+enable: Final = partial(_change_rules, veto_state.enable)
+disable: Final = partial(_change_rules, veto_state.disable)
+forget_node: Final = partial(_change_rules, veto_state.forget_node)
+
+
+def declare(apply: Entry, node: Any, rules: Any) -> Any:
+    """`veto.declare [node, rules]`."""
+    return apply.reject_non_member(node) or _change_rules(veto_state.declare, apply, node, rules)
+
+
+def override(apply: Entry, reason: Any, name: Any, args: Any) -> Any:
+    """`veto.override [reason, name, args]`: apply an operation without evaluating the veto
+    rules, and emit an event that records the override."""
+    is_known = name.__class__ is str and name in REQUESTS and REQUESTS[name].since <= apply.version
+    if not (is_known and REQUESTS[name].is_overridable):
+        return malformed("veto.override: expected a request that veto rules apply to")
+    if args.__class__ is not list:
+        return malformed("veto.override: expected the request's arguments as a list")
+    if not reason or not is_text(reason, NAME_BYTES_MAX):
+        return malformed(NO_REASON)
+    result = apply.run_request(name, args)
+    if not isinstance(result, Rejection):
+        about = args[0] if args and is_text(args[0], KEY_BYTES_MAX) else None
+        apply.emit(VETO_OVERRIDDEN, None, (name, about, reason), apply.meta)
+    return result
+
+
+def check_verdict(apply: Entry, name: str, args: list[Any]) -> Admitted | Rejection:
     """Return the operation to apply, or a rejection if the rules must be evaluated first."""
-    active = apply.vetoes
+    active = apply.states[RuleCache].active
     assert active is not None, "there were rules once"
     if name == WITH_VERDICT:
         return _with_verdict(apply, active, args)
     if may_apply(active, name, args) and not _is_from_handlers(apply.actor, name, args):
         return Rejection(UNEVALUATED, "the cluster's veto rules were not evaluated")
-    return name, args, []
+    return name, args, None
 
 
 def may_apply(active: veto_state.ActiveRules, name: str, args: list[Any]) -> bool:
@@ -88,14 +149,14 @@ def lease_digest(connection: apsw.Connection, active: veto_state.ActiveRules, le
 
 def _with_verdict(
     apply: Entry, active: veto_state.ActiveRules, args: list[Any]
-) -> Work | Rejection:
+) -> Admitted | Rejection:
     if len(args) != 5:
         return malformed("veto.judged: expected five arguments")
     version, seen, notes, name, inner = args
     if name.__class__ is not str or name == WITH_VERDICT or inner.__class__ is not list:
         return malformed("veto.judged: expected an operation")
     if version is None:  # the hooks' own operations are exempt
-        return name, inner, []
+        return name, inner, None
     if _is_outdated(active, version):
         return Rejection(OUTDATED, "the veto rules have changed")
     if seen.__class__ is not list or notes.__class__ is not list or len(notes) > VETO_NOTES_MAX:
@@ -122,7 +183,8 @@ def _with_verdict(
         if objection is None or item[0] not in _PASSING:
             return malformed("veto.judged: an objection is [mode, rule, operation, about, reason]")
         parsed_notes.append((item[0], objection))
-    return name, inner, parsed_notes
+    record = partial(veto_state.record_objections, apply, parsed_notes) if parsed_notes else None
+    return name, inner, record
 
 
 def _is_outdated(active: veto_state.ActiveRules, version: Any) -> bool:

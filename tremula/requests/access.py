@@ -71,7 +71,15 @@ def token_rotate(
     """Replace a token's secret. The old one stays valid for `overlap_ms`, by default one day."""
 
 
-@Request("token.revoke", MUTATION, "cluster.access.state:revoke", "admin", BOUNDED, since=8)
+@Request(
+    "token.revoke",
+    MUTATION,
+    "cluster.access.state:revoke",
+    "admin",
+    BOUNDED,
+    since=8,
+    changes_access=True,
+)
 def token_revoke(name: str) -> Changed:
     """Revoke a token."""
 
@@ -121,7 +129,15 @@ def role_list() -> list[t.Role]:
     """List the roles."""
 
 
-@Request("role.remove", MUTATION, "cluster.access.state:remove_role", "admin", BOUNDED, since=8)
+@Request(
+    "role.remove",
+    MUTATION,
+    "cluster.access.state:remove_role",
+    "admin",
+    BOUNDED,
+    since=8,
+    changes_access=True,
+)
 def role_remove(name: str) -> Done:
     """Delete a role."""
 
@@ -133,6 +149,7 @@ def role_remove(name: str) -> Done:
     "admin",
     BOUNDED,
     since=10,
+    changes_access=True,
 )
 def certificate_role_set(role: str) -> Changed:
     """Set the role of certificates that have no entry of their own. With `none` they need a
@@ -147,7 +164,13 @@ def certificate_role_show() -> t.CertificateRole:
 
 
 @Request(
-    "certificate.revoke", MUTATION, "cluster.access.revocations:revoke", "admin", BOUNDED, since=10
+    "certificate.revoke",
+    MUTATION,
+    "cluster.access.revocations:revoke",
+    "admin",
+    BOUNDED,
+    since=10,
+    changes_access=True,
 )
 def certificate_revoke(name: str, key_id: t.KeyId) -> Changed:
     """Revoke all certificates with this key, permanently. `name` is for the list and the audit."""
@@ -174,6 +197,7 @@ def certificate_status() -> t.CertificateStatus:
     "",
     BOUNDED,
     since=8,
+    changes_access=True,
     audit="token.create",
 )
 def access_create(
@@ -195,6 +219,7 @@ def access_create(
     "",
     BOUNDED,
     since=8,
+    changes_access=True,
     audit="token.change",
 )
 def access_change(
@@ -214,6 +239,7 @@ def access_change(
     "",
     BOUNDED,
     since=8,
+    changes_access=True,
     audit="token.rotate",
 )
 def access_rotate(
@@ -223,7 +249,14 @@ def access_rotate(
 
 
 @Request(
-    "access.role", INTERNAL, "cluster.access.state:set_role", "", BOUNDED, since=8, audit="role.set"
+    "access.role",
+    INTERNAL,
+    "cluster.access.state:set_role",
+    "",
+    BOUNDED,
+    since=8,
+    changes_access=True,
+    audit="role.set",
 )
 def access_role(name: str, grants: t.Grants) -> IsNew:
     """Store a role."""
@@ -234,6 +267,14 @@ def access_ticket(hash: bytes, requester: bytes, pattern: Pattern, expires_ms: T
     """Store the hash of a stream ticket, and return the current revision."""
 
 
-@Request("access.expire", INTERNAL, "cluster.access.state:expire", "", BOUNDED, since=8)
+@Request(
+    "access.expire",
+    INTERNAL,
+    "cluster.access.state:expire",
+    "",
+    BOUNDED,
+    since=8,
+    changes_access=True,
+)
 def access_expire(steady_ms: Count) -> int:
     """Expire tokens and old secrets, and return their number."""

@@ -88,9 +88,7 @@ def etcd_raise_revision(revision: Count) -> t.EtcdHeader:
     """Continue above a revision and compact the key history, unless it is above that already."""
 
 
-@Request(
-    "etcd.declare", INTERNAL, "cluster.machine.machine:Machine.declare_etcd", "", BOUNDED, since=10
-)
+@Request("etcd.declare", INTERNAL, "cluster.etcd.operations:declare", "", BOUNDED, since=10)
 def etcd_declare(
     node: str, url: str | None, max_age_ms: Count | None = None, max_bytes: Count | None = None
 ) -> bool:

@@ -55,7 +55,7 @@ FEATURES: Final = (
     Feature("Consumer groups", groups),
     Feature("Jobs", jobs, "cluster.jobs"),
     Feature("Schedules", schedules, "cluster.schedules"),
-    Feature("Handlers", handlers),
+    Feature("Handlers", handlers, "cluster.handlers"),
     Feature("Webhooks", webhooks, "cluster.webhooks"),
     Feature("Veto rules", vetoes, "cluster.vetoes"),
     Feature("Access control", access),

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 @Request(
     "hook.register",
     INTERNAL,
-    "cluster.machine.machine:Machine.register_hooks",
+    "cluster.handlers.operations:register",
     "",
     BOUNDED,
     revocable=True,
@@ -27,7 +27,7 @@ def hook_register(node: str, handlers: list[Any]) -> list[Any]:
 @Request(
     "hook.settings",
     MUTATION,
-    "cluster.machine.machine:Machine.change_hook_settings",
+    "cluster.handlers.operations:change_settings",
     "admin",
     BOUNDED,
     audit="",

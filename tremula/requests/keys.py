@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     vetoed="put",
     in_series=True,
     also="lease",
+    arguments_since=(10,),
 )
 def put(
     key: str,

@@ -22,17 +22,19 @@ if TYPE_CHECKING:
     from tremula.requests.types.base import Count, Revision, Time
 
 
-@Request("session.open", MUTATION, "cluster.machine.machine:Machine.open_session", "", BOUNDED)
+@Request("session.open", MUTATION, "cluster.machine.session_operations:open_session", "", BOUNDED)
 def session_open() -> int:
     """Open a session, in which retried mutations apply once. Return its client id."""
 
 
-@Request("session.close", MUTATION, "cluster.machine.machine:Machine.close_session", "", BOUNDED)
+@Request("session.close", MUTATION, "cluster.machine.session_operations:close_session", "", BOUNDED)
 def session_close(client_id: Count) -> bool:
     """Close a session. Return whether it existed."""
 
 
-@Request("session.expire", INTERNAL, "cluster.machine.machine:Machine.expire_sessions", "", BOUNDED)
+@Request(
+    "session.expire", INTERNAL, "cluster.machine.session_operations:expire_sessions", "", BOUNDED
+)
 def session_expire(elapsed_ms: Count) -> int:
     """Remove expired sessions, and return their number."""
 
@@ -117,7 +119,7 @@ def doctor_scan() -> t.ScanResult:
 
 @Request(
     "cluster.initialize", INTERNAL, "cluster.deployment.initial_settings:initialize", "", BOUNDED,
-    since=10,
+    since=10, arguments_since=(11,), changes_access=True,
 )  # fmt: skip
 def cluster_initialize(
     admins: list[str],

@@ -84,6 +84,8 @@ class _Columns(NamedTuple):
     permission: str  # the required grant (cluster/access/permissions.py); empty: none
     growth: Growth
     since: int = 3  # the entry version that introduced it; older entries do not know it
+    arguments_since: tuple[int, ...] = ()  # the same for its last arguments, if they came later
+    changes_access: bool = False  # may change tokens, roles or the rights of certificates
     effect: bool = False  # a handler may return it, to be applied inside a checkpoint
     revocable: bool = False  # may be rejected after it began to write, so it gets a savepoint
     guard: str = ""  # what the client port checks before it proposes the operation
@@ -138,6 +140,12 @@ class Request(_Columns):
     def logged_arguments(self) -> tuple[Argument, ...]:
         """The arguments of the log operation."""
         return tuple(each for each in self.arguments if each.is_logged)
+
+    def argument_counts(self, version: int) -> tuple[int, int]:
+        """Return the least and the most arguments of the log operation in an entry version."""
+        least = sum(not each.is_optional for each in self.logged_arguments)
+        unknown = sum(since > version for since in self.arguments_since)
+        return least, len(self.logged_arguments) - unknown
 
     @property
     def result(self) -> Any:

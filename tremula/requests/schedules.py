@@ -158,7 +158,7 @@ def schedule_define(
 @Request(
     "schedule.declare",
     INTERNAL,
-    "cluster.machine.machine:Machine.declare_schedule",
+    "cluster.schedules.operations:declare",
     "",
     BOUNDED,
     since=6,

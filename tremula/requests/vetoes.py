@@ -28,7 +28,9 @@ def veto_set(rule: t.VetoRuleDefinition) -> Changed:
     """Create or replace a veto rule."""
 
 
-@Request("veto.remove", MUTATION, "hooks.vetoes.state:remove", "vetoes.write", BOUNDED, since=9)
+@Request(
+    "veto.remove", MUTATION, "cluster.vetoes.operations:remove", "vetoes.write", BOUNDED, since=9
+)
 def veto_remove(name: str) -> Done:
     """Delete a rule that `veto.set` created."""
 
@@ -36,7 +38,7 @@ def veto_remove(name: str) -> Done:
 @Request(
     "veto.enable",
     MUTATION,
-    "hooks.vetoes.state:enable",
+    "cluster.vetoes.operations:enable",
     "vetoes.write",
     BOUNDED,
     since=9,
@@ -46,7 +48,9 @@ def veto_enable(name: str) -> Changed:
     """Enable a veto rule."""
 
 
-@Request("veto.disable", MUTATION, "hooks.vetoes.state:disable", "vetoes.write", BOUNDED, since=9)
+@Request(
+    "veto.disable", MUTATION, "cluster.vetoes.operations:disable", "vetoes.write", BOUNDED, since=9
+)
 def veto_disable(name: str) -> Changed:
     """Disable a veto rule."""
 
@@ -54,7 +58,7 @@ def veto_disable(name: str) -> Changed:
 @Request(
     "veto.override",
     MUTATION,
-    "cluster.machine.machine:Machine.override_vetoes",
+    "cluster.vetoes.operations:override",
     "override()",
     BY_CONTENT,
     since=9,
@@ -72,14 +76,20 @@ def veto_list() -> list[t.VetoRule]:
     """List the veto rules."""
 
 
-@Request("veto.define", INTERNAL, "hooks.vetoes.state:define", "", GROWS, since=9, audit="veto.set")
+@Request(
+    "veto.define",
+    INTERNAL,
+    "cluster.vetoes.operations:define",
+    "",
+    GROWS,
+    since=9,
+    audit="veto.set",
+)
 def veto_define(rule: t.StoredRule) -> Changed:
     """Store a veto rule."""
 
 
-@Request(
-    "veto.declare", INTERNAL, "cluster.machine.machine:Machine.declare_vetoes", "", BOUNDED, since=9
-)
+@Request("veto.declare", INTERNAL, "cluster.vetoes.operations:declare", "", BOUNDED, since=9)
 def veto_declare(node: str, rules: list[t.StoredRule]) -> list[str]:
     """Record the rules of a node's configuration file. Return those for which another definition is
     active."""

@@ -1,0 +1,12 @@
+"""What erasure adds to the state machine."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cluster.erasure import table
+from cluster.machine.plugins import MachinePlugin
+
+PLUGIN: Final = MachinePlugin(
+    schemas=(table.SCHEMA,), has_sensitive_free_space=(table.is_purge_pending,)
+)

@@ -1,0 +1,1 @@
+"""Handlers: the hook service as a part of the node."""

@@ -1,0 +1,13 @@
+"""What jobs add to the state machine. Their tables are among those of consumer groups."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cluster.jobs import operations
+from cluster.machine.plugins import MachinePlugin
+from pubsub.group_state import job_tables as tables
+
+PLUGIN: Final = MachinePlugin(
+    txn_items={"job.submit": operations.submit}, views={"moved jobs": tables.moved_to}
+)

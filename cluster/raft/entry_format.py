@@ -1,0 +1,28 @@
+"""The header that a leader gives each entry: its version and the two clocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgpack
+
+VERSION: Final = 11
+"""The newest entry version that this release supports.
+
+A leader writes a version only once every member supports it. A node stops at an unknown version,
+because its state would diverge.
+"""
+VERSION_MIN: Final = 3
+"""The version at which clusters of the first release start.
+
+Version 1 appears in the headers of entries without operations, and in those of `first_entries.py`.
+There is no version 2.
+"""
+
+_pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
+
+
+def seal(payloads: Sequence[bytes], wall_ms: int, elapsed_ms: int, version: int = VERSION) -> bytes:
+    """Return the body of a REGULAR entry. The packed operations are copied unchanged. Hot path."""
+    return _pack((version, wall_ms, elapsed_ms, payloads))

@@ -1,0 +1,38 @@
+"""What schedules add to the state machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import apsw
+
+from cluster.access.preconditions import Values
+from cluster.machine.entry import Entry
+from cluster.machine.plugins import MachinePlugin
+from cluster.nesting import Call, Nesting, inner_lists
+from hooks.schedules import file_state, state
+
+
+def _schedule_view(connection: apsw.Connection, name: str) -> Values:
+    known = state.find(connection, name)
+    return () if known is None else (known.digest,)
+
+
+def _observe_jobs(apply: Entry) -> None:
+    apply.job_ended = state.job_ended
+
+
+def _effects(args: list[Any]) -> Iterable[Call]:
+    return ((each[0], each[-1]) for each in inner_lists(args[2:3]))
+
+
+PLUGIN: Final = MachinePlugin(
+    schemas=(state.SCHEMA,),
+    owner_columns=(("schedules", "actor"),),
+    payer_columns=(("schedules", "actor"),),
+    on_open=(_observe_jobs,),
+    on_node_removed=(lambda apply, node: file_state.forget_node(apply.connection, node),),
+    views={"schedule": _schedule_view},
+    nestings={"schedule": Nesting(_effects)},
+)
