@@ -33,7 +33,7 @@ def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> o
     if end or not options.is_plain:
         return Postponed(Kind.PAGE, partial(_page, context, key, end or b"", options))
     machine = context.machine
-    if (bounds := machine.etcd_bounds) is None:
+    if (bounds := machine.history_bounds) is None:
         return history.OFF
     found = ranges.get(machine.connection, key)
     return (
@@ -131,7 +131,7 @@ def hash_keys(context: ReadContext, revision: int | None, connection: apsw.Conne
 def status(context: ReadContext) -> dict[str, Any]:
     """Serve `etcd.status`. As in etcd it needs no grant, so it has no names or addresses."""
     machine = context.machine
-    if (bounds := machine.etcd_bounds) is None:
+    if (bounds := machine.history_bounds) is None:
         raise Rejected.of(history.OFF)
     size_bytes, free_bytes = state.sizes(machine.connection)
     return {
@@ -141,5 +141,5 @@ def status(context: ReadContext) -> dict[str, Any]:
         "applied_index": machine.applied_index,
         "size_bytes": size_bytes,
         "used_bytes": size_bytes - free_bytes,
-        "alarms": len(machine.etcd_alarms),
+        "alarms": len(machine.alarms),
     }

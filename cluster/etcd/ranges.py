@@ -17,7 +17,7 @@ import msgpack
 from cluster.etcd import keys
 from cluster.etcd.deferred import OLD_VALUE, OLD_VALUE_BYTES
 from cluster.etcd.history import KeyValue, shared, since
-from cluster.leases.table import LEASE_OF_KEY
+from cluster.machine.kv import LEASE_OF_KEY
 from tremula.limits.keys import ETCD_SORTED_BYTES_MAX, INTEGER_MAX
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection

@@ -72,9 +72,9 @@ class Watch(ABC):
 
 
 def bounds_of(machine: Machine) -> history.Bounds:
-    if machine.etcd_bounds is None:
+    if machine.history_bounds is None:
         raise Rejected.of(history.OFF)
-    return machine.etcd_bounds
+    return machine.history_bounds
 
 
 class Watches:
@@ -105,7 +105,7 @@ class Watches:
 
     def scan(self, machine: Machine) -> bool:
         """Wake the watches that new changes may concern, and return whether any do. Hot path."""
-        bounds, first = machine.etcd_bounds, self.head + 1
+        bounds, first = machine.history_bounds, self.head + 1
         head = 0 if bounds is None else bounds.head
         if head == self.head:
             return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.leases import table as leases
-from cluster.locks.queue import parse_key
+from cluster.locks.queue import LockChanges, parse_key
 from cluster.server.context import ReadContext
 from tremula.limits.keys import LOCK_DELAY_MS, LOCK_PAGE_ROWS_MAX, LOCK_VALUE_BYTES_MAX
 from tremula.protocol import prefix_range
@@ -33,7 +33,7 @@ def get(context: ReadContext, name: str, after: int | None, limit: int | None) -
 def delay(context: ReadContext, key: str) -> int:
     """`lock.delay` -> the milliseconds that an ousted holder of this lock still has to stop."""
     machine, parsed = context.machine, parse_key(key)
-    for name, broken_ms in reversed(machine.broken_locks):
+    for name, broken_ms in reversed(machine.states[LockChanges].broken):
         if (left_ms := broken_ms + LOCK_DELAY_MS - machine.elapsed_ms) <= 0:
             break
         if parsed is not None and name == parsed[0]:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import trio
 
 from cluster.locks import queue
+from cluster.locks.queue import LockChanges
 from cluster.server.caller import Caller
 from cluster.server.node import ServedNode
 from cluster.server.replies import LEADERLESS_MS
@@ -54,12 +55,12 @@ class LockWaiters:
     @property
     def has_changes(self) -> bool:
         """Whether entries or a snapshot have changed contenders since `wake`. Hot path."""
-        changed = self._node.machine.changed_contenders
+        changed = self._node.machine.states[LockChanges].contenders
         return bool(changed) or changed is not self._changed
 
     def wake(self) -> None:
         """Respond to the contenders that have changed, ahead of all other clients."""
-        changed = self._node.machine.changed_contenders
+        changed = self._node.machine.states[LockChanges].contenders
         is_complete = changed is self._changed and len(changed) != changed.maxlen
         tokens = list(changed if is_complete else self._waits)
         self._changed = changed

@@ -67,7 +67,7 @@ class EtcdSupervisor(GatewaySupervisor):
         if core.leader is not None or self._leader_seen_at is None:
             self._leader_seen_at = now
         leaderless_s = LEADERLESS_ELECTIONS * node.config.raft.election_timeout_max_ms / 1000
-        is_enabled = machine.etcd_bounds is not None
+        is_enabled = machine.history_bounds is not None
         query = "SELECT node, url FROM etcd_members"
         urls = dict(machine.connection.execute(query)) if is_enabled else {}
         report = Report(
@@ -75,6 +75,6 @@ class EtcdSupervisor(GatewaySupervisor):
             is_leaderless=now - self._leader_seen_at > leaderless_s,
             problem=node.readiness_problem() or (None if is_enabled else _NOT_ENABLED),
             members=[Member._make((*each, urls.get(each[0]))) for each in machine.members],
-            full_disks=list(node.disk_space.full), alarms=list(machine.etcd_alarms),
+            full_disks=list(node.disk_space.full), alarms=list(machine.alarms),
         )  # fmt: skip
         return [report, *super()._updates()]

@@ -25,6 +25,7 @@ from cluster.etcd.declaration import declare_port
 from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
+from cluster.machine.weights import weigh
 from cluster.members.administration import Administration, Request
 from cluster.members.peering import ADDRESSES_NOTE, Peering
 from cluster.net import descriptors
@@ -411,6 +412,7 @@ class Node:
         noted = raft_log.get_meta(CLOCK_NOTE)
         remembered_ms = noted if isinstance(noted, int) else None
         return Core(
+            weigh=weigh,
             name=self.name,
             uid=self.directory.identity.uid,
             log=raft_log,

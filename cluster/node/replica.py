@@ -176,7 +176,7 @@ class Replica:
         self, core: Core, storage: Storage, transport: Transport, applied: bool
     ) -> None:
         """Send responses first, then notify `on_applied`, and write the state last."""
-        self._disk_space.has_alarm = bool(storage.machine.etcd_alarms)
+        self._disk_space.has_alarm = bool(storage.machine.alarms)
         if core.leader != self._last_leader:
             self._leader_changed(core)
         for callback in self.on_tick:

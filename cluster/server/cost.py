@@ -9,10 +9,9 @@ from typing import Any
 
 import apsw
 
-from cluster.locks import queue as locks
 from cluster.machine import state
 from cluster.machine.operations import unwrapped
-from cluster.machine.replaced import may_replace_many, replaced_bytes
+from cluster.machine.replaced import may_replace_many, overhead_bytes, replaced_bytes
 from cluster.nesting import Call, contents
 from tremula.errors import REPLACED_BYTES, LimitExceeded
 from tremula.groups.steps import (
@@ -25,7 +24,7 @@ from tremula.groups.steps import (
     verdict_steps,
 )
 from tremula.limits.events import CHECKPOINT_STEPS_MAX, REPLACED_BYTES_MAX
-from tremula.limits.keys import LOCK_CONTENDER_BYTES, VALUE_BYTES_MAX
+from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.requests import REQUESTS
 
 
@@ -92,8 +91,7 @@ def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]
         return
     if sum(len(arg) for arg in args if type(arg) is list) * VALUE_BYTES_MAX <= REPLACED_BYTES_MAX:
         return
-    contenders = locks.count(connection, REPLACED_BYTES_MAX // LOCK_CONTENDER_BYTES)
-    if state.sizes(connection)[0] + contenders * LOCK_CONTENDER_BYTES <= REPLACED_BYTES_MAX:
+    if state.sizes(connection)[0] + overhead_bytes(connection) <= REPLACED_BYTES_MAX:
         return
     size = replaced_bytes(connection, [(name, args)])
     if size > REPLACED_BYTES_MAX:

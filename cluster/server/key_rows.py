@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.machine.operations import OVERRIDE
+from tremula.requests import REQUESTS
 
 _ITEMS: Final = 6
+
+_WITH_RESULTS = {name for name, row in REQUESTS.items() if row.nests in ("branches", "request")}
 
 
 def without_leases(name: str, result: Any) -> Any:
@@ -15,7 +17,7 @@ def without_leases(name: str, result: Any) -> Any:
         return result and result[:_ITEMS]
     if name == "range":
         return _page(result)
-    if name in ("txn", OVERRIDE):
+    if name in _WITH_RESULTS:
         match result:
             case [bool(succeeded), list(results)]:
                 return [succeeded, [_txn_result(each) for each in results]]

@@ -25,6 +25,7 @@ from cluster.server.node import ServedNode
 from cluster.server.series import Series
 from cluster.server.splitting import SplitRequest
 from cluster.vetoes.gate import VetoGate
+from cluster.vetoes.operations import RuleCache
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from tremula.errors import Overloaded, Rejected, TremulaError
@@ -112,7 +113,7 @@ class Proposer:
     def _redact_veto(
         self, name: str, args: list[Any], grants: Iterable[Grant], done: Done, result: object
     ) -> None:
-        done(redact_veto(result, name, args, grants, self._node.machine.vetoes))
+        done(redact_veto(result, name, args, grants, self._node.machine.states[RuleCache].active))
 
     def _propose_part(
         self,

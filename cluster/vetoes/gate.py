@@ -25,13 +25,16 @@ import trio
 
 from cluster.etcd import vetoes as etcd_vetoes
 from cluster.machine.machine import Machine
-from cluster.machine.operations import EACH, REFUSE, WITH_VERDICT, pack
+from cluster.machine.operations import EACH, pack
 from cluster.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.vetoes.key_states import KeyStates
 from cluster.vetoes.operations import (
     LEASE_KEYS_SINCE,
     OPERATIONS,
+    REFUSE,
     WITH_EFFECTS,
+    WITH_VERDICT,
+    RuleCache,
     lease_digest,
     may_apply,
 )
@@ -163,7 +166,7 @@ class VetoGate:
 
     def refresh(self) -> None:
         """Refresh the gate after entries were applied, because the rules may have changed."""
-        active = self._node.machine.vetoes
+        active = self._node.machine.states[RuleCache].active
         self.is_on = bool(active and active.operations) or self._own.has_undeclared
         calls_code = active is not None and self._rules_of(active).has_code
         self.calls_max = _CALLS_WITH_CODE_MAX if calls_code else SERIES_CALLS_MAX
@@ -176,7 +179,7 @@ class VetoGate:
     def submit_exempt(self, operation: bytes, done: Done) -> None:
         """Propose a handler's own operation, which is exempt from veto rules."""
         request = _Request(operation, *_unpack(operation))
-        active = self._node.machine.vetoes
+        active = self._node.machine.states[RuleCache].active
         if active is None or not may_apply(active, request.name, request.args):
             self._node.submit(operation, done)
         else:
@@ -193,13 +196,16 @@ class VetoGate:
         for _ in range(VETO_ROUNDS_MAX + 1):
             if self._own.has_undeclared:
                 raise _not_declared()
-            if (active := self._node.machine.vetoes) is None:
+            if (active := self._node.machine.states[RuleCache].active) is None:
                 return
             pending = self._prepare(request, lambda result: None, active, list(items), spent_s)
             await self._run(pending, pending.rules.begin(pending.verdicts))
             await self._call_code(pending)
             (verdict,), spent_s = pending.verdicts, pending.spent_s
-            if not (verdict.refusal or verdict.notes) and self._node.machine.vetoes is active:
+            if (
+                not (verdict.refusal or verdict.notes)
+                and self._node.machine.states[RuleCache].active is active
+            ):
                 return
             result = await await_callback(partial(self._node.submit, _with_verdict(pending)))
             if isinstance(result, TremulaError):
@@ -248,7 +254,7 @@ class VetoGate:
         if self._own.has_undeclared:
             done(_not_declared())
             return
-        active, name, args = node.machine.vetoes, request.name, request.args
+        active, name, args = node.machine.states[RuleCache].active, request.name, request.args
         if active is None or not (
             may_apply(active, name, args) or (order.last and (name in OPERATIONS or name == EACH))
         ):

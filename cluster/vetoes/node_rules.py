@@ -14,12 +14,12 @@ import trio
 
 from cluster.findings import Finding
 from cluster.logs import NodeLog
-from cluster.machine.operations import WITH_VERDICT
 from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from cluster.server.replies import ReplyWaiters
 from cluster.vetoes.evaluation import Rules, Verdict
 from cluster.vetoes.gate import OwnRules, VetoGate
+from cluster.vetoes.operations import WITH_VERDICT, RuleCache
 from cluster.vetoes.rule_calls import RuleCaller
 from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
 from hooks.attempts.runner import Runner
@@ -137,7 +137,7 @@ class NodeVetoRules(OwnRules):
             raise Malformed(f"require: {problem}")
 
     def _active(self) -> Sequence[Rule]:
-        active = self._replica.machine.vetoes
+        active = self._replica.machine.states[RuleCache].active
         return active.rules if active else ()
 
     async def _warn_about_conditions(self) -> None:

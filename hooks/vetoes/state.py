@@ -24,12 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import apsw
 import msgpack
 
-from hooks.limits import (
-    VETO_BYTES_MAX,
-    VETO_EVENT_INTERVAL_MS,
-    VETO_REASON_BYTES_MAX,
-    VETOES_MAX,
-)
+from hooks.limits import VETO_BYTES_MAX, VETO_EVENT_INTERVAL_MS, VETO_REASON_BYTES_MAX, VETOES_MAX
 from hooks.vetoes.rule import DEFINING_FIELDS, LOCAL_TYPES, Mode, Rule, rule_of
 from tremula.events.event import VETO_CHANGED, VETO_REFUSED, Meta
 from tremula.events.topics import did_you_mean, validate_name
@@ -101,7 +96,6 @@ class VetoContext(Protocol):
     meta: Meta | None
     steady_ms: int
     elapsed_ms: int
-    vetoes: ActiveRules | None
 
     def emit(self, topic: int | str, key: str | None, data: object, meta: Meta | None) -> int: ...
 
@@ -181,7 +175,7 @@ def remove(apply: VetoContext, name: Any) -> bool | Rejection:
         )
         return Rejection("unknown_rule", f"{detail} disable it")
     _remove_source(apply, BY_REQUEST, name)
-    _reload(apply)
+    _advance_version(apply)
     return True
 
 
@@ -220,7 +214,7 @@ def declare(apply: VetoContext, node: Any, tables: Any) -> list[str] | Rejection
         _remove_source(apply, node, name)
     changed = [_add_source(apply, node, rule) for rule in rules.values()]
     if gone and not any(changed):
-        _reload(apply)
+        _advance_version(apply)
     active = {shown.rule.name: shown for shown in listing(apply.connection)}
     return [name for name in rules if node in active[name].differing]
 
@@ -232,7 +226,7 @@ def forget_node(apply: VetoContext, node: str) -> None:
     for name in names:
         _remove_source(apply, node, name)
     if names:
-        _reload(apply)
+        _advance_version(apply)
 
 
 def refuse(apply: VetoContext, rule: Any, operation: Any, about: Any, reason: Any) -> Rejection:
@@ -331,7 +325,7 @@ def _add_source(apply: VetoContext, node: str, rule: Rule) -> bool:
     else:
         _activate(connection, rule)
     _emit_change(apply, rule.name, "set", node)
-    _reload(apply)
+    _advance_version(apply)
     return True
 
 
@@ -373,7 +367,7 @@ def _set_enabled(apply: VetoContext, name: Any, enabled: bool) -> bool | Rejecti
         "UPDATE veto_rules SET enabled = ? WHERE name = ?", (int(enabled), name)
     )
     _emit_change(apply, name, "enabled" if enabled else "disabled", BY_REQUEST)
-    _reload(apply)
+    _advance_version(apply)
     return True
 
 
@@ -409,9 +403,8 @@ def _emit_change(apply: VetoContext, name: str, change: str, node: str) -> None:
     apply.emit(VETO_CHANGED, None, (name, change, node or None), apply.meta)
 
 
-def _reload(apply: VetoContext) -> None:
-    """Increment the version and reload the rules, so that the rest of this entry uses them."""
+def _advance_version(apply: VetoContext) -> None:
+    """Increment the version, so that the rules are reloaded and earlier verdicts are outdated."""
     apply.connection.execute(
         "INSERT INTO veto_state VALUES(0, 1) ON CONFLICT(id) DO UPDATE SET version = version + 1"
     )
-    apply.vetoes = load(apply.connection)
