@@ -13,6 +13,7 @@ from cluster.machine.machine import Machine
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir
 from cluster.storage.storage import Storage
+from cluster.vetoes.operations import RuleCache
 from hooks.replicated import attempt_log, registrations, settings
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
@@ -93,8 +94,8 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert failure_state.is_failing(machine.connection, "tell")
         off, totals = veto_state.listing(machine.connection)
         assert (off.rule.mode, off.enabled, totals.refused) == ("warn", False, 1)
-        assert machine.vetoes is not None
-        assert [rule.name for rule in machine.vetoes.rules] == ["totals"]
+        assert machine.states[RuleCache].active is not None
+        assert [rule.name for rule in machine.states[RuleCache].active.rules] == ["totals"]
     check_authors_and_certificates(machine)
     check_leases(machine)
     check_retries_and_alarms(machine)
@@ -285,9 +286,9 @@ def check_retries_and_alarms(machine: Machine) -> None:
     keys = connection.execute("SELECT digest, caller, fingerprint FROM idempotency_keys").fetchall()
     messages = connection.execute("SELECT message FROM session_messages").fetchall()
     if machine.entry_version < 11:
-        assert (keys, messages, [*machine.etcd_alarms]) == ([], [], [])
+        assert (keys, messages, [*machine.alarms]) == ([], [], [])
         return
     (key,) = keys
     assert "b'second'" in repr(idempotency.recall(connection, idempotency.Key(*key, 0, 0), "txn"))
     assert messages
-    assert [*machine.etcd_alarms] == [ALARM_MEMBER_ID]
+    assert [*machine.alarms] == [ALARM_MEMBER_ID]

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from cluster.machine.operations import pack
+from cluster.machine.weights import weigh
 from cluster.raft import proposals
 from cluster.raft.proposals import Forwarded, Proposals
 from tremula.errors import LeaderChanged, NoLeader, NotLeader, Overloaded
@@ -172,7 +173,7 @@ def test_a_deposed_leader_drops_only_forwarded_bundles() -> None:
 @pytest.mark.parametrize("bytes_max", [64 << 10, 64 << 20])
 def test_transactions_with_ranges_share_no_entry(bytes_max: int) -> None:
     """Range transactions get separate entries, because applying an entry cannot be paused."""
-    proposals = Proposals()
+    proposals = Proposals(weigh=weigh)
     light = pack(1, 2, "txn", [[], [["put", "k", b"range"]]])
     heavy = pack(2**62, 2**62, "txn", [[], [["range", "", ""]]])
     for payload in (light, heavy, light, heavy, light):

@@ -89,7 +89,7 @@ def a_revocation_has_no_precondition(patch: pytest.MonkeyPatch) -> None:
 
 def apply_does_not_see_that_a_job_moved(patch: pytest.MonkeyPatch) -> None:
     """The precondition of a cancellation always holds."""
-    patch.setitem(preconditions._VIEWS, "moved jobs", lambda *_: ())
+    patch.setitem(preconditions._views(), "moved jobs", lambda *_: ())
 
 
 ACCESS_MUTANTS = [

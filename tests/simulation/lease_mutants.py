@@ -8,7 +8,6 @@ import pytest
 
 from cluster.leases import operations, table
 from cluster.locks import queue
-from cluster.machine import kv
 from cluster.machine.machine import Machine
 from cluster.raft.clock import ClusterClock
 from tests.simulation.mutant import Mutant, edit
@@ -65,7 +64,7 @@ LEASE_MUTANTS = [
         "outlived its TTL", pinned=LEASE_PROBE,
     ),
     Mutant(
-        edit("a_key_is_left_behind", kv.delete_leased,
+        edit("a_key_is_left_behind", operations._delete,
              'kv WHERE id = ?", row_ids', 'kv WHERE id = ?", row_ids[:1]'),
         "the keys and their leases", pinned=LEASES,
     ),
@@ -132,7 +131,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("the_next_waiter_is_not_woken", queue._promote,
-             "apply.changed_contenders.append(waiter.token)", "pass"),
+             "apply.states[LockChanges].contenders.append(waiter.token)", "pass"),
         "was not woken", pinned=LOCK_PROBE,
     ),
     Mutant(

@@ -9,14 +9,15 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.machine import machine as machine_module
 from cluster.machine.machine import Machine
-from cluster.machine.operations import EACH, REFUSE
+from cluster.machine.operations import EACH
+from cluster.machine.registry import OPERATIONS
 from cluster.vetoes import evaluation as veto_evaluation
 from cluster.vetoes import gate, proposed_changes, rule_calls
 from cluster.vetoes import operations as veto_operations
 from cluster.vetoes.key_states import KeyStates
 from cluster.vetoes.node_rules import NodeVetoRules, RequestReplyRunner
+from cluster.vetoes.operations import REFUSE
 from cluster.vetoes.proposed_changes import Item
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
@@ -41,7 +42,7 @@ def a_new_leader_forgets_the_rules(patch: pytest.MonkeyPatch) -> None:
     elect = Machine._record_leader
 
     def forgetful(machine: Machine, term: int, items: list[Any]) -> list[Any]:
-        machine._apply.vetoes = None
+        machine._apply.gate = machine.states[veto_operations.RuleCache].active = None
         return elect(machine, term, items)
 
     patch.setattr(Machine, "_record_leader", forgetful)
@@ -150,16 +151,8 @@ def a_node_keeps_its_first_rules(patch: pytest.MonkeyPatch) -> None:
 
 def a_disabled_rule_stays_active(patch: pytest.MonkeyPatch) -> None:
     """A disabled rule applies until another change reloads the rules."""
-    switch = rules._set_enabled
-
-    def unnoticed(apply: Any, name: Any, enabled: bool) -> Any:
-        before = apply.vetoes
-        result = switch(apply, name, enabled)
-        if not enabled:
-            apply.vetoes = before
-        return result
-
-    patch.setattr(rules, "_set_enabled", unnoticed)
+    unnoticed = OPERATIONS["veto.disable"]._replace(function=rules.disable)
+    patch.setitem(OPERATIONS, "veto.disable", unnoticed)
 
 
 def a_node_writes_before_its_rules_are_declared(patch: pytest.MonkeyPatch) -> None:
@@ -192,7 +185,7 @@ def a_rewritten_value_is_not_written(patch: pytest.MonkeyPatch) -> None:
 
 def an_override_leaves_no_event(patch: pytest.MonkeyPatch) -> None:
     """The override is logged under another topic."""
-    patch.setattr(machine_module, "VETO_OVERRIDDEN", "overridden")
+    patch.setattr(veto_operations, "VETO_OVERRIDDEN", "overridden")
 
 
 def warnings_are_not_counted(patch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from cluster.machine import operations, state
 from cluster.machine.machine import Machine
+from cluster.vetoes.operations import WITH_VERDICT, RuleCache
 from pubsub import log, retention
 from pubsub.consumer_groups.losses import loss_of
 from simulation.node.models import expect
@@ -51,10 +52,8 @@ def check_cap(original: Machine, random: Random) -> None:
 def _apply(machine: Machine, name: str, *args: Any) -> None:
     """Apply an operation as the next entry, as a node does for its handlers: without veto rules."""
     wrapped: list[Any] = [None, [], [], name, args]
-    is_exempt = machine.vetoes is not None and name == "publish_batch"
-    payload = operations.pack(
-        0, 0, *((operations.WITH_VERDICT, wrapped) if is_exempt else (name, args))
-    )
+    is_exempt = machine.states[RuleCache].active is not None and name == "publish_batch"
+    payload = operations.pack(0, 0, *((WITH_VERDICT, wrapped) if is_exempt else (name, args)))
     body = operations.seal([payload], machine.steady_ms, machine.elapsed_ms)
     command = bytes((operations.REGULAR,)) + body
     machine.apply(machine.applied_index + 1, machine.applied_term, command)

@@ -128,7 +128,7 @@ def test_results_ranges_and_changes_match_the_model(
         key, end, options = random.choice(KEYS), random.choice(ENDS), run.options()
         expected = read(model.at(options.get("revision", 0)), key, end, options)
         assert read_pages(driver, key, end, options) == expected
-        assert history.bounds(driver.connection) == driver.machine.etcd_bounds
+        assert history.bounds(driver.connection) == driver.machine.history_bounds
         start = position = random.randint(run.floor, model.head + 1)
         changes: list[Any] = []
         while position <= model.head:

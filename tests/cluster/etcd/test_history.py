@@ -9,7 +9,9 @@ import pytest
 
 from cluster.etcd import history, ranges
 from cluster.etcd.operations import next_trim
-from cluster.machine.operations import is_exclusive, pack, reads_rows
+from cluster.machine.operations import pack
+from cluster.machine.weights import weigh
+from cluster.raft.proposals import EXCLUSIVE_WEIGHT
 from tests.cluster.entries import Driver
 from tests.cluster.erasure.test_erasure_operations import VALUE, erase, tables_with_secret
 from tests.cluster.etcd.model import URL, put, with_history
@@ -22,7 +24,7 @@ DELETE_ALL = ["delete", b"\0", b"\0", False]
 
 def bounds_of(driver: Driver) -> history.Bounds:
     """Return the bounds, which are the same in memory and on disk."""
-    bounds = driver.machine.etcd_bounds
+    bounds = driver.machine.history_bounds
     assert bounds is not None
     assert bounds == history.bounds(driver.connection)
     return bounds
@@ -54,7 +56,7 @@ def test_the_history_is_on_while_a_member_has_the_port() -> None:
     driver.membership("removed", "n2", "", [["n1", "u", "a:1", "voter"]])
     driver.do("put", "k", b"3")
     trim(driver)
-    assert (driver.machine.etcd_bounds, driver.rows()["key_history"]) == (None, [])
+    assert (driver.machine.history_bounds, driver.rows()["key_history"]) == (None, [])
     assert driver.do("etcd.declare", "n2", URL).code == "unknown_member"
 
 
@@ -66,9 +68,9 @@ def test_alarms_last_until_they_are_cleared_or_the_last_port_goes(tmp_path: Path
     assert [driver.do("etcd.alarm", *call) for call in calls] == [True, True, False, True, False]
     assert [each[1] for each in driver.audit_changes()].count("etcd.alarm") == 3
     driver.reopen()
-    assert driver.machine.etcd_alarms == [2**64 - 1]
+    assert driver.machine.alarms == [2**64 - 1]
     driver.do("etcd.declare", "n1", None)
-    assert driver.machine.etcd_alarms == []
+    assert driver.machine.alarms == []
     assert driver.do("etcd.alarm", 1, True).code == "etcd_off"
 
 
@@ -212,8 +214,7 @@ def test_a_raised_revision_leaves_a_gap_that_is_neither_lag_nor_loss(tmp_path: P
     """It needs an entry without earlier events, and does nothing the second time."""
     driver = with_history(path=tmp_path / "state.db")
     raising = pack(0, 0, "etcd.raise_revision", [1_000])
-    assert reads_rows(raising)
-    assert is_exclusive(raising)
+    assert weigh(raising) > EXCLUSIVE_WEIGHT
     assert driver.entry(pack(0, 0, "put", ["a", b""]), raising).results[1].code == "try_again"
     assert driver.entry(raising, pack(0, 0, "put", ["b", b""])).results == [[1_001, 1], 1_002]
     cluster_id = driver.machine.cluster_id

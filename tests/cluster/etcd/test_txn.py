@@ -9,7 +9,10 @@ import pytest
 
 from cluster.etcd import txn
 from cluster.etcd.items import problem
-from cluster.machine.operations import WITH_VERDICT, pack, reads_rows
+from cluster.machine.operations import pack
+from cluster.machine.weights import weigh
+from cluster.raft.proposals import ROWS_WEIGHT
+from cluster.vetoes.operations import WITH_VERDICT
 from tests.cluster.etcd.model import put, with_history
 from tremula.limits.keys import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 
@@ -50,9 +53,9 @@ def test_a_rejected_transaction_changes_nothing(items: list[Any], reason: str) -
     """Not even through the put that comes first."""
     driver = with_history()
     driver.do("etcd.compact", driver.do("put", "a", bytes(1 << 20)))
-    before = driver.rows(), driver.machine.etcd_bounds
+    before = driver.rows(), driver.machine.history_bounds
     assert driver.do("etcd.txn", [], [put(b"new"), *items]).code == reason
-    assert (driver.rows(), driver.machine.etcd_bounds) == before
+    assert (driver.rows(), driver.machine.history_bounds) == before
 
 
 def test_an_operand_may_exceed_the_integers_of_sqlite() -> None:
@@ -104,7 +107,7 @@ def test_a_deleted_range_is_bounded() -> None:
 def test_only_costly_transactions_get_an_entry_each(args: list[Any], is_heavy: bool) -> None:
     """Kubernetes' transactions may share an entry, but kept values could exceed SQLite's limit."""
     for call in ("etcd.txn", args), (WITH_VERDICT, [1, [], [], "etcd.txn", args]):
-        assert reads_rows(pack(1, 1, *call)) is is_heavy
+        assert (weigh(pack(1, 1, *call)) > ROWS_WEIGHT) is is_heavy
 
 
 @pytest.mark.parametrize("item", [put(b"k", None), ["delete", b"x", b"y", False]])

@@ -8,7 +8,9 @@ import pytest
 
 from cluster.leases import operations, table
 from cluster.machine import kv
-from cluster.machine.operations import pack, reads_rows
+from cluster.machine.operations import pack
+from cluster.machine.weights import weigh
+from cluster.raft.proposals import ROWS_WEIGHT
 from tests.cluster.entries import Driver
 from tremula.events.publisher import payload
 from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX, LEASE_RENEW_IDS_MAX
@@ -161,8 +163,8 @@ def test_older_entries_have_no_leases() -> None:
 
 def test_a_revocation_counts_as_a_costly_operation() -> None:
     """So one entry does not hold many of them."""
-    assert reads_rows(pack(1 << 62, 1 << 62, "lease.revoke", [1]))
-    assert not reads_rows(pack(1, 1, "lease.renew", [[1]]))
+    assert weigh(pack(1 << 62, 1 << 62, "lease.revoke", [1])) > ROWS_WEIGHT
+    assert weigh(pack(1, 1, "lease.renew", [[1]])) < ROWS_WEIGHT
 
 
 def test_an_operation_limited_to_own_leases_cannot_revoke_another() -> None:

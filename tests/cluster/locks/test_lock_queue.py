@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from cluster.locks.queue import LockChanges
 from cluster.server.cost import check_replaced_bytes
 from tests.cluster.entries import Driver
 from tremula.errors import LimitExceeded
@@ -96,10 +97,10 @@ def test_a_semaphore_frees_one_slot_for_one_waiter() -> None:
     """Any holder's release counts, and only the contenders that changed are woken."""
     driver = Driver()
     tokens = [acquire(driver, lease, kind="semaphore", limit=2)[0] for lease in (1, 2, 3, 4)]
-    driver.machine.changed_contenders.clear()
+    driver.machine.states[LockChanges].contenders.clear()
     driver.do("lock.release", "x/2")
     assert holders(driver) == [1, 3]
-    assert list(driver.machine.changed_contenders) == tokens[1:3]
+    assert list(driver.machine.states[LockChanges].contenders) == tokens[1:3]
 
 
 def test_plain_keys_take_part_without_events() -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from cluster.machine import kv, operations, state
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, NO_OP, REGULAR, VERSION, VERSION_MIN, UnsupportedEntry
-from cluster.machine.registry import OPERATIONS, Operation, by_version, operations_of
+from cluster.machine.registry import OPERATIONS, Operation, by_version
 from cluster.machine.results import Applied
 from pubsub import groups
 from tests.cluster.entries import Driver, dump, put
@@ -215,7 +215,7 @@ values = st.recursive(
     ),
     max_leaves=12,
 )
-NAMES = [*OPERATIONS, EACH, "session.open", "session.close", "session.expire", "nothing"]
+NAMES = [*OPERATIONS, EACH, "nothing"]
 garbage = st.one_of(
     st.binary(max_size=40),
     st.tuples(
@@ -365,7 +365,7 @@ def test_an_older_entry_allows_only_the_operations_of_its_version() -> None:
     """A later release must return the same results as the release that wrote the entry."""
     older = Operation(lambda apply: 0, 0, 0)
     newer = Operation(lambda apply: 0, 0, 0, since=VERSION)
-    registries = by_version(operations_of(Driver().machine) | {"older": older, "newer": newer})
+    registries = by_version(OPERATIONS | {"older": older, "newer": newer})
     assert registries[VERSION_MIN]["older"] is registries[VERSION]["older"] is older
     assert "newer" not in registries[VERSION_MIN]
     assert registries[VERSION]["newer"] is newer

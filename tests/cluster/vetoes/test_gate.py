@@ -8,7 +8,7 @@ import pytest
 
 from cluster.access import secrets
 from cluster.machine.operations import pack
-from cluster.vetoes.operations import OPERATIONS
+from cluster.vetoes.operations import OPERATIONS, RuleCache
 from hooks.configuration.vetoes import parse_veto
 from hooks.vetoes.state import listing
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
@@ -225,7 +225,7 @@ def test_the_active_rule_follows_its_declarations() -> None:
     assert active() == ["3 > 0"]
     assert driver.do("veto.remove", "r") is True
     assert active() == ["2 > 0"]
-    assert [rule.require for rule in driver.machine.vetoes.rules] == ["2 > 0"]
+    assert [rule.require for rule in driver.machine.states[RuleCache].active.rules] == ["2 > 0"]
     driver.do("veto.declare", "b", [])
     assert active() == ["1 > 0"]
     assert driver.log()[-1].data == ("r", "set", "a")
