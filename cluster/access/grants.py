@@ -19,10 +19,10 @@ from functools import cached_property, lru_cache
 from itertools import chain
 from typing import Final, NamedTuple
 
-from hooks.replicated import owners
 from tremula.errors import Malformed
-from tremula.events.topics import did_you_mean, pattern_covers, validate_pattern
+from tremula.events.topics import did_you_mean, pattern_covers, validate_owner, validate_pattern
 from tremula.protocol import prefix_range
+from tremula.requests.grants import IMPLIED, SCOPES, Scope
 
 ADMIN: Final = "admin"
 """The grant that allows everything, including token management."""
@@ -65,13 +65,13 @@ class Grant(NamedTuple):
         if self.action == ADMIN:
             return True
         covers = _SCOPES[self.action]
-        has_action = need.action in (self.action, _IMPLIED.get(self.action))
+        has_action = need.action in (self.action, IMPLIED.get(self.action))
         return has_action and (covers is None or covers(self.scope, need))
 
     @property
     def all(self) -> tuple[Grant, ...]:
         """This grant and the one that it implies, if any."""
-        implied = _IMPLIED.get(self.action)
+        implied = IMPLIED.get(self.action)
         return (self,) if implied is None else (self, Grant(implied, self.scope))
 
 
@@ -92,7 +92,7 @@ def parse(text: object) -> Grant:
         raise Malformed(f"{text}: {problem}")
     if covers is _in_names and (not scope or "*" in scope[:-1]):
         raise Malformed(f"{text}: a name, or the beginning of names and a *")
-    if covers is _is_owner and (problem := owners.problem(scope)):
+    if covers is _is_owner and (problem := validate_owner(scope)):
         raise Malformed(f"{text}: {problem}")
     return Grant(action, scope)
 
@@ -187,40 +187,14 @@ def _is_owner(owner: str, need: Need) -> bool:
 
 Covers = Callable[[str, Need], bool]
 
-_SCOPES: Final[dict[str, Covers | None]] = {
-    "keys.read": _in_prefix,
-    "keys.write": _in_prefix,
-    "topics.read": _in_pattern,
-    "topics.publish": _in_pattern,
-    "topics.respond": _in_pattern,
-    "groups.read": _in_names,
-    "groups.use": _in_names,
-    "jobs.submit": _in_names,
-    "jobs.work": _in_names,
-    "jobs.read": _in_names,
-    "jobs.manage": _in_names,
-    "schedules.read": _in_names,
-    "schedules.write": _in_names,
-    "webhooks.read": _is_owner,
-    "webhooks.manage": _is_owner,
-    "leases.read": None,
-    "leases.use": None,
-    "leases.manage": None,
-    "observe": None,
-    "handlers": None,
-    "webhooks.answers": None,
-    "vetoes.write": None,
-    "vetoes.override": None,
-    ADMIN: None,
+_COVERS: Final[dict[Scope, Covers]] = {
+    "prefix": _in_prefix,
+    "pattern": _in_pattern,
+    "names": _in_names,
+    "owner": _is_owner,
 }
-ACTIONS: Final = tuple(_SCOPES)
-_IMPLIED: Final = {
-    "groups.use": "groups.read", "jobs.work": "jobs.read", "jobs.manage": "jobs.read",
-    "schedules.write": "schedules.read", "leases.manage": "leases.use",
-    "webhooks.manage": "webhooks.read",
-}  # fmt: skip
-"""Actions that imply a weaker one in the same scope."""
-
+_SCOPES: Final = {action: scope and _COVERS[scope] for action, scope in SCOPES.items()}
+ACTIONS: Final = tuple(SCOPES)
 _WIDEST: Final[dict[Covers, str]] = {_in_prefix: "", _in_pattern: ALL_TOPICS, _in_names: ALL_NAMES}
 _EXAMPLES: Final[dict[Covers, Callable[[str], str]]] = {
     _in_prefix: lambda action: f'{action}:app/ for keys that begin with "app/", {action}: for all',

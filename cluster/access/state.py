@@ -33,6 +33,8 @@ from tremula.limits.keys import (
     TOKENS_MAX,
     TTL_MS_MAX,
 )
+from tremula.requests.grants import BUILT_IN_ROLES as BUILT_IN_ROLES
+from tremula.requests.grants import NO_ROLE as NO_ROLE
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -71,27 +73,11 @@ CREATE TABLE IF NOT EXISTS access_certificate_role(
     role TEXT NOT NULL               -- of certificates without an entry; no row means admin
 ) STRICT;
 """
-NO_ROLE: Final = "none"
-"""The certificate role that grants nothing, even if a role has this name."""
 MANY_TOKENS_SINCE: Final = 10  # entry version
 _TOKENS_MAX_BEFORE: Final = 1_000
 HASH_BYTES: Final = 32
 IDENTITY_LENGTH_MAX: Final = 64
 OVERLAP_MS_MAX: Final = 30 * 86_400_000
-
-_READS: Final = (
-    "observe", "keys.read:", "topics.read:>", "groups.read:*", "jobs.read:*", "schedules.read:*",
-    "leases.read",
-)  # fmt: skip
-BUILT_IN_ROLES: Final[Mapping[str, tuple[str, ...]]] = {
-    "admin": ("admin",),
-    "reader": _READS,
-    "developer": (
-        *_READS, "keys.write:", "topics.publish:>", "topics.respond:>", "groups.use:*",
-        "jobs.submit:*", "jobs.work:*", "jobs.manage:*", "schedules.write:*", "leases.manage",
-    ),
-}  # fmt: skip
-"""The roles that every cluster has. They cannot be changed."""
 
 
 class Row(NamedTuple):

@@ -43,6 +43,7 @@ from pubsub.consumer_groups import dead_letters
 from pubsub.group_state.group_tables import load_group
 from tremula.client.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
+from tremula.events.topics import validate_owner
 from tremula.handlers.delivery import Delivery
 from tremula.values.rejection import Rejection, split_hint
 
@@ -272,7 +273,7 @@ def _check_owner_settings(
 
 def _split_definition(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split a request's definition into normalized handler keys and secret contents."""
-    if given.get(owners.KEY) is not None and (problem := owners.problem(given[owners.KEY])):
+    if given.get(owners.KEY) is not None and (problem := validate_owner(given[owners.KEY])):
         raise Malformed(f"owner: {problem}")
     contents: dict[str, Any] = {}
     for key, file in content_keys().items():

@@ -8,7 +8,6 @@ Pure code that never raises for bad input.
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -18,13 +17,11 @@ SINCE: Final = 10
 """The entry version from which a webhook can have an owner."""
 KEY: Final = "owner"
 SEPARATOR: Final = "--"
-LENGTH_MAX: Final = 64
 BLOCKED: Final = (
     "the host has no address that this webhook may use: check its name. A webhook with an owner"
     " requires https and a public address, or one in owner_networks in [hooks.webhooks]"
 )
 """Replaces the errors of DNS and of the address guard, which would reveal internal names."""
-_OWNER: Final = re.compile(r"[A-Za-z0-9_]+(-[A-Za-z0-9_]+)*")
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS webhook_owners(
@@ -33,13 +30,6 @@ CREATE TABLE IF NOT EXISTS webhook_owners(
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS webhook_owners_by_owner ON webhook_owners(owner, id);
 """
-
-
-def problem(owner: object) -> str | None:
-    """Return why `owner` is not a valid name of an owner, or None."""
-    if isinstance(owner, str) and len(owner) <= LENGTH_MAX and _OWNER.fullmatch(owner):
-        return None
-    return f"an owner has 1 to {LENGTH_MAX} letters, digits, _ and single hyphens between them"
 
 
 def qualified(owner: str, name: str) -> str:

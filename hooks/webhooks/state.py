@@ -51,7 +51,7 @@ from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
 from pubsub.group_state.group_tables import load_group
 from tremula.events.event import expand_meta
-from tremula.events.topics import did_you_mean, validate_name
+from tremula.events.topics import did_you_mean, validate_name, validate_owner
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -311,7 +311,7 @@ def _owner_refusal(
         return Rejection("definition_conflict", "owner: cannot be changed; create another webhook")
     if owner is None:
         return None
-    if problem := owners.problem(owner):
+    if problem := validate_owner(owner):
         return malformed(f"owner: {problem}")
     if owners.namespace_of(webhook_id.removeprefix(WEBHOOK_PREFIX)) not in (None, owner):
         return Rejection("definition_conflict", f'owner: "{webhook_id}" names another owner')

@@ -230,3 +230,16 @@ def _edit_distance(left: str, right: str) -> int:
             row.append(cost)
         before, above = above, row
     return above[-1]
+
+
+_OWNER_LENGTH_MAX: Final = 64
+_OWNER: Final = re.compile(r"[A-Za-z0-9_]+(-[A-Za-z0-9_]+)*")
+
+
+def validate_owner(owner: object) -> str | None:
+    """Return why `owner` is not a valid name of an owner (a tenant), or None."""
+    if isinstance(owner, str) and len(owner) <= _OWNER_LENGTH_MAX and _OWNER.fullmatch(owner):
+        return None
+    return (
+        f"an owner has 1 to {_OWNER_LENGTH_MAX} letters, digits, _ and single hyphens between them"
+    )
