@@ -10,8 +10,8 @@ import typer
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
+from cluster.config.initial import TOKEN_NAME
 from cluster.deployment import files
-from cluster.deployment.initial_settings import TOKEN_NAME
 from cluster.deployment.layout import ADMIN, CA, NodeAddress, is_one_machine, parse_nodes
 from tremula.net.address import check_host
 

@@ -16,8 +16,8 @@ from cluster.config.backup import BackupSection
 from cluster.config.bounds import NodeLimits
 from cluster.config.etcd import EtcdSection, EtcdSettings, etcd_settings
 from cluster.config.gateway import GatewaySection
+from cluster.config.initial import InitialSection
 from cluster.config.tls import TlsSection
-from cluster.deployment.initial_settings import InitialSection
 from cluster.node.process import Scheduling
 from cluster.webhooks.incoming_config import WebhooksSection
 from hooks.configuration.config import HooksConfig

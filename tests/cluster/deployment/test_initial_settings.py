@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from cluster.access import state as access
-from cluster.deployment.initial_settings import OPERATION, TOKEN_NAME
+from cluster.config.initial import TOKEN_NAME
+from cluster.deployment.initial_settings import OPERATION
 from cluster.machine import operations
 from pubsub import retention
 from tests.cluster.entries import Driver
