@@ -6,27 +6,13 @@ skipped here: the state machine rejects them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
-from cluster.machine.entry import Entry
-from cluster.machine.plugins import plugins
+from cluster.machine.plugins import Call as Call
+from cluster.machine.plugins import Nesting, plugins
 from pubsub.group_state.effect_unit import operations_of
 from tremula.requests import Request
-
-Call = tuple[Any, Any]
-"""The name and the arguments of an operation, as the client sent them."""
-
-
-class Nesting(NamedTuple):
-    """How a kind of request contains other operations."""
-
-    contents: Callable[[list[Any]], Iterable[Call]]
-    is_atomic: bool = False  # a savepoint can undo all of it
-    # `(args, result)`: the arguments without the branches that were not taken
-    applied: Callable[[list[Any], Any], list[Any]] | None = None
-    # The size of the stored values that it writes again
-    rewritten_bytes: Callable[[Entry, list[Any]], int] = lambda apply, args: 0
 
 
 def nesting_of(row: Request) -> Nesting:

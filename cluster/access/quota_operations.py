@@ -7,6 +7,7 @@ from typing import Any, Final
 from cluster.access import former_tokens, quota_table
 from cluster.access import state as access_state
 from cluster.machine.entry import Entry
+from cluster.machine.plugins import plugins
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -61,5 +62,5 @@ def is_reserved(certificate: Any) -> bool:
 def _store(apply: Entry, name: str, identity: str | None, quota_bytes: int) -> None:
     if identity is not None or not is_reserved(name):
         principal = quota_table.principal_of(name, is_token=identity is not None)
-        quota_table.store(apply.connection, principal, quota_bytes)
+        quota_table.store(apply.connection, principal, quota_bytes, plugins().payer_columns)
         apply.quotas = quota_table.principals(apply.connection)

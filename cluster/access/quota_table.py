@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from cluster.machine.plugins import plugins
 from tremula.errors import QuotaExceeded
 from tremula.values.rejection import Rejection
 
@@ -78,14 +77,19 @@ def charge(connection: apsw.Connection, account: Account, size: int) -> None:
     )
 
 
-def store(connection: apsw.Connection, principal: str, quota_bytes: int) -> None:
-    """Set a quota without changing how much is used, or remove it with 0."""
+def store(
+    connection: apsw.Connection, principal: str, quota_bytes: int, payers: Iterable[tuple[str, str]]
+) -> None:
+    """Set a quota without changing how much is used, or remove it with 0.
+
+    Also delete the quotas of principals that have no token, and are in no column of `payers`.
+    """
     if not quota_bytes:
         connection.execute("DELETE FROM access_quotas WHERE principal = ?", (principal,))
         return
     is_no_payer = "".join(
         f" AND principal NOT IN (SELECT {column} FROM {table} WHERE {column} IS NOT NULL)"
-        for table, column in plugins().payer_columns
+        for table, column in payers
     )
     connection.execute(
         "DELETE FROM access_quotas WHERE NOT EXISTS (SELECT 1 FROM access_tokens"

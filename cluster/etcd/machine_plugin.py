@@ -8,8 +8,7 @@ from typing import Any, Final
 from cluster.etcd import items, kept_values
 from cluster.machine.entry import Entry
 from cluster.machine.operations import unpack, unwrapped
-from cluster.machine.plugins import MachinePlugin
-from cluster.nesting import Nesting
+from cluster.machine.plugins import MachinePlugin, Nesting
 from cluster.raft.proposals import EXCLUSIVE_WEIGHT, ROWS_WEIGHT
 from tremula.values.rejection import Rejection
 

@@ -21,9 +21,6 @@ from tremula.events.event import AUDIT_CHANGED
 from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
 from tremula.values.rejection import Rejection
 
-if TYPE_CHECKING:
-    from cluster.machine.state import Meta
-
 ROWS_MAX: Final = 16_384
 ROW_VALUE_BYTES_MAX: Final = 1024
 """The limits of the cache of recently used keys: at most 20 MiB."""
@@ -65,17 +62,12 @@ class Entry(Apply):
     )  # fmt: skip
 
     def __init__(
-        self,
-        connection: apsw.Connection,
-        meta: Meta,
-        run_request: Run,
-        run_effect: Run,
-        sessions: Sessions,
+        self, connection: apsw.Connection, run_request: Run, run_effect: Run, sessions: Sessions
     ) -> None:
         super().__init__(connection, run_effect)
         self.run_request = run_request  # applies any operation, as if the client had sent it
-        self.members = meta.members
-        self.next_client_id = meta.next_client_id
+        self.members: list[list[str]] = []  # the machine loads and stores these two
+        self.next_client_id = 0
         self.sessions = sessions
         self.execute: Callable[..., Any] = connection.cursor().execute
         self.rows: dict[str, StoredRow] = {}

@@ -89,7 +89,8 @@ class Machine:
         self._uncommitted_bytes = 0
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self._sessions = Sessions(connection, aliases=self._operators)
-        self._apply = Entry(connection, meta, self._run, self._run_nested, self._sessions)
+        self._apply = Entry(connection, self._run, self._run_nested, self._sessions)
+        self._apply.members, self._apply.next_client_id = meta.members, meta.next_client_id
         self.states = self._apply.states
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = partial(replaced_bytes, connection)

@@ -18,11 +18,23 @@ if TYPE_CHECKING:
     from apsw import Connection
 
     from cluster.machine.entry import Entry
-    from cluster.nesting import Nesting
     from tremula.values.rejection import Rejection
 
 Column = tuple[str, str]
 """The names of a table and of one of its columns."""
+Call = tuple[Any, Any]
+"""The name and the arguments of an operation, as the client sent them."""
+
+
+class Nesting(NamedTuple):
+    """How a kind of request contains other operations."""
+
+    contents: Callable[[list[Any]], Iterable[Call]]
+    is_atomic: bool = False  # a savepoint can undo all of it
+    # `(args, result)`: the arguments without the branches that were not taken
+    applied: Callable[[list[Any], Any], list[Any]] | None = None
+    # The size of the stored values that it writes again
+    rewritten_bytes: Callable[[Entry, list[Any]], int] = lambda apply, args: 0
 
 
 class Compare(NamedTuple):

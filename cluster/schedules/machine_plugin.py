@@ -9,8 +9,8 @@ import apsw
 
 from cluster.access.preconditions import Values
 from cluster.machine.entry import Entry
-from cluster.machine.plugins import MachinePlugin
-from cluster.nesting import Call, Nesting, inner_lists
+from cluster.machine.plugins import Call, MachinePlugin, Nesting
+from cluster.nesting import inner_lists
 from hooks.schedules import file_state, state
 
 
