@@ -17,12 +17,13 @@ _RANGE: Final = msgpack.packb("range")
 _WEIGHTS: Final = {msgpack.packb(name): weight for name, weight in plugins().weights.items()}
 _NAMES: Final = (*map(msgpack.packb, ("txn", *plugins().wrappers)), *_WEIGHTS)
 _NAME_ENDS: Final = 1 + 9 + 9 + max(map(len, _NAMES))  # the name follows two integers
-_HAS_COSTLY_NAME: Final = re.compile(b"|".join(map(re.escape, _NAMES))).search
+_KEYED: Final = b"\x95\xc4"  # begins an idempotency key, which moves the name further back
+_MAY_BE_COSTLY: Final = re.compile(b"|".join(map(re.escape, (*_NAMES, _KEYED)))).search
 
 
 def weigh(payload: bytes) -> int:
     """Return an operation's size, plus a weight if it is costly. Hot path."""
-    if _HAS_COSTLY_NAME(payload, 0, _NAME_ENDS) is None:
+    if _MAY_BE_COSTLY(payload, 0, _NAME_ENDS) is None:
         return len(payload)
     for name, weight_of in _WEIGHTS.items():
         if name in payload and (weight := weight_of(payload)) is not None:

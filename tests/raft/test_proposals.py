@@ -1,13 +1,15 @@
 """The proposal queue: batching, forwarding, and exactly one response for each caller."""
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from cluster.machine.idempotency import Key
 from cluster.machine.operations import pack
 from cluster.machine.weights import weigh
 from cluster.raft import proposals
-from cluster.raft.proposals import Forwarded, Proposals
+from cluster.raft.proposals import ROWS_WEIGHT, Forwarded, Proposals
 from tremula.errors import LeaderChanged, NoLeader, NotLeader, Overloaded
 
 
@@ -185,3 +187,9 @@ def test_transactions_with_ranges_share_no_entry(bytes_max: int) -> None:
 
     assert entries == [[light, heavy, light], [heavy, light]]
     assert proposals.pending_bytes == 0
+
+
+def test_an_idempotency_key_does_not_hide_a_costly_operation() -> None:
+    numbered: Any = [2**62, Key(bytes(16), bytes(16), bytes(16), 1, 1)]
+    assert weigh(pack(2**62, numbered, "txn", [[], [["range", "", ""]]])) > ROWS_WEIGHT
+    assert weigh(pack(2**62, numbered, "put", ["k", b""])) < ROWS_WEIGHT
