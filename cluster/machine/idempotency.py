@@ -17,6 +17,7 @@ import apsw
 import msgpack
 
 from cluster.machine.entry import Entry
+from cluster.machine.operations import KEYS_SINCE as KEYS_SINCE
 from cluster.machine.operations import unwrapped
 from cluster.machine.publishing import MESSAGE_ID
 from cluster.machine.sessions import FORGOTTEN, NEW
@@ -54,8 +55,6 @@ WITH_TEXT: Final = (
     "(SELECT * FROM idempotency_keys INDEXED BY idempotency_keys_with_text WHERE has_text)"
 )
 """The records that an erasure reads."""
-KEYS_SINCE: Final = 11
-"""The entry version from which an operation may have an idempotency key."""
 ATTACH: Final = "idempotency.attach"
 
 _ALL_CALLERS: Final = b""
@@ -86,10 +85,10 @@ class Key(NamedTuple):
     bytes_max: int
 
 
-def recall_logged(connection: apsw.Connection, version: int, fields: Any, name: str) -> Any:
+def recall_logged(connection: apsw.Connection, fields: Any, name: str) -> Any:
     """Like `recall`, but reject the key of a logged operation unless it is a valid `Key`."""
     match fields:
-        case [bytes(), bytes(caller), bytes(), window_ms, bytes_max] if version >= KEYS_SINCE:
+        case [bytes(), bytes(caller), bytes(), window_ms, bytes_max]:
             if caller and is_count(window_ms) and window_ms <= TTL_MS_MAX and is_count(bytes_max):
                 return recall(connection, Key(*fields), name)
     return malformed("an item of the operation has a wrong type or value")

@@ -41,6 +41,7 @@ from cluster.machine.publishing import publish_each
 from cluster.machine.registry import OPERATIONS, by_version, each_problem
 from cluster.machine.replaced import replaced_bytes
 from cluster.machine.results import Applied, Each, without_messages
+from cluster.machine.session_messages import SEPARATE_SINCE
 from cluster.machine.sessions import NEW, OPERATORS_SHARE_SINCE, Sessions
 from hooks.replicated import reports, waking
 from pubsub import history, log
@@ -329,7 +330,7 @@ class Machine:
             run = self._run
             if key is not None:
                 # Before the gate, which may refuse now what was applied then.
-                known = idempotency.recall_logged(self.connection, apply.version, key, name)
+                known = idempotency.recall_logged(self.connection, key, name)
                 if known is not NEW:
                     add_result(known)
                     continue
@@ -396,7 +397,9 @@ class Machine:
         operation = self._registry.get(name)
         if operation is None:
             detail = f'there is no operation "{name[:64]}"'
-            if name in self._registries[VERSION]:
+            # Sessions store this text in older entries, so it must be that of release 0.3 there.
+            newest = VERSION if self._apply.version >= SEPARATE_SINCE else SEPARATE_SINCE - 1
+            if name in self._registries[newest]:
                 detail += " until all members of the cluster are upgraded"
             return Rejection("unknown_operation", detail)
         function, least, most, _, revocable, _, audited_as, changes_access = operation

@@ -39,6 +39,8 @@ from tremula.limits.keys import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRAC
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
 
+KEYS_SINCE: Final = 11
+"""The entry version from which an operation may have an idempotency key."""
 PRECONDITIONS_SINCE: Final = 11
 """The entry version from which an operation may have preconditions."""
 
@@ -116,7 +118,12 @@ def unpack(
     except UNPACK_ERRORS:
         return Rejection("malformed", "an operation is a msgpack array of six items")
     key = None
-    if request_seq.__class__ is list and len(request_seq) == 2 and request_seq[1]:
+    if (
+        request_seq.__class__ is list
+        and version >= KEYS_SINCE
+        and len(request_seq) == 2
+        and request_seq[1]
+    ):
         request_seq, key = request_seq
     if (
         client_id.__class__ is int

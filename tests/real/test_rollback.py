@@ -141,14 +141,21 @@ async def test_a_new_cluster_with_a_hold_can_include_the_last_release(tmp_path: 
 
 
 @pytest.mark.slow
-async def test_doctor_names_an_initial_member_that_is_too_old(tmp_path: Path) -> None:
-    """The new node never stands for election, so the old one keeps running."""
-    cluster = RealCluster(tmp_path, "ab")
+async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(tmp_path: Path) -> None:
+    """The new node never stands for election, so the old one keeps running.
+
+    It assumes the newest format, and so proposes operations that the leader does not know.
+    """
+    cluster = RealCluster(tmp_path, "ab", tls=True)
     cluster.nodes["a"].environment = NEVER_LEADS
     cluster.nodes["b"].environment = previous_release(tmp_path / "release")
     async with cluster, cluster.client("a") as client:
         findings = str(await client.request("doctor.node"))
         assert f"b does not support entry version {VERSION}" in findings
+        with pytest.raises(TremulaError):
+            await client.request("idempotent", ["once", b"", "put", ["k", b"1"]])
+        await send_every_request(client, ENTRY_VERSION)
+        await cluster.until_converged()
 
 
 async def _lead(client: Client, name: str) -> bool:

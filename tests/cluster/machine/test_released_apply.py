@@ -89,8 +89,13 @@ def test_a_full_session_is_trimmed_at_the_same_entry(version: int, tmp_path: Pat
 def test_every_operation_of_version_10_stores_what_release_0_3_does(tmp_path: Path) -> None:
     """That includes the message of each rejection, which therefore cannot be reworded yet."""
     driver = Driver(version=10)
-    names = [name for name, row in REQUESTS.items() if row.is_operation and row.since <= 10]
+    names = [name for name, row in REQUESTS.items() if row.is_operation]
     for name in sorted(names, key=lambda name: name.endswith((".remove", ".delete", ".close"))):
         send(driver, damaged_calls(name))
     send(driver, EFFECTS)
+    # An initial member of this release sends keys and preconditions even to an older leader.
+    stale_fingerprint = 1
+    for seq in (1, [1, [b"digest", b"caller", b"request", 1, 1]]):
+        for meta in (None, stale_fingerprint, [None, None, 0, None, stale_fingerprint, []]):
+            driver.entry(encode([0, seq, "put", ["k", b""], "anonymous", meta]))
     assert_same_rows(driver, tmp_path)
