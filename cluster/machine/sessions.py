@@ -25,7 +25,6 @@ import apsw
 import msgpack
 
 from cluster.machine import session_messages
-from pubsub.released_wording import rejection_for_entry
 from tremula.limits.keys import (
     INTEGER_MAX,
     SESSION_BYTES_MAX,
@@ -331,11 +330,9 @@ class Sessions:
 
         A placeholder stands for one that is too large.
         """
-        if session_messages.has_message(result):
-            if self.version >= session_messages.SEPARATE_SINCE:
-                self._has_messages = True
-                return result
-            result = rejection_for_entry(self.version, result)
+        if self.version >= session_messages.SEPARATE_SINCE and session_messages.has_message(result):
+            self._has_messages = True
+            return result
         return FORGOTTEN if len(self._pack(result)) > SESSION_RESULT_BYTES_MAX else result
 
     def _touch(self, client_id: int) -> _Window | None:

@@ -37,8 +37,8 @@ DAMAGED_CALLS = 40  # of each operation
 
 
 def assert_same_rows(driver: Driver, folder: Path) -> None:
-    """Apply the driver's entries with the release of its version, and compare every table."""
-    environment = previous_release(folder / "release", driver.version)
+    """Apply the driver's entries with release 0.3, and compare every table."""
+    environment = previous_release(folder / "release")
     command = [sys.executable, "-c", APPLY, str(folder / "state.db")]
     subprocess.run(command, input=msgpack.packb(driver.entries), env=environment, check=True)
     with closing(state.connect(folder / "state.db")) as released:
@@ -86,9 +86,10 @@ def test_a_full_session_is_trimmed_at_the_same_entry(version: int, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_every_operation_of_version_10_stores_what_release_0_3_does(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [9, 10])
+def test_every_operation_stores_what_release_0_3_does(version: int, tmp_path: Path) -> None:
     """That includes the message of each rejection, which therefore cannot be reworded yet."""
-    driver = Driver(version=10)
+    driver = Driver(version=version)
     names = [name for name, row in REQUESTS.items() if row.is_operation]
     for name in sorted(names, key=lambda name: name.endswith((".remove", ".delete", ".close"))):
         send(driver, damaged_calls(name))
