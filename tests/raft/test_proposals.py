@@ -190,6 +190,7 @@ def test_transactions_with_ranges_share_no_entry(bytes_max: int) -> None:
 
 
 def test_an_idempotency_key_does_not_hide_a_costly_operation() -> None:
+    """The key comes before the name in a packed operation."""
     numbered: Any = [2**62, Key(bytes(16), bytes(16), bytes(16), 1, 1)]
     assert weigh(pack(2**62, numbered, "txn", [[], [["range", "", ""]]])) > ROWS_WEIGHT
     assert weigh(pack(2**62, numbered, "put", ["k", b""])) < ROWS_WEIGHT
