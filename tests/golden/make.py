@@ -16,7 +16,8 @@ Later formats add:
 - 10: a default role for certificates, the authors of schedules and webhooks, a stream ticket,
   a lease with a key, a lock with a holder and a waiter, erased events, a quota, and a revoked
   certificate
-- 11: an idempotency key, the message of a rejection in a session, and an alarm
+- 11: an idempotency key, the message of a rejection in a session, an alarm, an initial token,
+  an operation with a precondition, and a token that was created again
 """
 
 from __future__ import annotations
@@ -25,10 +26,13 @@ import shutil
 import sys
 import tempfile
 import time
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import trio
 
+from cluster.access.secrets import generate_token, parse_token
+from cluster.deployment.initial_settings import format_token_hash
 from cluster.storage.datadir import LOCK
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
@@ -37,6 +41,7 @@ from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Rejected, Vetoed
 
 ALARM_MEMBER_ID = 2**64 - 1
+INITIAL_TOKEN = generate_token(bytes)  # all zeros
 LATE_S = 3600.0  # how far the node's clock lags at first
 DECADE_MS = 10 * 365 * 86_400_000
 LONG_WINDOW = f"\n[limits.client]\nidempotency_window_ms = {DECADE_MS}\n"
@@ -77,8 +82,11 @@ async def make(target: Path) -> None:
         node.settings += f'\n[etcd]\nlisten = "127.0.0.1:{free_ports().client}"\n'
         clock_is_right = node.file.with_suffix(".clock")
         node.program = ("tests.real.wrong_clock", f"{-LATE_S}/{clock_is_right}")
+        credentials = parse_token(INITIAL_TOKEN)
+        assert credentials is not None
+        node.settings += f'\n[initial]\nadmin_token_hash = "{format_token_hash(credentials)}"\n'
         async with cluster:
-            async with cluster.client("a") as client:
+            async with connect(cluster, INITIAL_TOKEN) as client:
                 await make_losses(client)
                 for number in range(20):
                     await client.put(f"key/{number:02}", b"first")
@@ -102,15 +110,29 @@ async def make(target: Path) -> None:
                 await make_leases(client)
                 await make_etcd(client)
                 await make_retries(client)
+                await make_former_token(cluster, client)
                 operator = await make_access(client)
-            options = ClientOptions(token=operator)
-            async with open_client([cluster.endpoint("a")], options=options) as client:
+            async with connect(cluster, operator) as client:
                 await make_tokens(client)
             await cluster.stop("a")
             shutil.copytree(
                 node.data_dir, target, ignore=shutil.ignore_patterns("operator-token", "stamp")
             )
     (target / LOCK).unlink()
+
+
+def connect(cluster: RealCluster, token: str) -> AbstractAsyncContextManager[Client]:
+    return open_client([cluster.endpoint("a")], options=ClientOptions(token=token))
+
+
+async def make_former_token(cluster: RealCluster, client: Client) -> None:
+    """Format 11: let a token send a precondition and leave a lease, then use its name again."""
+    grants = ["leases.use", "groups.use:readers", "topics.read:jobs.*"]
+    async with connect(cluster, (await client.tokens.create("reused", grants))["token"]) as scoped:
+        await scoped.request("group.join", ["readers", "scoped", 3_600_000])
+        await scoped.request("lease.grant", [DECADE_MS, 0xD])
+    await client.tokens.revoke("reused")
+    await client.tokens.create("reused", ["observe"])
 
 
 async def make_groups(client: Client) -> None:
@@ -269,7 +291,7 @@ async def make_vetoes(client: Client) -> None:
 
 
 async def make_access(client: Client) -> str:
-    """Format 8: create a role and the first token, which disables anonymous access."""
+    """Format 8: create a role and a token for the operator."""
     await client.tokens.set_role("deploys", ["keys.write:app/"])
     created = await client.tokens.create("operator", roles=["admin"], expires="never")
     return str(created["token"])

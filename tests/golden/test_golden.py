@@ -5,9 +5,12 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import msgpack
 import pytest
 
+from cluster.access import preconditions
 from cluster.access import state as access_state
+from cluster.access.secrets import parse_token
 from cluster.machine import idempotency, kv
 from cluster.machine.machine import Machine
 from cluster.raft.sqlite_log import SqliteLog
@@ -24,7 +27,7 @@ from pubsub.consumer_groups import dead_letters
 from pubsub.jobs import listing
 from pubsub.publishing import delayed, replies
 from tests.cluster.entries import Driver
-from tests.golden.make import ALARM_MEMBER_ID, LATE_S, NAMED_MS
+from tests.golden.make import ALARM_MEMBER_ID, INITIAL_TOKEN, LATE_S, NAMED_MS
 from tremula.events.event import Event
 from tremula.events.publisher import payload
 from tremula.values.rejection import Rejection
@@ -38,7 +41,7 @@ CLUSTER_IDS = {
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
     "format-10": "4d150b27468ed0711e099530ea75c55a",
-    "format-11": "73806400365ea5d8d755924e0de0fa57",
+    "format-11": "0b116dd27471dfdcc9ce6748f6c3b38a",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -83,7 +86,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         check_time_and_losses(machine)
     if machine.entry_version >= 5:
         owners = machine.connection.execute("SELECT owner FROM session_owners").fetchall()
-        assert {("anonymous",), ("hooks@a",)} <= {*owners}
+        assert {(author(machine),), ("hooks@a",)} <= {*owners}
     if machine.entry_version >= 7:
         check_jobs(machine)
     if machine.entry_version >= 8:
@@ -98,6 +101,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert [rule.name for rule in machine.states[RuleCache].active.rules] == ["totals"]
     check_authors_and_certificates(machine)
     check_leases(machine)
+    check_tokens_and_preconditions(machine, raft_log)
     check_retries_and_alarms(machine)
     check_erasures_and_limits(machine, events)
     storage.close()
@@ -159,7 +163,8 @@ def check_access(machine: Machine) -> None:
     access = access_state.load_snapshot(machine.connection)
     assert access.is_on
     rows = {row.name: row for row in access_state.rows(machine.connection)}
-    assert list(rows) == ["ci", "old", "operator", "web"]
+    added = ["admin-token", "reused"] if machine.entry_version >= 11 else []
+    assert list(rows) == sorted(["ci", "old", "operator", "web", *added])
     assert rows["old"].is_revoked
     assert rows["ci"].old_hash is not None
     holder = access.tokens[rows["ci"].identity or ""]
@@ -183,9 +188,10 @@ def check_authors_and_certificates(machine: Machine) -> None:
         assert (authors, role, tickets) == ([], "admin", [])
     else:
         assert tickets == [("token:operator", "orders.>")]
-        assert {("schedule", "yearly", "anonymous"), ("webhook", "ep_shop", "anonymous")} <= {
-            *authors
-        }
+        assert {
+            ("schedule", "yearly", author(machine)),
+            ("webhook", "ep_shop", author(machine)),
+        } <= {*authors}
         assert role == "reader"
 
 
@@ -219,7 +225,7 @@ def check_requests(machine: Machine) -> None:
     waiting, answered = (replies.find(machine.connection, request_id) for (request_id,) in rows)
     assert waiting is not None
     assert answered is not None
-    assert (waiting.requester, waiting.reply) == ("anonymous", None)
+    assert (waiting.requester, waiting.reply) == (author(machine), None)
     assert answered.reply is not None
     assert answered.reply[0] == b"1.20"
 
@@ -228,7 +234,7 @@ def check_webhooks(machine: Machine) -> None:
     """Check the webhook with two secrets, and another webhook's delivery attempts."""
     *owned, webhook = sorted(webhook_state.load(machine.connection), key=lambda each: each.id)
     assert [each.id for each in owned] == ["ep_acme--main"] * (machine.entry_version >= 10)
-    assert (webhook.id, webhook.version, webhook.actor) == ("ep_shop", 2, "anonymous")
+    assert (webhook.id, webhook.version, webhook.actor) == ("ep_shop", 2, author(machine))
     (new, new_until_ms), (old, old_until_ms) = webhook.contents["secret_file"]
     assert new.startswith("whsec_")
     assert old != new
@@ -292,3 +298,30 @@ def check_retries_and_alarms(machine: Machine) -> None:
     assert "b'second'" in repr(idempotency.recall(connection, idempotency.Key(*key, 0, 0), "txn"))
     assert messages
     assert [*machine.alarms] == [ALARM_MEMBER_ID]
+
+
+def author(machine: Machine) -> str:
+    """Return the principal that wrote most of a directory."""
+    return "token:admin-token" if machine.entry_version >= 11 else "anonymous"
+
+
+def check_tokens_and_preconditions(machine: Machine, raft_log: SqliteLog) -> None:
+    """Format 11 has an initial token, the lease of a former token, and a precondition."""
+    if machine.entry_version < 11:
+        return
+    connection = machine.connection
+    row, initial = access_state.find(connection, "admin-token"), parse_token(INITIAL_TOKEN)
+    assert row is not None
+    assert initial is not None
+    assert (row.identity, row.secret_hash) == (initial.id, initial.hash)
+    owner = connection.execute("SELECT owner FROM leases WHERE id = 0xD").get
+    assert owner.startswith("token:reused#")
+    (logged,) = (
+        meta[5]
+        for entry in map(raft_log.get, range(raft_log.first.index, raft_log.last.index + 1))
+        if entry and b"token:reused" in entry.command
+        for *_, meta in map(msgpack.unpackb, msgpack.unpackb(entry.command[1:])[3])
+        if isinstance(meta, list) and len(meta) == 6
+    )
+    assert logged[0][:2] == ["group", ["readers"]]
+    assert preconditions.hold(connection, logged[:1])
