@@ -20,10 +20,10 @@ Number = TypeVar("Number", int, float)
 KIB = 1024
 MIB = 1024 * 1024
 
-# Replicated state: the same on all nodes of one entry version. A policy is usually a few hundred
+# Handlers. These are the same on all nodes of one entry version. A policy is usually a few hundred
 # bytes; only a condition or the names of other handlers make it long.
 HOOKS_MAX: Final = 1_000  # excluding on-demand webhooks; removed handlers keep their groups
-POLICY_BYTES_MAX: Final = 32 * KIB
+POLICY_BYTES_MAX: Final = 32 * KIB  # one handler's encoded policy
 POLICY_DEPTH_MAX: Final = 4  # nesting of maps and lists
 PROBLEM_BYTES_MAX: Final = 2 * KIB  # the stored reason why a node cannot run a handler
 TEMPLATE_BYTES_MAX: Final = 1 * MIB  # one file of a Jinja2 template
@@ -33,23 +33,22 @@ TEMPLATE_WORKERS_MAX: Final = 4  # concurrent renders
 REASON_BYTES_MAX: Final = 1 * KIB  # the reason for disabling a handler: a sentence
 PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then cached
 PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go into one event
-
-RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, which may become such a reason
+RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for disabling a webhook
 
 # Schedules
-SCHEDULES_MAX: Final = 10_000
+SCHEDULES_MAX: Final = 10_000  # schedules in the cluster, and lines in a crontab
 SCHEDULE_BYTES_MAX: Final = 1 * MIB  # packed, including its effects
 FIRINGS_MAX: Final = 100  # slots per operation; the next operation follows immediately
 FIRED_DEFINITIONS_BYTES_MAX: Final = 32 * KIB  # of those schedules: 3,000 minimal effects
 FIRED_BYTES_MAX: Final = 4 * MIB  # of their events; after that no further slot fires
 
-# Webhooks created through the API, and their attempt history
+# Webhooks. These apply to those created through the API, and to their attempt history.
 WEBHOOKS_MAX: Final = 20_000  # one entry may wake all of them, at 3 us each
 RESIDENT_WEBHOOKS_MAX: Final = 500  # those that cannot sleep: each is a handler on every node
 OWNER_WEBHOOKS_MAX: Final = 100  # created by one owner; an operator can create more for it
 OPERATOR_WEBHOOKS_RESERVED: Final = 1_000  # the part of WEBHOOKS_MAX that owners cannot use
 OWNER_TIMEOUT_MS_MAX: Final = 30_000  # the longest that Standard Webhooks recommends
-OWNER_RETRIES_MAX: Final = 10  # one more than the default
+OWNER_RETRIES_MAX: Final = 10  # retries that an owner can set: one more than the default
 OWNER_RETRY_DELAY_MS_MAX: Final = 86_400_000  # an event that waits holds back retention
 WEBHOOK_BYTES_MAX: Final = 16 * KIB  # one definition: URL, headers and template
 WEBHOOK_SECRETS_MAX: Final = 4  # of one kind at a time, during rotations
@@ -61,12 +60,13 @@ DELIVERIES_AGE_MS_MAX: Final = 30 * 86_400_000  # their maximum age
 CHECKPOINT_DELIVERIES_BYTES_MAX: Final = 256 * KIB  # of attempts in one checkpoint
 DELIVERY_BYTES_MAX: Final = 8 * KIB  # one packed attempt: response headers and start of body
 
+# Erasure.
 ERASURE_PAUSE_MS: Final = 2_000  # an erasure waits for checkpoints that quote the erased events
 
 # Veto rules. Kubernetes allows an admission webhook 10 s, so several can outlast the request.
 VETOES_MAX: Final = 256  # rules per cluster: each write is matched against them
 VETO_BYTES_MAX: Final = 12 * KIB  # one replicated rule; a node declares all of its rules at once
-VETO_REASON_BYTES_MAX: Final = 512  # the reason that the client gets
+VETO_REASON_BYTES_MAX: Final = 512  # the reason that the client gets; the end is kept
 VETO_TIMEOUT_MS_DEFAULT: Final = 500  # for one rule's verdict
 VETO_BUDGET_MS: Final = 2_000  # for all rules of one request together
 VETO_PENDING_MAX: Final = 256  # requests per node that wait for rule code
@@ -76,12 +76,12 @@ VETO_EVENT_INTERVAL_MS: Final = 1_000  # per rule; refusals in between are count
 
 # Conditions. These are not configurable, because all nodes must agree on every event. Kubernetes
 # limits CEL in the same way, with an estimate from the text and the value sizes.
-CONDITION_BYTES_MAX: Final = 2 * KIB
+CONDITION_BYTES_MAX: Final = 2 * KIB  # the text of one condition
 CONDITION_TOKENS_MAX: Final = 512  # a chain of this many operators needs 512 KiB of stack
 CONDITION_DEPTH_MAX: Final = 32  # nested brackets, about 8 KiB of stack each
 CONDITION_MACROS_MAX: Final = 8  # all, exists, exists_one; never nested
 CONDITION_REGEXES_MAX: Final = 4  # in one condition
-REGEX_WEIGHT_MAX: Final = 2_048  # some 2 ms to compile
+REGEX_WEIGHT_MAX: Final = 2_048  # the weight of one regular expression: about 2 ms to compile
 CONDITION_COST_MAX: Final = 32 * MIB  # per condition and event, in units of at most about 10 ns
 CONDITION_JSON_BYTES_MAX: Final = 64 * KIB  # of a value that a schema validates
 CONDITION_VALUE_DEPTH_MAX: Final = 64  # nesting of the values that a condition reads
@@ -89,6 +89,7 @@ CONDITION_ERROR_BYTES_MAX: Final = 512  # the error message of a failed conditio
 CONDITIONS_CACHED_MAX: Final = 32_768  # compiled conditions per process: one for each handler
 
 # Schemas of veto rules. A payload has at most CONDITION_JSON_BYTES_MAX, which takes about 1.4 ms.
+# A list or map in an `enum` counts as 4 subschemas, and `unevaluated...` triples its siblings.
 SCHEMA_BYTES_MAX: Final = 8 * KIB  # as JSON without spaces
 SUBSCHEMAS_MAX: Final = 256  # subschemas, counted once for each reference
 SCHEMAS_CACHED_MAX: Final = VETOES_MAX  # compiled schemas per process

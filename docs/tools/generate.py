@@ -13,6 +13,7 @@ from cluster.api.reference import render_markdown
 from cluster.config.reference import render_reference
 from docs.tools import sections
 from docs.tools.commands import render_commands
+from docs.tools.limits import render_limits
 from tremula.errors import DefiniteError, OutcomeUnknown
 from tremula.events.catalogue import CATALOGUE
 
@@ -27,6 +28,7 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "unknown-outcomes": partial(sections.render_errors, OutcomeUnknown),
     "rejection-reasons": sections.render_rejection_reasons,
     "requests": render_markdown,
+    "limits": render_limits,
     "job-states": sections.render_job_states,
     **{prefix: partial(sections.render_events, f"{prefix}.") for prefix in _EVENT_PREFIXES},
     **{

@@ -15,7 +15,8 @@ from tremula.limits import events as pubsub_limits
 from tremula.limits import keys as cluster_limits
 
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
-UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "ms": 1, "": 1}
+UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "": 1}
+UNITS |= {"ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 NOT_LIMITS = ("KIB", "MIB", "DEFAULT_LIMITS")
 
 

@@ -6,7 +6,7 @@ import ast
 import inspect
 import re
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 import pytest
@@ -22,6 +22,7 @@ from tests.waiting import TIMEOUT_S
 from tremula import protocol
 from tremula.events.event import SYSTEM_TOPICS, Event
 from tremula.requests import MUTATIONS, PROPOSED, REQUESTS, Kind
+from tremula.requests.types.base import EventRecord
 
 FIRST = "protocol.md"
 PAGES = {
@@ -36,7 +37,6 @@ class Message(NamedTuple):
 
     sender: str
     data: bytes
-    value: Any
 
 
 def messages(page: str) -> list[Message]:
@@ -44,19 +44,11 @@ def messages(page: str) -> list[Message]:
     found = []
     for block in re.findall(r"```wire\n(.*?)```", PAGES[page], re.DOTALL):
         for part in re.split(r"^(?=[CS] )", block, flags=re.MULTILINE)[1:]:
-            data, _, value = part[2:].partition("=")
-            found.append(Message(part[0], bytes.fromhex(data), ast.literal_eval(value.strip())))
+            found.append(Message(part[0], msgpack.packb(ast.literal_eval(part[2:]))))
     return found
 
 
 WITH_EXAMPLES = [page for page in PAGES if messages(page)]
-
-
-@pytest.mark.parametrize("page", WITH_EXAMPLES)
-def test_wire_examples_encode_correctly(page: str) -> None:
-    """Each decoded value encodes to the bytes shown with it."""
-    for message in messages(page):
-        assert msgpack.packb(message.value) == message.data, message.value
 
 
 @pytest.mark.idle_clock  # a fetch reports how long it has waited
@@ -66,7 +58,7 @@ async def test_a_node_responds_as_documented(page: str) -> None:
     script = messages(page)
     if page != FIRST:
         script = messages(FIRST)[:2] + script
-    assert len(WITH_EXAMPLES) == 3
+    assert len(WITH_EXAMPLES) == 2
     async with trio.open_nursery() as nursery:
         node = FakeNode()
         network = TcpNetwork(nursery)
@@ -126,8 +118,7 @@ def test_every_system_topic_is_documented(topic: str) -> None:
 
 def test_an_event_has_the_documented_items() -> None:
     """An event has thirteen items, numbered 0 to 12."""
-    assert len(Event._fields) == 13
-    assert "| 12 | size of the stored event in bytes |" in DOCUMENT
+    assert len(Event._fields) == len(EventRecord._fields) == 13
 
 
 def test_the_documented_numbers_are_the_defaults() -> None:

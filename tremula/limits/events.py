@@ -6,51 +6,50 @@ Limits that affect apply are constants, because states would diverge if nodes ha
 from typing import Final
 
 # Topics and patterns. NATS has no limit, but names end up in every index and log line, so ours are
-# generous for people and small for machines.
-TOPIC_SEGMENTS_MAX: Final = 16
-SEGMENT_BYTES_MAX: Final = 256
+# generous for people and small for machines. The number of topics is unlimited, but each keeps a
+# row forever for `expected_last_revision`, so put ids in the key of an event, not in its topic.
+TOPIC_SEGMENTS_MAX: Final = 16  # segments in a topic
+SEGMENT_BYTES_MAX: Final = 256  # size of one segment of a topic or pattern
 NAME_BYTES_MAX: Final = 256  # a group or member name, for the same reason
 
-# Each node's in-memory ring of the newest events. Readers at the head never touch SQLite, and
+# Cache of the newest events. Readers at the head never touch SQLite, and
 # lagging readers read from disk, so these limits affect only speed.
-TAIL_EVENTS_MAX: Final = 8_192
-TAIL_BYTES_MAX: Final = 8 * 1024 * 1024
+TAIL_EVENTS_MAX: Final = 8_192  # events in the cache
+TAIL_BYTES_MAX: Final = 8 * 1024 * 1024  # size of those events
 
 # Subscriptions. A credit is one event (NATS max_ack_pending and RSocket request-n count the same).
-CREDITS_MAX: Final = 1_000_000
+CREDITS_MAX: Final = 1_000_000  # outstanding credits of a subscription
 READ_BYTES_MAX: Final = 1024 * 1024  # one read of a subscription, unless its first event is larger
 BOOKMARK_REVISIONS: Final = 1_000  # a lagging reader without matches gets its position this often
-TOPIC_MATCHES_CACHED_MAX: Final = (
-    4_096  # cached pattern matches per reader; a full cache is cleared
-)
+TOPIC_MATCHES_CACHED_MAX: Final = 4_096  # pattern matches per reader; a full cache is cleared
 
-# Publishing. Message ids are kept for two minutes, as in NATS (SQS: 5, Service Bus: 10 by default).
+# Message ids. They are kept for two minutes, as in NATS (SQS: 5, Service Bus: 10 by default).
 # Expired ids are deleted in slices, between heartbeats.
-MESSAGE_ID_BYTES_MAX: Final = 256
+MESSAGE_ID_BYTES_MAX: Final = 256  # size of a message id; only its digest is stored
 MESSAGE_ID_WINDOW_MS: Final = 120_000  # on the elapsed clock
 MESSAGE_IDS_EXPIRED_MAX: Final = 5_000  # ids deleted by one command, a microsecond each
 SCHEMA_VERSION_BYTES_MAX: Final = 256  # stored in each event: a name or number, not a schema
 
 # Delayed events. They are part of the state, and so of every snapshot. SQS allows 15 minutes.
-DELAYED_EVENTS_MAX: Final = 1_000_000
-DELAYED_BYTES_MAX: Final = 1024 * 1024 * 1024
+DELAYED_EVENTS_MAX: Final = 1_000_000  # pending events in the cluster
+DELAYED_BYTES_MAX: Final = 1024 * 1024 * 1024  # size of those events
 DELAY_MS_MAX: Final = 10 * 366 * 86_400_000  # ten years
 DELAYED_PUBLISHED_MAX: Final = 1_000  # events published by one command, in order
 DELAYED_PUBLISHED_BYTES_MAX: Final = 4 * 1024 * 1024  # their size, the same as one request's
 
 # Request and reply. Waiting requests are part of the state; NATS leaves the timeout to the client.
-REQUESTS_WAITING_MAX: Final = 100_000
-REPLY_MS_MAX: Final = 7 * 86_400_000  # a person may have to reply
+REQUESTS_WAITING_MAX: Final = 100_000  # requests whose reply is pending or not yet fetched
+REPLY_MS_MAX: Final = 7 * 86_400_000  # how long a request stays open; a person may reply
 REPLY_KEPT_MS: Final = 15_000  # extra time for a requester that must first find another node
 REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024  # replies that have not been fetched yet
 REQUESTS_EXPIRED_MAX: Final = 1_000  # requests deleted by one reply.expire
 
-# The wall clock. Past corrections are kept to compute the age of events.
-CLOCK_CORRECTIONS_MAX: Final = 1_000
+# Wall clock. Past corrections are kept to compute the age of events.
+CLOCK_CORRECTIONS_MAX: Final = 1_000  # corrections that are remembered
 
 # Retention. A slice is applied without yielding, and must not delay a heartbeat.
 RETENTION_RULES_MAX: Final = 100  # Kafka and JetStream: one per topic or stream; ours are patterns
-RETENTION_TRIMS_MAX: Final = 1_000  # patterns that have deleted events, including removed rules
+RETENTION_TRIMS_MAX: Final = 1_000  # patterns with tracked deletions; further gaps hit all topics
 RETENTION_SLICE_BATCHES_MAX: Final = 250  # batches that one slice counts, and that it deletes
 RETENTION_SLICE_GROUPS_MAX: Final = 50  # groups whose unread losses one slice counts
 RETENTION_SLICE_SLEEPERS_MAX: Final = 500  # the same for groups that may sleep: about 20 ms
@@ -59,14 +58,14 @@ RETENTION_SLICE_BYTES_MAX: Final = 1024 * 1024  # the same in bytes
 OVERLAPS_CACHED_MAX: Final = 16_384  # cached pairs of patterns, per process
 
 # Value capture. Every put looks up its rule, once for each distinct prefix length.
-CAPTURE_RULES_MAX: Final = 64
+CAPTURE_RULES_MAX: Final = 64  # rules in the cluster
 CAPTURE_PREFIX_BYTES_MAX: Final = 1024  # the same as a key
 CAPTURE_BYTES_MAX: Final = 1024 * 1024  # the captured start of a value
-CAPTURE_BYTES_DEFAULT: Final = 1024
+CAPTURE_BYTES_DEFAULT: Final = 1024  # what a `truncated` rule keeps by default
 
-# Node reports, which are short lines of text.
+# Node reports. They are short lines of text.
 REPORTING_NODES_MAX: Final = 1_000  # more than any cluster has; removed nodes are deleted
-REPORT_TEXT_BYTES_MAX: Final = 1024
+REPORT_TEXT_BYTES_MAX: Final = 1024  # size of one reason, change or problem in a report
 REPORT_TEXTS_MAX: Final = 64  # changes or problems in one report
 
 # Consumer groups. Kafka and JetStream leave these to the operator and pay with slow controllers.
@@ -75,20 +74,19 @@ GROUP_CHANGES_MAX: Final = 32_768  # recent changes whose group is remembered
 ADVANCED_GROUPS_MAX: Final = 128  # idle groups whose floors one operation moves
 RENEWED_MEMBERS_MAX: Final = 256  # sessions that one request renews
 MEMBERS_MAX: Final = 100  # members of one group: assignment is recomputed as a whole in apply
-PARTITIONS_MAX: Final = 256  # a power of two, fixed for the life of a group
-PARTITIONS_DEFAULT: Final = 16
+PARTITIONS_MAX: Final = 256  # per group: a power of two, fixed for the life of a group
+PARTITIONS_DEFAULT: Final = 16  # the default number of partitions
 SESSION_TTL_MS_MIN: Final = 500  # if shorter than a leader change, every election expires members
 SESSION_TTL_MS_MAX: Final = 3_600_000  # if longer, a dead owner's partitions stall for hours
 EXPIRE_MEMBERSHIPS_MAX: Final = 64  # (member, group) pairs removed by one command: a bounded apply
-
 COOLDOWN_MS_MAX: Final = 3_600_000  # if longer, a new member is idle for hours
 REBALANCED_GROUPS_MAX: Final = 16  # groups reassigned by one group.rebalance
 
 # Competing groups. Every leased, waiting or held event is stored in a row that apply must handle.
 LEASE_MS_MIN: Final = 500  # if shorter than a leader change, every election redelivers
-LEASE_MS_MAX: Final = 43_200_000  # SQS: 12 hours
+LEASE_MS_MAX: Final = 43_200_000  # the longest lease of an event or job, as in SQS
 DELIVERIES_MAX: Final = 1_000  # of one event, before it becomes a dead letter
-BACKOFF_STEPS_MAX: Final = 16
+BACKOFF_STEPS_MAX: Final = 16  # delays in a group's backoff; the last one repeats
 REDELIVERY_DELAY_MS_MAX: Final = 604_800_000  # a week; use a schedule for longer delays
 IN_FLIGHT_MAX: Final = 10_000  # leased events of one group (JetStream: max_ack_pending, 1,000)
 WAITING_MAX: Final = 10_000  # events per group waiting for redelivery, before reading stops
@@ -96,18 +94,20 @@ HELD_MAX: Final = 10_000  # events held behind others of their key, before readi
 FETCH_EVENTS_MAX: Final = 1_000  # leased by one fetch
 FETCH_SCAN_EVENTS_MAX: Final = 10_000  # scanned by one fetch, whether or not they match
 FETCH_SCAN_BYTES_MAX: Final = 4 * 1024 * 1024  # of the scanned batches, after the first
-SETTLE_ITEMS_MAX: Final = 1_000  # as many as one fetch leases
+SETTLE_ITEMS_MAX: Final = 1_000  # verdicts in one request: as many as one fetch leases
 LEASES_EXPIRED_EVENTS_MAX: Final = 500  # events released by one command
 FAILED_BYTES_MAX: Final = 4 * 1024 * 1024  # events that expire or are dead-lettered in one pass
 DEAD_LETTERS_WRITTEN_MAX: Final = 100  # dead letters deferred by a full list, written by one fetch
 PATTERNS_COMPILED_MAX: Final = 1_024  # cached per node: more than GROUPS_MAX
-# Stored values that one request overwrites, deletes or compares: 1.3 ms for each MiB.
-REPLACED_BYTES_MAX: Final = 32 * 1024 * 1024
+
+# Stored data. Overwriting, deleting or comparing a value reads it, at 1.3 ms per MiB. Effects also
+# count the delayed events that they cancel. A settle or checkpoint adds its events' log entries:
+# four times for dead letters, and twice with effects or reports. A redrive or discard counts errors
+# and attempts six times, and a discard also the events. Those four requests are split to fit.
+REPLACED_BYTES_MAX: Final = 32 * 1024 * 1024  # per batch, transaction, or effects of one event
 LOOKUP_BYTES_MAX: Final = REPLACED_BYTES_MAX // 2  # batches cached: all that one request may read
 LOOKUP_BATCHES_MAX: Final = 1_024  # a small batch takes several times its size in memory
-EVENT_SUMMARIES_MAX: Final = (
-    16_384  # events whose topic and key are cached for fetches, about 3 MiB
-)
+EVENT_SUMMARIES_MAX: Final = 16_384  # events whose topic and key are cached for fetches: 3 MiB
 
 # Jobs. An unread queue must not fill the disk, and no single apply may take long.
 JOBS_MAX: Final = 5_000_000  # per queue, including finished jobs that are still kept
@@ -120,15 +120,15 @@ JOBS_CHANGED_MAX: Final = 1_000  # by one operator command
 JOBS_FOUND_MAX: Final = 100_000  # ids in one response
 JOB_FAILURES_MAX: Final = 20  # the most recent failed attempts that a job keeps
 JOB_LOG_BYTES_MAX: Final = 16 * 1024  # the end of an attempt's output
-JOB_TAGS_MAX: Final = 16
-JOB_KEEP_MS_MAX: Final = 366 * 86_400_000
+JOB_TAGS_MAX: Final = 16  # tags of one job
+JOB_KEEP_MS_MAX: Final = 366 * 86_400_000  # how long a finished job can be kept
 RESULT_BYTES_MAX: Final = 64 * 1024  # store larger results under a key
 
-# One checkpoint command.
+# Checkpoints and dead letters.
 COMPLETIONS_MAX: Final = 4_096  # completed events above the floor of one partition
-CHECKPOINT_EFFECTS_MAX: Final = 1_000  # as many as the operations of a batch
+CHECKPOINT_EFFECTS_MAX: Final = 1_000  # events with effects: as many as the operations of a batch
 CHECKPOINT_STEPS_MAX: Final = 2_000  # all effects in one checkpoint: 20 to 30 ms
-EFFECT_OPERATIONS_MAX: Final = 1_000
+EFFECT_OPERATIONS_MAX: Final = 1_000  # operations that a handler returns for one event
 SKIPPED_MAX: Final = 10_000  # events skipped without dead letters: the same as DEAD_LETTERS_MAX
 EXECUTED_MAX: Final = 512  # reported attempts: each looks up its event, 10 to 40 us
 EFFECT_HOPS_MAX: Final = 16  # event -> effect -> event ...: stops a handler that triggers itself
@@ -136,7 +136,7 @@ DEAD_LETTERS_MAX: Final = 10_000  # per group; a full list stops the group and l
 ERROR_BYTES_MAX: Final = 4_096  # of the error text kept with a dead letter
 FAILURES_MAX: Final = 20  # the most recent attempts that a dead letter keeps
 FAILURES_BYTES_MAX: Final = 16 * 1024  # their errors and output
-DEAD_LETTER_COPIES_BYTES_MAX: Final = 64 * 1024 * 1024  # per group: 10,000 dead letters of 6 KiB
+DEAD_LETTER_COPIES_BYTES_MAX: Final = 64 * 1024 * 1024  # per group; later events are not copied
 REDRIVE_BYTES_MAX: Final = 4 * 1024 * 1024  # events in one redrive, the same as one request
 READ_ROWS_MAX: Final = 1_000  # rows of one listing
 
@@ -144,21 +144,22 @@ READ_ROWS_MAX: Final = 1_000  # rows of one listing
 REPLAYS_MAX: Final = 100  # running or recently finished
 REPLAY_STEP_EVENTS_MAX: Final = 1_000  # events delivered by one step
 REPLAY_SCAN_EVENTS_MAX: Final = 10_000  # scanned by one step after its first batch, as in a fetch
-REPLAY_SCAN_BYTES_MAX: Final = 4 * 1024 * 1024
+REPLAY_SCAN_BYTES_MAX: Final = 4 * 1024 * 1024  # size of those events
 REPLAY_RATE_MAX: Final = 1_000_000  # events per second; anything higher is in effect unlimited
 REPLAY_KEY_BYTES_MAX: Final = 1_024  # the same as a key
 
-# The event index and queries. These limit a node's work and memory, and affect no result.
+# Event index and queries. These limit a node's work and memory, and affect no result.
 INDEX_LAG_EVENTS_MAX: Final = 65_536  # the index yields to writes until it lags this much
-BACKLOG_COUNTED_MAX: Final = 10_000  # events of a group's backlog that are counted exactly
-BACKLOG_SCANNED_BYTES_MAX: Final = 16 * 1024 * 1024  # of those outside the index
+BACKLOG_COUNTED_MAX: Final = 10_000  # a group's backlog is exact up to this, and then estimated
+BACKLOG_SCANNED_BYTES_MAX: Final = 16 * 1024 * 1024  # unindexed events; the rest count as pending
 INDEX_RUN_TOPICS_MAX: Final = 1_024  # topics listed per index run; with more, wildcards scan
 INDEX_RUN_TOPICS_BYTES_MAX: Final = 64 * 1024  # of that list
 QUERY_TOPICS_MAX: Final = 64  # topics that a pattern is expanded to; beyond that it is not expanded
-QUERY_EXAMINED_MAX: Final = 20_000  # events and index entries scanned for one page: about 30 ms
+QUERY_EXAMINED_MAX: Final = 20_000  # events scanned per page, about 30 ms; index entries count 1/8
 TRACE_EVENTS_MAX: Final = 10_000  # in one trace response
 TRACE_EXAMINED_MAX: Final = 1_000_000  # scanned for it while the index is not built
 
+# Internal limits.
 INTEGER_MAX: Final = 2**63 - 1  # what SQLite stores; msgpack would carry one bit more
 
 assert PARTITIONS_MAX & (PARTITIONS_MAX - 1) == 0, "the hash is masked, so a power of two"

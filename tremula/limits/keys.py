@@ -3,7 +3,7 @@
 These limits determine what `apply` accepts, so they are constants that all nodes with the same
 entry version share. If a limit differed between two nodes, their states would diverge. A node can
 be configured with lower limits for its clients (cluster/server/limits.py). docs/reference/limits.md
-lists every limit, and a test checks that the list is complete.
+is generated from the comments: the first sentence above each group is its heading.
 """
 
 from typing import Final
@@ -19,77 +19,76 @@ OLDER_VALUE_BYTES_MAX: Final = 1 * MIB  # before entry version 10
 REQUEST_BYTES_MAX: Final = 4 * MIB
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000  # 100 years; anything longer amounts to no expiry
 
-# An operation is applied without yielding, and must not delay a heartbeat. Consul allowed 64 and
-# later 128 operations per transaction, which users complained about for years; etcd allows 128 by
-# default. The client port has a lower default (1000).
-BATCH_OPERATIONS_MAX: Final = 10_000
-TXN_COMPARES_MAX: Final = 10_000
+# Batches and transactions. An operation is applied without yielding, and must not delay a
+# heartbeat. Consul allowed 64 and later 128 operations, which users complained about for years;
+# etcd allows 128 by default. The client port has a lower default (1000).
+BATCH_OPERATIONS_MAX: Final = 10_000  # operations in a batch or in one branch of a transaction
+TXN_COMPARES_MAX: Final = 10_000  # compares in a transaction
 EXPIRED_KEYS_MAX: Final = 1_000  # keys removed by one kv.expire
 EXPIRED_BYTES_MAX: Final = 16 * MIB  # their values; SQLite frees each page separately
 
 # Leases. The keys of a lease are deleted in one operation, without yielding: about 60 ms with
 # the longest keys and the largest values.
-LEASE_TTL_MS_MIN: Final = 500
-LEASES_MAX: Final = 100_000
-LEASE_KEYS_MAX: Final = 1_024  # Kubernetes attaches up to 1,000
+LEASE_TTL_MS_MIN: Final = 500  # the shortest TTL of a lease; the longest is that of a key
+LEASES_MAX: Final = 100_000  # leases in a cluster
+LEASE_KEYS_MAX: Final = 1_024  # keys of one lease; Kubernetes attaches up to 1,000
 LEASE_BYTES_MAX: Final = 8 * MIB  # the values of its keys
 LEASE_RENEW_IDS_MAX: Final = 1_000  # leases in one lease.renew
 
 # Reads. A page is read without yielding to the event loop.
-RANGE_ROWS_MAX: Final = 10_000
+RANGE_ROWS_MAX: Final = 10_000  # rows in one page
 RANGE_BYTES_MAX: Final = 4 * MIB  # keys and values of one page, unless its first row is larger
 TXN_RESULT_BYTES_MAX: Final = 4 * MIB  # keys and values that the reads of one transaction return
 
-# Reading a row that is not cached takes about 6 microseconds. The reads of one transaction scan
-# little more than a full page. Its compares read stored values, which can be larger than the
-# compares themselves.
-TXN_ROWS_MAX: Final = 10_000
+# Reads in transactions. A row that is not cached takes about 6 microseconds, so they scan little
+# more than a full page. Compares read stored values, which can be larger than the request.
+TXN_ROWS_MAX: Final = 10_000  # rows that the reads of one transaction scan
 TXN_EXPIRED_ROWS_MAX: Final = 200_000  # expired rows that the reads skip; about 40 ms
-TXN_COMPARED_BYTES_MAX: Final = 64 * MIB
+TXN_COMPARED_BYTES_MAX: Final = 64 * MIB  # stored values that its compares read
 
 # Locks. One revocation or batch can hand over a thousand, and must not delay a heartbeat.
-LOCK_NAME_BYTES_MAX: Final = 256
-LOCK_VALUE_BYTES_MAX: Final = 1 * KIB  # it is copied into each event of its holder
+LOCK_NAME_BYTES_MAX: Final = 256  # the name of a lock, semaphore or election
+LOCK_VALUE_BYTES_MAX: Final = 1 * KIB  # a holder's value, which is copied into its events
 LOCK_DELAY_MS: Final = 2_500  # for a holder to stop after a revocation; above the largest margin
 LOCK_HOLDERS_MAX: Final = 256  # of a semaphore; each handover counts them
 LOCK_CONTENDER_BYTES: Final = 128 * KIB  # what its key counts as towards REPLACED_BYTES_MAX
 LOCK_PAGE_ROWS_MAX: Final = 500  # holders and waiters, or names, in one response
 
-# Transactions of etcd's API. The steps and bytes keep one below about 80 ms.
-ETCD_TXN_LIST_MAX: Final = 128  # compares or operations in one list, as in etcd
+# etcd transactions. Keys and bytes share one budget, which keeps a request below about 80 ms.
+# A deleted key counts as 1, plus 1/8 per 32 bytes of its name, 1/4 per 250 bytes of its value (at
+# most 1), 2 for a lease and 10 more in a lock. A returned key counts as 1, a scanned one as 3/8.
+ETCD_TXN_LIST_MAX: Final = 128  # items in one list; nested lists get the remainder, as in etcd
 ETCD_TXN_PARTS_MAX: Final = 1_000  # the same, in all of its nested lists
-ETCD_DELETED_KEYS_MAX: Final = 10_000  # fewer if they are long, leased or returned
-ETCD_TXN_BYTES_MAX: Final = 16 * MIB  # stored values that it compares, overwrites or deletes
+ETCD_DELETED_KEYS_MAX: Final = 10_000  # keys that one request deletes, weighted as above
+ETCD_TXN_BYTES_MAX: Final = 16 * MIB  # values compared, overwritten or deleted; twice if sorted
 ETCD_ENTRY_EVENT_BYTES_MAX: Final = 32 * MIB  # of an entry, before a kept value or deleted range
 ETCD_SORTED_BYTES_MAX: Final = 64 * MIB  # of a range that is sorted by value, in memory
-ETCD_URL_BYTES_MAX: Final = 1 * KIB
+ETCD_URL_BYTES_MAX: Final = 1 * KIB  # the URL of a member's etcd port
 
-# The key history.
-HISTORY_AGE_MS_DEFAULT: Final = 86_400_000
-HISTORY_BYTES_DEFAULT: Final = 256 * MIB
+# Key history.
+HISTORY_AGE_MS_DEFAULT: Final = 86_400_000  # the default of `[etcd] history_max_age`
+HISTORY_BYTES_DEFAULT: Final = 256 * MIB  # the default of `[etcd] history_max_bytes`
 HISTORY_ROW_BYTES: Final = 80  # what a change counts as, besides its key and the replaced value
 HISTORY_TRIMMED_ROWS_MAX: Final = 4_000  # changes deleted by one etcd.trim
 HISTORY_TRIMMED_BYTES_MAX: Final = 8 * MIB  # their size, after the first
-REVISION_RAISED_MAX: Final = 2**52  # leaves room below 2**53, which JavaScript reads exactly
+REVISION_RAISED_MAX: Final = 2**52  # for an import; JavaScript reads numbers below 2^53 exactly
 
 # Publishing. The header limits follow Aspen; HTTP servers usually allow 100 headers of 8 KiB.
-PAYLOAD_BYTES_MAX: Final = 1 * MIB
-CONTENT_TYPE_BYTES_MAX: Final = 256
-HEADERS_MAX: Final = 32
-HEADER_NAME_BYTES_MAX: Final = 256
-HEADER_VALUE_BYTES_MAX: Final = 4 * KIB
-PUBLISH_BATCH_EVENTS_MAX: Final = BATCH_OPERATIONS_MAX
-# The number of one client's requests that are logged as one operation, and the size of their
-# arguments. Both are small enough for many clients to share a log entry.
-SERIES_CALLS_MAX: Final = 128
-SERIES_BYTES_MAX: Final = 16 * KIB
+PAYLOAD_BYTES_MAX: Final = 1 * MIB  # the payload of an event or job; NATS has the same default
+CONTENT_TYPE_BYTES_MAX: Final = 256  # a media type with parameters
+HEADERS_MAX: Final = 32  # headers of one event; hTTP servers: about 100
+HEADER_NAME_BYTES_MAX: Final = 256  # size of a header name
+HEADER_VALUE_BYTES_MAX: Final = 4 * KIB  # size of a header value
+PUBLISH_BATCH_EVENTS_MAX: Final = BATCH_OPERATIONS_MAX  # events in one atomic batch; NATS: 1,000
+SERIES_CALLS_MAX: Final = 128  # puts or publishes that one client sends as one operation
+SERIES_BYTES_MAX: Final = 16 * KIB  # their arguments; small, so that clients can share a log entry
 
-# The origin of an operation, which is stored in each of its events.
+# Event metadata. The origin of an operation is stored in each of its events.
 ACTOR_BYTES_MAX: Final = 256  # a certificate subject; a common name has at most 64 characters
 TRACE_TEXT_BYTES_MAX: Final = 1 * KIB  # 256 characters; a W3C traceparent has 55
 
-# Client sessions define the retry window. Kafka's idempotent producer remembers 5 batches for a
-# day, and NATS remembers message ids for 2 minutes.
+# Client sessions. They define the retry window. Kafka's idempotent producer remembers 5 batches
+# for a day, and NATS remembers message ids for 2 minutes.
 SESSION_IDLE_MS: Final = 600_000  # time without a request, on the elapsed clock
 SESSION_TOUCH_MS: Final = 60_000  # resolution of the last-request time; adds to the above
 SESSIONS_MAX: Final = 100_000  # a session without results is one row of about 30 bytes
@@ -109,13 +108,13 @@ IDEMPOTENCY_EXPIRED_MAX: Final = 500  # keys removed by one idempotency.expire
 IDEMPOTENCY_EXPIRED_BYTES_MAX: Final = 8 * MIB  # their size, before the last
 
 # Access control. Every node keeps all of this state in memory and reloads it after each change.
-TOKENS_MAX: Final = 25_000  # one for each webhook's owner, and those of programs and certificates
+TOKENS_MAX: Final = 25_000  # tokens and certificate entries: enough for each webhook's owner
 TOKENS_KEPT_MS: Final = 30 * 86_400_000  # an expired or revoked token stays listed, for diagnosis
 TOKENS_EXPIRED_MAX: Final = 64  # tokens expired or deleted by one access.expire
-ROLES_MAX: Final = 100
+ROLES_MAX: Final = 100  # roles, not counting the built-in ones
 REVOCATIONS_MAX: Final = 100_000  # revoked certificates, which are looked up on disk
 GRANTS_MAX: Final = 100  # grants plus roles of one token, or grants of one role
-GRANTS_BYTES_MAX: Final = 8 * KIB
+GRANTS_BYTES_MAX: Final = 8 * KIB  # total size of those grants
 QUOTA_OVERHEAD_BYTES: Final = 128  # charged for each write, for its rows and index entries
 
 # Disk space.
@@ -123,7 +122,7 @@ USAGE_ROWS_MAX: Final = 1_000  # prefixes or topics in a result
 USAGE_GROUPS_MAX: Final = 2_000  # prefixes or topics that a scan keeps in memory
 USAGE_SCANS_MAX: Final = 8  # in progress on one node
 USAGE_TIMEOUT_MS: Final = 600_000  # for one scan
-DEFRAG_BACKLOG_BYTES_MAX: Final = 1 << 30  # of entries that wait for the copy of the state
+DEFRAG_BACKLOG_BYTES_MAX: Final = 1 << 30  # writes buffered during the copy; with more it fails
 
 # Erasure. A slice is applied without yielding, and must not delay a heartbeat.
 ERASURES_RUNNING_MAX: Final = 100  # they run one after another
@@ -131,6 +130,7 @@ ERASURES_KEPT_MAX: Final = 1_000  # records of erasures, including the running o
 ERASURE_SLICE_COST_MAX: Final = 10_000  # estimated microseconds of one slice
 ERASURE_LEFTOVERS_MAX: Final = 20  # files that one node reports as not purged
 
+# Internal limits.
 DIGESTS_MAX: Final = 4_096  # entry digests that a node keeps to compare with its peers
 INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit
 CLOCK_MS_MAX: Final = 2**62  # for an entry's clocks, so that deadlines stay below INTEGER_MAX

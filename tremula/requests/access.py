@@ -50,7 +50,8 @@ def token_create(
     is_certificate: bool | None = None,
     quota_bytes: t.Quota | None = None,
 ) -> t.CreatedToken:
-    """Create a token, valid for 90 days by default, or give grants to a certificate name."""
+    """Create a token, valid for 90 days by default, or give grants to a certificate name. If the
+    response is lost, rotate the token to get a secret."""
 
 
 @Request("token.change", ACTION, "cluster.access.admin:change", "admin", BOUNDED)
@@ -68,7 +69,8 @@ def token_change(
 def token_rotate(
     name: str, overlap_ms: Count | None = None, lifetime_ms: t.Lifetime | None = None
 ) -> t.RotatedToken:
-    """Replace a token's secret. The old one stays valid for `overlap_ms`, by default one day."""
+    """Replace a token's secret. The old one stays valid for `overlap_ms`, by default one day.
+    Without `lifetime_ms`, it gets the same lifetime again."""
 
 
 @Request(
@@ -116,7 +118,8 @@ def token_show(name: str) -> t.Token:
     gets_authorizer=True,
 )
 def ticket_create(pattern: Pattern, lifetime_ms: t.TicketLifetime | None = None) -> t.Ticket:
-    """Create a short-lived ticket with which a browser can stream the events of a pattern."""
+    """Create a short-lived ticket with which a browser can stream the events of a pattern. As a
+    token, it allows only `ping`, `subscribe` and `events.kept`, until it expires."""
 
 
 @Request("role.set", ACTION, "cluster.access.admin:set_role", "admin", BOUNDED)

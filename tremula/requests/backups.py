@@ -23,7 +23,8 @@ def backup_start(local: bool | None = None) -> None:
 
 @_request("backup.read", QUERY, "cluster.backup.admin:read")
 def backup_read(number: Count) -> t.BackupChunk:
-    """Return a chunk of this connection's backup. Chunks are read in order, from 0."""
+    """Return a chunk of this connection's backup. Chunks are read in order, from 0. Together they
+    are the body of a backup file, to which the client adds the first two lines and the checksum."""
 
 
 @_request("backup.finish", QUERY, "cluster.backup.admin:finish")

@@ -30,7 +30,7 @@ def erasure_start(
 
 @Request("erasure.get", READ, "cluster.erasure.queries:get", "admin", BOUNDED)
 def erasure_get(id: t.ErasureId) -> t.Erasure:
-    """Read the progress of an erasure."""
+    """Read the progress of an erasure. It returns to `purging` while a new member purges."""
 
 
 @Request("erasure.list", PAGE, "cluster.erasure.queries:listing", "admin", BOUNDED)

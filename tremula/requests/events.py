@@ -56,7 +56,8 @@ def publish(
     headers: Headers | None = None,
     options: t.PublishOptions | None = None,
 ) -> Revision:
-    """Publish an event."""
+    """Publish an event. A duplicate `message_id` returns the first revision, before
+    `expected_last_revision` is checked."""
 
 
 @Request(
@@ -70,7 +71,7 @@ def publish(
     vetoed="publish",
 )
 def publish_batch(items: list[t.NewEvent]) -> t.PublishedBatch:
-    """Publish several events atomically."""
+    """Publish several events atomically. The result counts only new events."""
 
 
 @Request(
@@ -92,7 +93,9 @@ def publish_later(
     delay_ms: Count | None,
     at_wall_ms: Time | None = None,
 ) -> int:
-    """Publish an event after a delay or at a given time. Return the id of the delayed event."""
+    """Publish an event after a delay or at a given time. Return the id of the delayed event. It is
+    published once, never early, in order of time and id, and usually within 200 ms. A duplicate
+    `message_id` returns the first id."""
 
 
 @Request(
@@ -145,7 +148,8 @@ def cancel(request_id: Count) -> None:
 def events_read(
     from_revision: Count, pattern: Pattern | None = None, limit: Limit | None = None
 ) -> t.LogPage:
-    """Read a page of the log, and return the events that match."""
+    """Read a page of the log, and return the events that match. An empty page may not be the last.
+    It fails with `compacted` or `history_changed` if events are missing."""
 
 
 @Request("events.get", PAGE, "cluster.server.event_store:get", "all_events()", BOUNDED)
@@ -170,12 +174,13 @@ def events_query(
     limit: Limit | None = None,
     descending: bool | None = None,
 ) -> t.QueryPage:
-    """Search for events by their fields."""
+    """Search for events by their fields. An empty page may not be the last. Events that retention
+    removed are omitted without notice."""
 
 
 @Request("events.trace", SEARCH, "cluster.server.event_store:trace", "all_events()", BOUNDED)
 def events_trace(correlation_id: TraceId, limit: Limit | None = None) -> t.TracePage:
-    """Return the events with a correlation id."""
+    """Return the events with a correlation id. The oldest, or the root event, comes first."""
 
 
 @Request("topics.list", PAGE, "cluster.server.listings:topics", "observe", BOUNDED)
@@ -207,7 +212,8 @@ def emit(
     options: t.PublishOptions | None,
     timeout_ms: Count,
 ) -> Revision:
-    """Publish an event that expects a reply. Its revision is the id of the request."""
+    """Publish an event that expects a reply. Its revision is the id of the request. It has the
+    header `reply-until`. Only the caller can get the reply, and should then send `reply.forget`."""
 
 
 @Request(
@@ -252,7 +258,7 @@ def retention_set(
     max_events: Count | None = None,
     max_bytes: Count | None = None,
 ) -> IsNew:
-    """Set the retention rule for a topic pattern."""
+    """Set the retention rule for a topic pattern. The log's newest event is never removed."""
 
 
 @Request("retention.delete", MUTATION, "pubsub.retention:delete_rule", "admin", BOUNDED)

@@ -86,7 +86,9 @@ def group_remove(group: str) -> Done:
 def group_join(
     group: str, member: str, ttl_ms: Count, predecessor: str | None = None
 ) -> t.Deadline:
-    """Join a group, optionally as the successor of another member."""
+    """Join a group, optionally as the successor of another member. Use a new member name for each
+    process: an existing name takes over its holder's work. A predecessor keeps its partitions until
+    it releases them, and gets no new ones."""
 
 
 @Request(
@@ -99,7 +101,7 @@ def group_join(
     guard="member",
 )
 def group_keepalive(member: str) -> t.Deadline:
-    """Extend a member's session."""
+    """Extend a member's session. After `fenced` or `unknown_member`, join again."""
 
 
 @Request(
@@ -126,7 +128,8 @@ def group_renew(members: list[str]) -> list[str]:
     wakes_fetches=True,
 )
 def group_leave(member: str, group: str | None = None) -> int:
-    """Leave one group, or all. Return the number of groups left."""
+    """Leave one group, or all. Return the number of groups left. Unlike an expired session, it does
+    not count as a delivery of leased events."""
 
 
 @Request(
@@ -178,7 +181,8 @@ def group_checkpoint(
     partitions: list[t.PartitionProgress],
     effects: list[t.CheckpointEffects],
 ) -> list[list[Any]]:
-    """Commit a member's progress together with its effects. Return the rejected effects."""
+    """Commit a member's progress together with its effects. Return the rejected effects. It is
+    atomic and safe to retry. It must complete each revision whose attempt it reports."""
 
 
 @Request("group.consume", STREAM, "cluster.server.consumption:consume", "group.work()", BOUNDED)
@@ -239,7 +243,8 @@ def group_settle(
     wakes_fetches=True,
 )
 def group_ack(group: str, member: str, leases: list[t.LeaseAcks]) -> list[t.Refusal]:
-    """Acknowledge leased events without effects. It is a compact form of `group.settle`."""
+    """Acknowledge leased events without effects. It is a compact form of `group.settle`. It takes
+    up to 1,000 revisions."""
 
 
 @Request(
@@ -282,7 +287,7 @@ def group_pause(group: str) -> Changed:
     wakes_fetches=True,
 )
 def group_resume(group: str) -> Changed:
-    """Resume a paused group."""
+    """Resume a paused group. It stays held while its handler is disabled."""
 
 
 @Request("group.skip", MUTATION, "pubsub.groups:skip", "group.manage()", BOUNDED, also="contents")
@@ -390,7 +395,8 @@ def dlq_edit(
     halve="cluster.server.splitting:halve_dead_letters",
 )
 def dlq_redrive(group: str, revisions: list[Count]) -> list[t.Redriven]:
-    """Deliver dead letters to their group again."""
+    """Deliver dead letters to their group again. Each becomes a `hooks.group.event_redriven` event
+    for that group alone; a job keeps its id. After `partly_applied`, repeat the request."""
 
 
 @Request(
@@ -408,7 +414,8 @@ def replay_start(
     to_revision: Count | None = None,
     options: t.ReplayOptions | None = None,
 ) -> int:
-    """Deliver a range of the log to a group again. Return the id of the replay."""
+    """Deliver a range of the log to a group again. Return the id of the replay. Each matching event
+    becomes a `hooks.group.event_replayed` event for that group alone."""
 
 
 @Request("replay.cancel", MUTATION, "pubsub.consumer_groups.replays:cancel", "groups()", BOUNDED)

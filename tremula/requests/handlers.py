@@ -47,7 +47,8 @@ def hook_settings(settings: t.HookSettings, node: str | None = None) -> list[t.S
     also="start",
 )
 def hook_enable(handler: str, start: Start | None = None) -> Changed:
-    """Enable a disabled handler, by default at its current position."""
+    """Enable a disabled handler, by default at its current position. A paused group stays
+    paused."""
 
 
 @Request(
@@ -136,14 +137,15 @@ def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
 
 @Request("hooks.explain", QUERY, "cluster.node.hooks.requests:explain", "explain()", BOUNDED)
 def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
-    """Explain how handlers process an event."""
+    """Explain how handlers process an event. Of several nodes' rows, use the most detailed."""
 
 
 @Request(
     "hooks.wait", QUERY, "cluster.node.hooks.requests:wait", "observe", BOUNDED, redact="outcome"
 )
 def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -> t.HandlerOutcome:
-    """Wait up to 10 seconds for a handler to finish an event."""
+    """Wait up to 10 seconds for a handler to finish an event. With the scope `node`, it waits for
+    every node. Repeat the request while the state is `pending`."""
 
 
 @Request(
@@ -152,7 +154,7 @@ def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -
 def hooks_test(
     handler: str, first: Count, last: Count | None = None, options: t.BacktestOptions | None = None
 ) -> t.Backtest:
-    """Test a handler against a range of revisions."""
+    """Test a handler against a range of revisions. It returns the revision to continue from."""
 
 
 @Request("hooks.trigger", ACTION, "cluster.node.hooks.requests:trigger", "handlers", GROWS)

@@ -49,7 +49,11 @@ def job_submit(
     headers: Headers | None = None,
     options: t.JobOptions | None = None,
 ) -> tuple[int, bool]:
-    """Submit a job. Return its id, and whether it is new."""
+    """Submit a job. Return its id, and whether it is new. For `unique` without a key, clients
+    derive `unique_key` from the name, a colon and the first 32 hex digits of the payload's SHA-256.
+    A JSON object or array is hashed as UTF-8 without whitespace or optional escapes, with names
+    sorted by code point, and numbers without exponents or trailing fractional zeros. A key from the
+    exact bytes also matches."""
 
 
 @Request(
@@ -137,7 +141,7 @@ def job_due(steady_ms: Count) -> int:
     redact="job",
 )
 def job_show(queue: str, id: Count) -> t.JobDetails:
-    """Describe a job."""
+    """Describe a job. A moved job is found through every queue that it has been in."""
 
 
 @Request(

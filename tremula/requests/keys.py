@@ -41,7 +41,8 @@ def put(
     expected_revision: t.ExpectedRevision | None = None,
     lease: LeaseId | None = None,
 ) -> Revision:
-    """Write a key. It may have either a TTL or a lease, and is deleted when that ends."""
+    """Write a key. It may have either a TTL or a lease, and is deleted when that ends. Writing it
+    without its lease detaches it."""
 
 
 @Request(
@@ -84,7 +85,10 @@ def batch(items: list[Operation]) -> t.BatchResult:
 def txn(
     compares: list[t.Compare], success: list[Operation], failure: list[Operation] | None = None
 ) -> t.TxnResult:
-    """Run `success` if all comparisons hold, and otherwise `failure`, atomically."""
+    """Run `success` if all comparisons hold, and otherwise `failure`, atomically. An item is a
+    request name followed by its arguments: `put`, `delete`, `publish`, `emit`, `job.submit`, `get`,
+    or `range`, which returns `[rows, more]`. A `lock` comparison with `=` is true while that token
+    holds the lock."""
 
 
 @Request("kv.expire", INTERNAL, "cluster.machine.kv:expire", "", BOUNDED)
@@ -105,7 +109,9 @@ def range_(
     after: AfterName | None = None,
     keys_only: bool | None = None,
 ) -> t.KeyRange:
-    """Read a page of the keys in a range."""
+    """Read a page of the keys in a range. Keys are ordered by their UTF-8 bytes. For a prefix,
+    `end` is `start` with its last code point incremented: skip surrogates, and drop a trailing
+    U+10FFFF."""
 
 
 @Request("count", SEARCH, "cluster.server.keys:count", "range()", BOUNDED)

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     since=10,
 )
 def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
-    """Create a lease, and return its id. By default the cluster generates the id."""
+    """Create a lease, and return its id. By default the cluster generates the id. Generated ids
+    never repeat. Only time with a leader counts. Its keys are deleted atomically, in key order,
+    usually within 100 ms of its expiry, and can be read until then."""
 
 
 @Request(
@@ -34,7 +36,9 @@ def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
     is_idempotent=True,
 )
 def lease_renew(ids: list[LeaseId]) -> list[LeaseId]:
-    """Restart the TTL of leases. Return the ids of those that are gone."""
+    """Restart the TTL of leases. Return the ids of those that are gone. It needs no session, and
+    works on full disks. If one lease is forbidden, none is renewed. Count the TTL from when you
+    sent the last successful request."""
 
 
 @Request(

@@ -28,7 +28,10 @@ def lock_acquire(
     ttl_ms: t.NewLeaseTtl | None = None,
     options: t.LockOptions | None = None,
 ) -> t.LockAcquired:
-    """Take a lock, or join its queue."""
+    """Take a lock, or join its queue. Renew the lease while you wait or hold. To change the value,
+    put the key with the same lease; any other put ends the contender. It is rejected with
+    `lock_held`, `lock_limit_mismatch`, `unknown_lease`, `lease_exists`, or `revision_mismatch` if
+    the key exists."""
 
 
 @Request(
@@ -41,20 +44,22 @@ def lock_acquire(
     vetoed="delete",
 )
 def lock_release(key: t.LockKey, revoke: t.Revoke | None = None) -> t.LockReleased:
-    """Release a lock, or leave its queue."""
+    """Release a lock, or leave its queue. It is safe after an unknown outcome or a lost lock. The
+    key's event is followed by `hooks.lock.released`, and then the next holder's `acquired`."""
 
 
 @Request("lock.wait", AWAITED, "cluster.locks.waiting:wait", "keys.write key", BOUNDED)
 def lock_wait(
     key: t.LockKey, token: Count, state: t.KnownState, timeout_ms: Count | None = None
 ) -> t.NewState | None:
-    """Wait up to 10 seconds for a contender's state to change. Null means that it has not."""
+    """Wait up to 10 seconds for a contender's state to change. Null means that it has not. It reads
+    the node's own state, so stop using a lock one TTL after sending the last successful renewal."""
 
 
 @Request("lock.delay", PAGE, "cluster.locks.queries:delay", "keys.write key", BOUNDED)
 def lock_delay(key: t.LockKey) -> Count:
     """Return how many milliseconds a new holder should wait, because the lock was revoked from a
-    holder that may still be stopping."""
+    holder that may still be stopping. A node forgets this when it restarts."""
 
 
 @Request("lock.get", PAGE, "cluster.locks.queries:get", "lock.read()", BOUNDED)

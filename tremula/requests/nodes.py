@@ -86,7 +86,8 @@ def member_remove(name: str, members: list[str] | None = None) -> Revision:
 @Request("member.health", QUERY, "cluster.server.membership:health", "observe", BOUNDED)
 def member_health(stopping: list[str] | None = None) -> t.MemberHealth:
     """Return the leader's view of the members, and whether the quorum survives if those in
-    `stopping` are stopped now, or by default any one voter."""
+    `stopping` are stopped now, or by default any one voter. Only members that respond after the
+    request arrived count."""
 
 
 @Request("upgrade.confirm", ACTION, "cluster.server.membership:confirm_upgrade", "admin", BOUNDED)

@@ -31,7 +31,8 @@ def usage_topics(pattern: Pattern | None = None, limit: t.Rows | None = None) ->
     "defrag.start", ACTION, "cluster.space.admin:start_defrag", "admin", BOUNDED, is_local=True
 )
 def defrag_start() -> t.Defragmentation:
-    """Start returning the free pages of this node to the file system, unless it is doing so."""
+    """Start returning the free pages of this node to the file system, unless it is doing so. It
+    needs no leader, and returns at once: poll `defrag.status`."""
 
 
 @Request("defrag.status", NODE_INFO, "cluster.space.admin:defrag_status", "observe", BOUNDED)

@@ -66,7 +66,8 @@ def veto_disable(name: str) -> Changed:
 )
 def veto_override(reason: str, name: str, args: list[Any]) -> Any:
     """Run another request without evaluating veto rules, and return its result. The reason is
-    recorded in an event."""
+    recorded in an event. It takes `put`, `delete`, `batch`, `txn`, `publish`, `publish_batch`,
+    `publish_later`, `emit`, `job.submit`, `lease.revoke`, `lock.acquire` and `lock.release`."""
 
 
 @Request(

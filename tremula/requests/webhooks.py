@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 def webhook_create(
     definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
 ) -> t.CreatedWebhook:
-    """Create a webhook."""
+    """Create a webhook. Instead of a key that ends in `_file`, pass the file's content without that
+    suffix."""
 
 
 @Request(
@@ -51,7 +52,8 @@ def webhook_create(
 def webhook_update(
     webhook: str, definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
 ) -> t.UpdatedWebhook:
-    """Change the given keys of a webhook, and only the given fields of `headers` and `selector`."""
+    """Change the given keys of a webhook, and only the given fields of `headers` and `selector`. An
+    empty table replaces the old one."""
 
 
 @Request(
@@ -80,7 +82,7 @@ def webhook_rotate(
     for_owner="send",
 )
 def webhook_enable(webhook: str, start: Start | None = None) -> t.Webhook:
-    """Enable a webhook, by default at its current position."""
+    """Enable a webhook, by default at its current position. `hook.disable` disables it."""
 
 
 @Request(
