@@ -13,9 +13,11 @@ from pathlib import Path
 
 import pytest
 
+import tremula.testing
 from cluster import __version__
+from cluster.gateway.manual import render
 from docs.tools import generate
-from tests.waiting import TIMEOUT_S
+from tests.cluster.cli_node import run
 
 ROOT = Path(__file__).parents[1]
 README, ARCHITECTURE = ROOT / "README.md", ROOT / "ARCHITECTURE.md"
@@ -34,6 +36,21 @@ DOCUMENTS = (
 DECISIONS = sorted((ROOT / "docs" / "adr").glob("[0-9]*.md"))
 TOUR_S = 300.0  # Generous, because a busy machine is slow to start nodes and run commands.
 
+WORDS_MAX = 60_000
+# Pages that the messages, help texts and files of a release refer to. They must stay.
+RELEASED_PAGES = {
+    "guides": """access consumers deployment forwarding hooks indexes jobs locks request-reply
+        schedules testing-hooks tls tracing troubleshooting veto webhooks""",
+    "reference": "conditions configuration errors events limits metrics protocol",
+    "runbooks": """access-warnings add-node back-up clock-skew consumer-lag disk-full
+        erase-secret failing-handler host-problems node-down quorum-lost quota-exceeded
+        rehearse-restore remove-node renew-certificates replace-node restart-node restore
+        review-definitions revoke-certificate rotate-ca set-up slow-node support-bundle
+        tracing-fails upgrade waiting-jobs""",
+}
+RELEASED = [f"{part}/{name}" for part, names in RELEASED_PAGES.items() for name in names.split()]
+MOVED = {"guides/tls.md"}  # These only link to their successor.
+
 # Terms that the glossary must define.
 TERMS = """
     node, voter, learner, leader, follower, candidate, term, log index, commit, apply, snapshot,
@@ -41,7 +58,8 @@ TERMS = """
     ack, nack, redelivery, dead letter, retention, hook, handler, attempt, backoff, fencing token,
     effect, job, queue, claim, schedule, slot, endpoint, delivery, signature, floor, completion,
     checkpoint, operation, entry, client session, retry window, rejection, uid, founder, outsider,
-    configuration, bookmark, credit, digest, wall clock, elapsed clock, handler host, handover
+    configuration, bookmark, credit, digest, wall clock, elapsed clock, handler host, handover,
+    lease
 """
 # These look like repository paths, but are files that the reader creates, a key prefix, and a
 # folder in a data directory.
@@ -59,10 +77,11 @@ def _blocks(document: Path, language: str) -> list[str]:
 
 
 def _anchors(document: Path) -> set[str]:
-    """Return the anchors that a repository browser gives to a document's headings."""
+    """Return the anchors that a repository browser gives to headings, and explicit ones."""
     text = _BLOCK.sub("", document.read_text())
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading).lower().replace(" ", "-") for heading in headings}
+    slugs = {re.sub(r"[^\w\- ]", "", heading).lower().replace(" ", "-") for heading in headings}
+    return slugs | set(re.findall(r'<a id="([^"]+)">', text))
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
@@ -231,7 +250,38 @@ def test_the_index_lists_every_page() -> None:
         for page in DOCS.rglob("*.md")
         if page not in DECISIONS and page.parent.name != "runbooks"  # both have their own index
     }
-    assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md"}
+    assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md", *MOVED}
+
+
+def test_the_manual_stays_short() -> None:
+    """Design decisions and generated sections do not count."""
+    pages = (page for page in DOCS.rglob("*.md") if page.parent.name != "adr")
+    words = sum(len(generate.SECTION.sub("", page.read_text()).split()) for page in pages)
+    assert words <= WORDS_MAX
+
+
+def test_pages_that_a_release_refers_to_still_open() -> None:
+    """They are in the checkout, in `cluster docs` and in the dashboard's manual."""
+    for name in RELEASED:
+        assert run("docs", f"docs/{name}.md").out == (DOCS / f"{name}.md").read_text()
+    for page in MOVED:
+        (link,) = _LINK.findall((DOCS / page).read_text())
+        assert f'<a href="{link}">' in render(page.removesuffix(".md")).decode()
+
+
+def test_no_install_command_needs_pypi() -> None:
+    """Tremula is installed from a path, a git URL or a wheel."""
+    bare_name = re.compile(r"""pipx? install (-\S+ )*['"]?tremula(-client)?(?![\w/-]|\S* @)""")
+    assert [page.name for page in DOCUMENTS if bare_name.search(page.read_text())] == []
+
+
+def test_the_python_reference_has_every_public_name() -> None:
+    """The trio form stands for all three forms of a class, and errors have their own page."""
+    listed = re.findall(r"^::: .*\.(\w+)$", (DOCS / "reference/python.md").read_text(), re.M)
+    errors = re.findall(r"`(\w+)`", (DOCS / "reference/errors.md").read_text())
+    public = {*tremula.__all__, *tremula.testing.__all__} - {"__version__", "effects", "errors"}
+    others = public - {*listed, *errors}
+    assert [name for name in others if f"Trio{name.removeprefix('Asyncio')}" not in listed] == []
 
 
 @pytest.mark.slow
@@ -240,10 +290,14 @@ def test_the_site_builds(tmp_path: Path) -> None:
     options = ["--strict", "--config-file", DOCS / "tools/mkdocs.yml", "--site-dir", tmp_path]
     build = subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", *options],
-        capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+        capture_output=True, text=True, timeout=TOUR_S, check=False,
     )  # fmt: skip
     assert build.returncode == 0, build.stderr
     assert (tmp_path / "search/search_index.json").exists()
+    assert [name for name in RELEASED if not (tmp_path / f"{name}.html").exists()] == []
+    api = (tmp_path / "reference/python.html").read_text()
+    for method in ("put", "publish", "submit", "lock"):  # from the class and from its bases
+        assert f'id="tremula.TrioClient.{method}"' in api
 
 
 def _dev(folder: Path, lines: list[list[str]], *options: str) -> str:

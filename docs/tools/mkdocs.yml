@@ -7,7 +7,32 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /adr/0*.md
+  /guides/tls.md
 hooks: [repository_links.py]
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../..]
+          options:
+            preload_modules: [cluster, hooks, pubsub, simulation]  # `tremula` re-exports their names.
+            filters:  # Private names, and those that only the parts of the client use.
+              - "!^(_|link_|take_)"
+              - "!^(dispatcher|nursery|random|consumers|renewer|open_leases|open_another)$"
+              - "!^(client_closed|tell_news|lose_session|stand_for|verdict_name|start_span)$"
+              - "!^(end_nowait|lose|detach|finish|again|holder|exchange|clients|to_wire)$"
+              - "!^(of|listing|traces_outcomes)$"
+            heading_level: 3
+            inherited_members: true
+            members_order: source
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
 theme:
   name: material
   font: false  # Web fonts would need internet access.
@@ -23,16 +48,11 @@ nav:
   - tutorial.md
   - Guides:
       - guides/hooks.md
-      - guides/handler-types.md
       - guides/templates.md
-      - guides/shaping.md
-      - guides/debugging-hooks.md
       - guides/testing-hooks.md
       - guides/jobs.md
       - guides/schedules.md
       - guides/webhooks.md
-      - guides/webhook-owners.md
-      - guides/leases.md
       - guides/locks.md
       - guides/client.md
       - guides/indexes.md
@@ -43,21 +63,13 @@ nav:
       - guides/veto.md
       - guides/forwarding.md
       - guides/erasure.md
-      - guides/import-export.md
       - guides/etcd.md
-      - guides/from-etcd-or-consul.md
       - guides/from-celery-or-cron.md
   - Operations:
       - guides/deployment.md
-      - guides/operations.md
       - guides/retention.md
       - guides/backups.md
-      - guides/restore.md
       - guides/access.md
-      - guides/tls.md
-      - guides/identity-providers.md
-      - guides/browsers.md
-      - guides/http-proxy.md
       - guides/tracing.md
       - guides/upgrading.md
       - guides/benchmarking.md
@@ -96,6 +108,7 @@ nav:
       - concepts/glossary.md
       - adr/README.md
   - Reference:
+      - reference/python.md
       - reference/cli.md
       - reference/configuration.md
       - reference/conditions.md
@@ -112,9 +125,4 @@ nav:
       - reference/requests.md
       - reference/protocol-events.md
       - reference/protocol-groups.md
-      - reference/protocol-jobs.md
-      - reference/protocol-locks.md
       - reference/protocol-etcd.md
-      - reference/protocol-etcd-watches.md
-      - reference/protocol-access.md
-      - reference/protocol-administration.md
