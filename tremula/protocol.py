@@ -314,3 +314,6 @@ META_TRACE: Final = 3
 META_HOPS: Final = 5
 META_TRACEPARENT: Final = 6
 META_NAMESPACE: Final = 7
+
+INTERNAL_KEY_PREFIX: Final = "tremula/"
+"""The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""

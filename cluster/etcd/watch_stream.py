@@ -1,7 +1,7 @@
 """Serve `etcd.watches`: a stream of watches that share one window of credits.
 
 Credits are bytes, so a client that does not read costs one window however many watches it has.
-docs/reference/protocol-etcd-watches.md describes the messages.
+docs/reference/protocol-etcd.md describes the messages.
 """
 
 from __future__ import annotations

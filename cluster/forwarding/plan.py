@@ -28,13 +28,8 @@ from tremula.events.event import (
 )
 from tremula.handlers.delivery import Delivery
 from tremula.handlers.exceptions import TryAgain
-from tremula.limits.keys import (
-    HEADERS_MAX,
-    INTERNAL_KEY_PREFIX,
-    PAYLOAD_BYTES_MAX,
-    REQUEST_BYTES_MAX,
-)
-from tremula.protocol import REPLY_UNTIL
+from tremula.limits.keys import HEADERS_MAX, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX
+from tremula.protocol import INTERNAL_KEY_PREFIX, REPLY_UNTIL
 
 POSITION_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""

@@ -48,7 +48,7 @@ from hooks.vetoes.rule import (
     rule_of,
 )
 from tremula.events.topics import Pattern
-from tremula.limits.keys import INTERNAL_KEY_PREFIX
+from tremula.protocol import INTERNAL_KEY_PREFIX
 
 CODE_TYPES: Final = (HandlerType.IN_PROCESS, HandlerType.SHELL, HandlerType.WEBHOOK)
 REFUSING_EXITS: Final = tuple(range(1, 126))  # higher codes come from the shell or a signal

@@ -28,7 +28,7 @@ from tremula.events.topics import (
     validate_topic,
 )
 from tremula.limits.events import NAME_BYTES_MAX
-from tremula.limits.keys import INTERNAL_KEY_PREFIX
+from tremula.protocol import INTERNAL_KEY_PREFIX
 from tremula.values.arguments import is_count
 
 CONDITION: Final = "condition"

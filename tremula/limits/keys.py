@@ -143,6 +143,3 @@ assert PAYLOAD_BYTES_MAX + HEADERS_MAX * (HEADER_NAME_BYTES_MAX + HEADER_VALUE_B
 assert CLOCK_MS_MAX + max(TTL_MS_MAX, SESSION_IDLE_MS + SESSION_TOUCH_MS) <= INTEGER_MAX
 assert SESSION_TOUCH_MS < SESSION_IDLE_MS
 assert SESSION_RESULT_BYTES_MAX < SESSION_BYTES_MAX
-
-INTERNAL_KEY_PREFIX: Final = "tremula/"
-"""The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""

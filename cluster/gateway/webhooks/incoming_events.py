@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tremula.effects import Effect, compare, get, put
 from tremula.errors import Rejected
-from tremula.limits.keys import INTERNAL_KEY_PREFIX
+from tremula.protocol import INTERNAL_KEY_PREFIX
 
 if TYPE_CHECKING:
     from tremula.client import Client
