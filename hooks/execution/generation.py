@@ -26,6 +26,7 @@ from hooks.handlers.requirements import missing_requirement
 from hooks.handlers.shell import ShellRunner
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClientFactory, ClusterPort, Spawn
+from hooks.processes.watchdog import Watchdog
 from hooks.registry import Registry
 from hooks.webhooks.loader import webhook_factory
 from tremula.handlers.context import Clients
@@ -85,12 +86,14 @@ class Generation:
         self._registry = registry
         self._predecessor = predecessor
         port, limits = env.port, env.limits
+        self._watchdog = Watchdog(env.spawn)
         self._shell = ShellRunner(
             env.environment,
             port.log,
             rules=config.shell,
             limits=limits,
             spawn=env.spawn,
+            watchdog=self._watchdog,
             on_end=port.command_ended,
         )
         self._files: FileRunner = FileRunner(
@@ -143,7 +146,7 @@ class Generation:
         cannot be run. Loading does not contact the cluster.
         """
         refusal: HostNotStarted | HooksRefused | None = None
-        async with trio.open_nursery() as nursery:
+        async with self._watchdog, trio.open_nursery() as nursery:
             try:
                 if self.host is not None:
                     await nursery.start(self.host.run)

@@ -36,6 +36,7 @@ from hooks.jobs import commands
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import OnCommand, Spawn
 from hooks.processes.command import Command, describe_status
+from hooks.processes.watchdog import Watchdog
 from tremula.events.ancestry import event_id
 from tremula.handlers.context import Log
 from tremula.tasks import tracing
@@ -59,6 +60,7 @@ class ShellRunner(Runner):
         rules: ShellRules | None = None,
         limits: HookLimits = DEFAULT_LIMITS,
         spawn: Spawn = trio.lowlevel.open_process,
+        watchdog: Watchdog | None = None,
         on_end: OnCommand | None = None,
     ) -> None:
         """`environment` is the node's, and supplies the values for a handler's allow list.
@@ -71,6 +73,7 @@ class ShellRunner(Runner):
         self._rules = rules or ShellRules()
         self._limits = limits
         self._spawn = spawn
+        self._watchdog = watchdog
 
     async def execute(self, attempt: Attempt) -> Outcome:
         settings = ShellSettings.of(attempt.handler.settings)
@@ -84,6 +87,7 @@ class ShellRunner(Runner):
             keep_background=settings.keep_background,
             grace_s=self._limits.shell_grace_ms / 1000,
             spawn=self._spawn,
+            watchdog=self._watchdog,
         )
         try:
             await command.start()

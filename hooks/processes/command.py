@@ -7,10 +7,8 @@ SIGKILL after a grace period. If this process dies first, a watchdog kills them 
 
 import os
 import signal
-import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
-from functools import partial
 from subprocess import DEVNULL, PIPE
 from typing import Any, Final
 
@@ -18,17 +16,13 @@ import trio
 
 from hooks.processes import process_tree
 from hooks.processes.process_tree import GRACE_S, ID_VARIABLE, Process, ProcessTree
+from hooks.processes.watchdog import Watchdog
 from hooks.system_ports import Spawn
 
 _READ_BYTES: Final = 64 * 1024
 _PIPE_BYTES_MAX: Final = 1024 * 1024  # the most that Linux buffers in a pipe
 _POLL_S_MAX: Final = 0.25
 _DISCARD: Final = ("/bin/sh", "-c", "exec 3<&0; command -p cat <&3 &")
-# A shell starts much faster than Python, which runs only if the input ends.
-_WATCHDOG: Final = (
-    "/bin/sh", "-c", 'read -r session; read -r end; exec "$@" "$session"', "watchdog",
-    sys.executable, "-I", "-S", process_tree.__file__,
-)  # fmt: skip
 
 OnOutput = Callable[[bytes], None]
 
@@ -47,8 +41,11 @@ class Command:
         keep_background: bool = False,
         grace_s: float = GRACE_S,
         spawn: Spawn = trio.lowlevel.open_process,
+        watchdog: Watchdog | None = None,
     ) -> None:
-        """With `keep_background`, other processes survive if the first one exits by itself."""
+        """With `keep_background`, other processes survive if the first one exits by itself, and
+        daemons always do. A shared `watchdog` saves starting one for this command.
+        """
         self._arguments = arguments
         self._environment = environment
         self._working_dir = working_dir
@@ -58,7 +55,8 @@ class Command:
         self._spawn = spawn
         self._tree = ProcessTree(self._is_root)
         self._first: Process | None = None
-        self._watchdog: trio.Process | None = None
+        self._watchdog = watchdog or Watchdog(spawn)
+        self._owns_watchdog = watchdog is None
         self._is_stopping = False
         self._is_over = False  # nothing is left to end
 
@@ -91,7 +89,8 @@ class Command:
             if not keeps:
                 await self.kill()
             with trio.CancelScope(shield=True):
-                await self._stop_watchdog()
+                self._watchdog.remove(process.pid, self._id)
+                await self._close_watchdog()
                 await process.stdin.aclose()
                 for pipe in pipes:
                     with closing(pipe):
@@ -134,26 +133,23 @@ class Command:
             self._is_over = True
 
     async def _open(self, **streams: Any) -> trio.Process:
-        spawn = partial(self._spawn, start_new_session=True)
-        watchdog = [*_WATCHDOG, self._id]
-        self._watchdog = await spawn(watchdog, stdin=PIPE, stdout=DEVNULL, env=self._environment)
-        assert self._watchdog.stdin is not None, "opened as a pipe"
-        env = {**self._environment, ID_VARIABLE: self._id}
+        env = dict(self._environment)
+        if not self._keep_background:
+            env[ID_VARIABLE] = self._id
+        await self._watchdog.start()
         try:
-            process = await spawn(self._arguments, cwd=self._working_dir, env=env, **streams)
+            process = await self._spawn(
+                self._arguments, cwd=self._working_dir, env=env, start_new_session=True, **streams
+            )
         except BaseException:
-            await self._stop_watchdog()
+            await self._close_watchdog()
             raise
-        with trio.CancelScope(shield=True), suppress(trio.BrokenResourceError):
-            await self._watchdog.stdin.send_all(b"%d\n" % process.pid)
+        self._watchdog.add(process.pid, self._id)
         return process
 
-    async def _stop_watchdog(self) -> None:
-        if self._watchdog and self._watchdog.stdin:
-            self._watchdog.kill()
-            with trio.CancelScope(shield=True):
-                await self._watchdog.wait()
-                await self._watchdog.stdin.aclose()
+    async def _close_watchdog(self) -> None:
+        if self._owns_watchdog:
+            await self._watchdog.aclose()
 
     async def _wait_while(self, scan: Callable[[], bool], timeout_s: float) -> bool:
         """Repeat a scan of all processes while it finds some. Return whether the time ran out."""

@@ -162,11 +162,12 @@ def prctl(option: int, value: int) -> bool:
     return function is not None and function(option, value, 0, 0, 0) == 0
 
 
-def _kill_command(command_id: str, session: str) -> None:
-    """Kill the processes of a command whose parent has died. `session` is empty if unknown."""
+def _kill_commands(commands: list[str]) -> None:
+    """Kill the processes of commands, given as SESSION:ID, whose parent has died."""
+    ids = dict(command.split(":") for command in commands)
 
     def is_root(each: Process) -> bool:
-        return str(each.session) == session or read_variable(each.pid, ID_VARIABLE) == command_id
+        return str(each.session) in ids or read_variable(each.pid, ID_VARIABLE) in ids.values()
 
     tree = ProcessTree(is_root)
     deadline = time.monotonic() + KILL_WAIT_S
@@ -175,4 +176,4 @@ def _kill_command(command_id: str, session: str) -> None:
 
 
 if __name__ == "__main__":
-    _kill_command(*sys.argv[1:])
+    _kill_commands(sys.argv[1:])

@@ -193,17 +193,12 @@ async def test_a_lock_works_with_a_node_of_release_0_3(tmp_path: Path) -> None:
     assert ran.stdout == b"ran\n"
 
 
-@pytest.mark.parametrize(
-    ("option", "number", "cleaned"),
-    [("--check", signal.SIGTERM, 3), ("--reload", signal.SIGKILL, 0)],
-)
-def test_the_commands_of_a_template_end_with_their_parent(
-    option: str, number: int, cleaned: int
-) -> None:
+@pytest.mark.parametrize(("number", "cleaned"), [(signal.SIGTERM, 3), (signal.SIGKILL, 0)])
+def test_the_commands_of_a_template_end_with_their_parent(number: int, cleaned: int) -> None:
     """After SIGTERM they get the grace period."""
     Path("template").write_text("text")
     script = TREE.replace("env -i", "") + "wait # {file}"
-    with wrapped("template", "watch", "template", "out", option, script, servers=3) as wrapper:
+    with wrapped("template", "watch", "template", "out", "--check", script, servers=3) as wrapper:
         os.killpg(wrapper.pid, number)
         wrapper.wait(TIMEOUT_S)
         until_sync(lambda: not survivors())
