@@ -134,7 +134,7 @@ def _hint(error: TremulaError) -> str:
         return (
             "Is a node running there? `cluster dev` starts a cluster on this machine. "
             "If the node uses TLS, pass --ca (TREMULA_CA), --certificate and --key-file, even with"
-            " a token; see `cluster docs tls`."
+            " a token; see `cluster docs access`."
         )
     if isinstance(error, (NoLeader, NoMajority)):
         return "A majority of the voters must be running. `cluster doctor` says what to do."

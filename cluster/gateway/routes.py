@@ -243,7 +243,7 @@ ROUTES: Final = (
     Route("GET", "/groups/{group}", "group.describe", "$api/groups/billing", errors="404"),
     Route("PUT", "/groups/{group}", definitions.define_group,
           '-X PUT -d \'{"pattern": "orders.>", "mode": "competing", "start": "earliest"}\' '
-          "$api/groups/billing", description="Create or change a consumer group.",
+          "$api/groups/billing", description="Create or redefine a consumer group.",
           request_name="group.define",
           body=t.GroupDefinition, result="floor", errors="409 410"),
     Route("DELETE", "/groups/{group}", "group.remove", "-X DELETE $api/groups/billing",

@@ -14,8 +14,8 @@ from cluster.findings import Finding
 _ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 _PROTOCOLS: Final = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
 _PACKAGES: Final = {
-    "http/protobuf": "'tremula[otel]'",
-    "grpc": "'tremula[otel]' opentelemetry-exporter-otlp-proto-grpc",
+    "http/protobuf": "'.[otel]'",
+    "grpc": "'.[otel]' opentelemetry-exporter-otlp-proto-grpc",
 }
 
 
@@ -81,7 +81,9 @@ def _start(
 
             shut_down = sdk.install(protocol, attributes, export.record)
         except ImportError:
-            problem = f"OTEL_* variables ask for it, which needs: pip install {_PACKAGES[protocol]}"
+            problem = (
+                f"OTEL_* variables ask for it. In a checkout: pip install {_PACKAGES[protocol]}"
+            )
         except Exception as error:  # its message may quote a header or a URL with credentials
             problem = f"an OTEL_* variable has an invalid value ({type(error).__name__})"
         else:

@@ -179,7 +179,7 @@ async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path) -> 
     path = f"{tmp_path}:{cluster.cli_environment()['PYTHONPATH']}"
     cluster.nodes["a"].environment = {"OTEL_TRACES_EXPORTER": "otlp", "PYTHONPATH": path}
     async with cluster, cluster.client() as client:
-        await cluster.until_logged("a", "pip install 'tremula[otel]'")
+        await cluster.until_logged("a", "pip install '.[otel]'")
         await client.with_meta(traceparent=f"00-{SAMPLED}-{CALLER}-01").put("k", b"")
         page = await client.query_events(pattern="hooks.kv.*")
         assert page.events[0].traceparent == f"00-{SAMPLED}-{CALLER}-01"

@@ -40,7 +40,7 @@ class Schedules:
         pause_after: int | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> bool:
-        """Create or update a schedule that applies the effects `does`. Return True if it is new.
+        """Create or replace a schedule that applies the effects `does`. Return True if it is new.
 
         `when` is a cron expression ("0 2 * * *"), an interval ("10m") or one time
         ("2027-01-15T09:00"). An identical definition keeps the next run and the counters, so a

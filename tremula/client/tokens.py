@@ -111,7 +111,7 @@ class Tokens:
         return [*await self._requesting.request("role.list", **wait)]
 
     async def set_role(self, name: str, grants: Texts, **wait: Unpack[TimeoutOptions]) -> bool:
-        """Create or update a role. Return True if it is new."""
+        """Create or replace a role. Return True if it is new."""
         return bool(await self._requesting.request("role.set", [name, [*grants]], **wait))
 
     async def remove_role(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:

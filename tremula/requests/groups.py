@@ -55,7 +55,7 @@ def group_define(
     version: Count,
     options: t.GroupOptions | None = None,
 ) -> t.Floor:
-    """Create or change a consumer group. `partitions` is a power of two, and 1 for a competing
+    """Create or redefine a consumer group. `partitions` is a power of two, and 1 for a competing
     group."""
 
 
