@@ -12,15 +12,13 @@ from cluster.etcd import history, items, ranges
 from cluster.machine import state
 from cluster.server.context import Postponed, ReadContext
 from tremula.errors import Rejected
+from tremula.limits.keys import INTEGER_MAX
 from tremula.requests import Kind
 from tremula.values.rejection import Rejection
 
 PASSED_ROWS_MAX: Final = 5_000
 COUNTED_KEYS_MAX: Final = 50_000
 """A page that scans more rows, or counts more keys in the index, is read in a thread."""
-ORDER_GROWTH: Final = 32
-"""A continued range is ordered this many times as far as it has been read. So it is scanned only a
-few times, and a client that stops early has cost little memory."""
 
 
 def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:
@@ -90,16 +88,15 @@ def _read_page(
         return problem
     revision = options.revision or bounds.head
     current = options._replace(revision=0) if revision == bounds.head else options
-    sizes, query = (limits.page_rows_max, limits.page_bytes_max), _query(key, end, options)
-    if order is None and options.skip and options.revision and not options.count_only:
-        wanted = ORDER_GROWTH * options.positions_needed(limits.page_rows_max)
+    query = _query(key, end, options._replace(revision=revision))
+    wanted = options.positions_needed(INTEGER_MAX)  # one scan orders this page and all later ones
+    is_new = order is None
+    if is_new and (options.skip or options.sort != "key") and not options.count_only:
         if isinstance(found := ranges.read_order(connection, key, end, current, wanted), Rejection):
             return found
-        context.orders.add(query, order := found, wanted)
-    if order is None:
-        page = ranges.read(connection, key, end, current, *sizes)
-    else:
-        page = ranges.read_ordered(connection, order, options, *sizes)
+        order = found
+    sizes = limits.page_rows_max, limits.page_bytes_max
+    page = ranges.read(connection, key, end, current, *sizes, order)
     if isinstance(page, Rejection):
         return page
     following, count = None, len(page.kvs)
@@ -109,7 +106,9 @@ def _read_page(
             following = rest._replace(after=page.kvs[-1].key)._asdict()
         else:
             following = rest._replace(skip=options.skip + count)._asdict()
-    elif order is not None:
+        if order is not None and is_new:
+            context.orders.add(query, order, wanted)
+    elif options.skip:
         context.orders.forget(query)
     return bounds.head, context.machine.applied_term, *page, following
 

@@ -152,18 +152,20 @@ def read(
     options: Options,
     rows_max: int,
     bytes_max: int,
+    order: bytes | None = None,
 ) -> Page | Rejection:
     """Read a page, which always includes its first key. `options.revision` is 0 or in bounds.
 
-    It scans the keys of the range, and all changes after the revision.
+    Without an `order`, it scans the keys of the range, and all changes after the revision.
     """
     total = 0 if options.is_continued else _count(connection, key, end, options.revision)
     if options.count_only:
         return Page([], False, total)
-    order = read_order(connection, key, end, options, options.positions_needed(rows_max))
-    if isinstance(order, Rejection):
-        return order
-    return read_ordered(connection, order, options, rows_max, bytes_max)._replace(total=total)
+    needed = options.positions_needed(rows_max)
+    found = read_order(connection, key, end, options, needed) if order is None else order
+    if isinstance(found, Rejection):
+        return found
+    return read_ordered(connection, found, options, rows_max, bytes_max)._replace(total=total)
 
 
 def read_order(
@@ -184,7 +186,8 @@ def read_order(
             end = options.after if end == keys.NO_END else min(end, options.after)
     given = {**options._asdict(), **keys.bindings(key, end), "limit": min(count, INTEGER_MAX)}
     in_range, is_past = keys.condition(key, end), options.revision > 0
-    query = _order_query(in_range, is_past, options.sort, options.descending, options.is_filtered)
+    shape = options.sort, options.descending, options.is_filtered, count >= INTEGER_MAX
+    query = _order_query(in_range, is_past, *shape)
     return connection.execute(query, given).get or b""
 
 
@@ -217,24 +220,30 @@ def hash_all(connection: apsw.Connection, revision: int) -> int:
 
 
 @lru_cache(256)
-def _order_query(in_range: str, is_past: bool, sort: str, descending: bool, filters: bool) -> str:
+def _order_query(
+    in_range: str, is_past: bool, sort: str, descending: bool, filters: bool, is_whole: bool
+) -> str:
     """Return a query for an order. It is one value, because a thread waits for the GIL after each
     row. No stored value is read unless it is sorted."""
 
-    def select(columns: dict[str, str], position: str, table: str) -> str:
-        query = f"SELECT {position}, {columns[sort]} AS sorted, key FROM {table} WHERE {in_range}"
+    def select(columns: dict[str, str], position: str, rows: str) -> str:
+        query = f"SELECT {position}, {columns[sort]} AS sorted, key FROM {rows}"
         for name in ("mod", "create") if filters else ():
             query += f" AND {columns[name]} BETWEEN :min_{name} AND"
             query += f" iif(:max_{name}, :max_{name}, {INTEGER_MAX})"
         return query
 
-    rows = select(COLUMNS, "id, mod_revision", "kv")
+    stored = f"kv WHERE {in_range}"
+    if is_whole or sort != "key":  # every row is needed: in the order of ids, no page is read twice
+        stored = f"kv WHERE id IN (SELECT id FROM {stored})"
+    rows = select(COLUMNS, "id, mod_revision", stored)
     if is_past:
-        replaced = select(_OLD_COLUMNS, "0, old_mod", "key_history h")
+        replaced = select(_OLD_COLUMNS, "0, old_mod", f"key_history h WHERE {in_range}")
         rows += f" AND {_IS_UNCHANGED} UNION ALL {replaced} AND {_WAS_REPLACED}"
     order = "sorted" + " DESC" * descending + ", key" * (sort != "key")
     packed = "unhex(group_concat(printf('%016x%016x', id, mod_revision), ''))"
-    return f"SELECT {packed} FROM ({rows} ORDER BY {order} LIMIT :limit)"
+    limit = "" if is_whole else "LIMIT :limit"  # without one, SQLite uses its faster merge sort
+    return f"SELECT {packed} FROM ({rows} ORDER BY {order} {limit})"
 
 
 def _count(connection: apsw.Connection, key: bytes, end: bytes, revision: int) -> int:

@@ -120,7 +120,6 @@ def test_results_ranges_and_changes_match_the_model(
         monkeypatch.setattr(history, "_SMALL_VALUE_BYTES", 0)
         monkeypatch.setattr(history, "SLICE_BYTES", 0)
         monkeypatch.setattr(queries, "PASSED_ROWS_MAX", 3)
-        monkeypatch.setattr(queries, "ORDER_GROWTH", 1 + seed % 2)
     run = Run(seed)
     driver, model, random = run.driver, run.model, run.random
     for _ in range(200):

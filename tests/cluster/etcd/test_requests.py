@@ -38,6 +38,7 @@ async def test_a_long_range_is_not_scanned_for_each_page(
 ) -> None:
     """Twice the keys take about twice SQLite's steps, also while they change between pages."""
     steps: list[int] = []
+    scans: list[int] = []
 
     def count_step() -> bool:
         steps[-1] += 1
@@ -47,6 +48,7 @@ async def test_a_long_range_is_not_scanned_for_each_page(
         connection.set_progress_handler(count_step, 100)
         order = read(connection, *arguments)
         connection.set_progress_handler(None)
+        scans.append(len(order))
         return order
 
     monkeypatch.setattr(ranges, "read_order", read_order)
@@ -67,6 +69,7 @@ async def test_a_long_range_is_not_scanned_for_each_page(
             assert found == names
             await apply(cluster, "etcd.txn", [], [DELETE_ALL])
     assert steps[1] < 3 * steps[0]
+    assert len(scans) == (4 if sort == "key" else 2)  # the index orders a first page by key
 
 
 @pytest.mark.parametrize("rows_max", [1, 5_000], ids=["thread", "loop"])
