@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any, Final
 
 from cluster.gateway.callers import Caller, CallerLease, Certificate
 from cluster.gateway.etcd import messages as pb
@@ -12,6 +13,11 @@ from cluster.gateway.etcd.errors import NO_LEADER, STOPPED, Code
 from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.service import Service
 from tremula.client.asyncio import AsyncioClient
+from tremula.protocol import LOCAL
+
+LONG_READ_MS_MAX: Final = 600_000
+"""The timeout of a scan whose caller has no earlier deadline."""
+PROBE_INTERVAL_S: Final = 1.0
 
 
 @dataclass(eq=False, slots=True)
@@ -41,6 +47,7 @@ class Call:
     end_reason: tuple[Code, str] | None = None
     requires_leader = False
     reserved_bytes = 0
+    timeout_ms = LONG_READ_MS_MAX  # the caller's own
 
     def __init__(self, service: Service, view: ClusterView, peer: Peer) -> None:
         self.service = service
@@ -50,6 +57,21 @@ class Call:
     def lease(self, token: str) -> CallerLease:
         """Lease the client for a token and the peer's certificate."""
         return self.service.lease(token, self.peer.address, self.peer.certificate)
+
+    async def read_long(self, name: str, arguments: list[Any], level: str) -> Any:
+        """Send a read whose cost grows with the store. It may take until the caller's deadline,
+        as long as a short read at the same consistency level succeeds in the usual time."""
+        is_available = level == LOCAL or self.view.leader is not None
+        # With a margin, so that the caller gets DEADLINE_EXCEEDED instead of this timeout.
+        timeout_ms = min(self.timeout_ms + 1_000, LONG_READ_MS_MAX) if is_available else None
+        request = self.client.request(name, [*arguments, level], timeout_ms=timeout_ms)
+        read = asyncio.ensure_future(request)
+        try:
+            while not (await asyncio.wait([read], timeout=PROBE_INTERVAL_S))[0]:
+                await self.client.request("etcd.status", [level])
+            return read.result()
+        finally:
+            read.cancel()
 
     def end(self, reason: tuple[Code, str] = STOPPED) -> None:
         """Cancel the handler of a stream, and fail it. A unary call runs to its end."""

@@ -166,6 +166,7 @@ class GrpcExchange(Exchange):
             raise EtcdError(Code.INTERNAL, "malformed grpc-timeout: expected a value such as 500m")
         if (seconds := int(match[1]) * _UNITS_S[match[2]]) < _TIMEOUT_S_MIN:
             raise EtcdError(*DEADLINE_EXCEEDED)
+        self.call.timeout_ms = int(seconds * 1000)
         self._deadline = asyncio.get_running_loop().call_later(seconds, self._expire)
 
     def close(self) -> None:

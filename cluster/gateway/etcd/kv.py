@@ -40,13 +40,9 @@ def key_value(row: Sequence[Any]) -> pb.Message:
 
 async def range_(call: Call, request: pb.Message) -> pb.Message:
     """Read a range. Hot path."""
-    level = LOCAL if request.serializable else LINEARIZABLE
-    arguments = [request.key, request.range_end, _range_options(request), level]
-    attempts = 0
+    options, attempts = _range_options(request), 0
     while True:
-        revision, term, rows, more, count, following = await call.client.request(
-            "etcd.range", arguments
-        )
+        revision, term, rows, more, count, following = await _read_page(call, request, options)
         response = pb.RangeResponse(
             header=call.header_fields(revision, term),
             kvs=map(_fields, rows),
@@ -55,9 +51,9 @@ async def range_(call: Call, request: pb.Message) -> pb.Message:
         )
         try:
             while following:
-                page_arguments = [*arguments[:2], following, level]
-                page = await call.client.request("etcd.range", page_arguments)
-                _, _, rows, response.more, _, following = page
+                if call.end_reason is not None:  # it was cancelled, or its deadline has passed
+                    raise EtcdError(*call.end_reason)
+                _, _, rows, response.more, _, following = await _read_page(call, request, following)
                 call.reserve(sum(len(row[0]) + len(row[1]) + 64 for row in rows))
                 response.kvs.extend(map(key_value, rows))
             return response
@@ -120,6 +116,13 @@ async def _long_reads(call: Call, request: pb.Message, compares: list[Any]) -> p
 async def compact(call: Call, request: pb.Message) -> pb.Message:
     revision, term = await call.client.request("etcd.compact", [request.revision])
     return pb.CompactionResponse(header=call.header(revision, term))
+
+
+def _read_page(call: Call, request: pb.Message, options: dict[str, Any] | None) -> Awaitable[Any]:
+    level = LOCAL if request.serializable else LINEARIZABLE
+    if request.range_end or request.revision:
+        return call.read_long("etcd.range", [request.key, request.range_end, options], level)
+    return call.client.request("etcd.range", [request.key, b"", options, level])
 
 
 def _write(call: Call, request: pb.Message, name: str, arguments: list[Any]) -> Awaitable[Any]:

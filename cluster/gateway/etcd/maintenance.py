@@ -17,7 +17,6 @@ from tremula.protocol import LOCAL
 
 VERSION: Final = {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
 """The etcd whose behavior the port follows. Clients parse these and enable features by them."""
-HASH_TIMEOUT_MS: Final = 600_000
 POLL_INTERVAL_S: Final = 0.05
 REPORT_WAIT_S: Final = 2.0
 _GET, _ACTIVATE, _DEACTIVATE = range(3)
@@ -78,8 +77,7 @@ async def alarm(call: Call, request: pb.Message) -> pb.Message:
 
 async def hash_kv(call: Call, request: pb.Message) -> pb.Message:
     """Hash this member's keys. As in etcd, that needs no quorum."""
-    arguments = [max(request.revision, 0), LOCAL]
-    found = await call.client.request("etcd.hash", arguments, timeout_ms=HASH_TIMEOUT_MS)
+    found = await call.read_long("etcd.hash", [max(request.revision, 0)], LOCAL)
     _require_own_node(call, found["node"])
     header, floor = call.header(found["revision"]), found["compact_revision"]
     return pb.HashKVResponse(header=header, hash=found["hash"], compact_revision=floor)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import threading
 from base64 import b64encode
 from typing import Any
 
 import pytest
 
+from cluster.etcd import ranges
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.kv import WRITE_BYTES_MAX
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
-from tests.gateway.etcd.ports import LivePort
+from tests.gateway.etcd.ports import TIMEOUT_S, LivePort
+from tremula.client import ClientOptions
 
 
 def b64(text: str) -> str:
@@ -184,3 +187,26 @@ def test_web_pages_cannot_write(port: LivePort) -> None:
     body = json.dumps({"key": b64("forged")})
     assert port.etcd.exchange("POST", "/v3/kv/put", body, Origin="https://a.example")[0] == 403
     assert port.client.get("forged") is None
+
+
+@pytest.mark.full
+def test_a_long_range_may_take_until_its_callers_deadline(
+    grpc: GrpcClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The scans are held until one call has reached a deadline beyond the usual timeout."""
+    released = threading.Event()
+
+    def read_order(*arguments: Any, read: Any = ranges.read_order) -> Any:
+        assert released.wait(TIMEOUT_S)
+        return read(*arguments)
+
+    grpc.call("KV/Put", pb.PutRequest(key=b"long/k"))
+    monkeypatch.setattr(ranges, "read_order", read_order)
+    request = pb.RangeRequest(key=b"long/", range_end=b"long0", sort_target="VALUE")
+    streams = [grpc.open("KV/Range"), grpc.open("KV/Range", **{"grpc-timeout": "1M"})]
+    for stream in streams:
+        grpc.send(stream, framed(request), is_last=True)
+    deadline = {"grpc-timeout": f"{ClientOptions().timeout_ms + 1_000}m"}
+    assert grpc.error("KV/Range", request, **deadline) == (4, "context deadline exceeded")
+    released.set()
+    assert [grpc.receive(each, pb.RangeResponse).count for each in streams] == [1, 1]
