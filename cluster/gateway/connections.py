@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from http import HTTPStatus
 from ipaddress import ip_address, ip_network
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import uvloop
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
@@ -15,6 +16,11 @@ from cluster.gateway.service import Service
 from cluster.net import descriptors
 from cluster.net.network import HANDSHAKE_TIMEOUT_S
 from cluster.node.refusals import Limit
+
+TOO_MANY: Final = "there are too many connections"
+RETRY_AFTER_S: Final = 1
+REFUSED_MAX: Final = 64
+"""Refused connections that may stay open briefly, so that their clients can read the reason."""
 
 
 class ConnectionSlots:
@@ -26,6 +32,7 @@ class ConnectionSlots:
         self._count = 0
         self._proxies = [ip_network(each) for each in service.settings.trusted_proxies]
         self._by_address: dict[str, set[asyncio.BaseTransport]] = {}
+        self._refused: deque[asyncio.BaseTransport] = deque()
 
     def acquire(self, address: str, connection: asyncio.BaseTransport) -> HTTPStatus | None:
         """Take a slot for a connection, or return the status with which to refuse it."""
@@ -43,6 +50,12 @@ class ConnectionSlots:
         self._by_address.setdefault(address, taken).add(connection)
         self._count += 1
         return None
+
+    def add_refused(self, connection: asyncio.BaseTransport) -> None:
+        """Count a connection without a slot, and close the oldest if there are too many."""
+        self._refused.append(connection)
+        if len(self._refused) > REFUSED_MAX:
+            self._refused.popleft().close()
 
     def release(self, address: str, connection: asyncio.BaseTransport) -> None:
         """Release the slot of a closed connection, if it has one."""
@@ -122,9 +135,12 @@ class Connection(FramedProtocol):
         )
         refusal = self.slots.acquire(_address(self), self.transport)
         if refusal is not None:
-            detail = "there are too many connections"
-            self.transport.write(closing_response(refusal, detail, b"Retry-After: 1"))
-            self.transport.close()
+            self.slots.add_refused(self.transport)
+            self.on_refused(closing_response(refusal, TOO_MANY, b"Retry-After: %d" % RETRY_AFTER_S))
+
+    def on_refused(self, response: bytes) -> None:
+        """Send the response to a connection that got no slot, and close it."""
+        self._finish(response)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.slots.release(_address(self), self.transport)

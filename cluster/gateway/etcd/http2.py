@@ -30,6 +30,7 @@ TURN_BYTES: Final = 1_024
 """Input that one connection parses before other work runs: up to some 20 calls, which the node
 serves while the next ones are parsed. Inside a large frame, a turn takes four times as much."""
 _BUFFER_BYTES: Final = 64 * 1024  # of input before reading pauses, and of output before a write
+_FIELD_BYTES: Final = 32  # added to the size of each header (RFC 9113, section 6.5.2)
 
 
 class Stream:
@@ -152,6 +153,7 @@ class Http2Connection:
         self.may_send = asyncio.Event()  # pulsed when a window opens, or the buffer drains
         self._transport = transport
         self._serve = serve
+        self._head_bytes_max = limits.head_bytes_max
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, Stream] = {}
         self._tasks: dict[Stream, asyncio.Task[None]] = {}
@@ -264,6 +266,11 @@ class Http2Connection:
             stream = Stream(self, event.stream_id)
             if len(self._streams) >= CONNECTION_CALLS_MAX or self._is_stopping:
                 return stream.reset(ErrorCodes.REFUSED_STREAM)  # clients retry these
+            if (
+                sum([len(k) + len(v) + _FIELD_BYTES for k, v in event.headers])
+                > self._head_bytes_max
+            ):
+                return stream.reset(ErrorCodes.ENHANCE_YOUR_CALM)  # gRPC's RESOURCE_EXHAUSTED
             if (headers := parse_request(event.headers, has_body=not event.stream_ended)) is None:
                 return stream.reset(ErrorCodes.PROTOCOL_ERROR)
             self._streams[stream.id] = stream

@@ -12,14 +12,18 @@ from jh2.config import H2Configuration
 from jh2.connection import H2Connection, HPACKError
 from jh2.errors import ErrorCodes
 from jh2.events import StreamReset
-from jh2.exceptions import InvalidBodyLengthError, ProtocolError
+from jh2.exceptions import DenialOfServiceError, InvalidBodyLengthError, ProtocolError
+from jh2.frame_buffer import FrameBuffer
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
+from jh2.hyperframe.exceptions import HyperframeError
 from jh2.hyperframe.frame import (
+    AltSvcFrame,
     GoAwayFrame,
     HeadersFrame,
     PriorityFrame,
     RstStreamFrame,
     SettingsFrame,
+    WindowUpdateFrame,
 )
 from jh2.settings import SettingCodes
 from jh2.stream import StreamClosedBy
@@ -30,18 +34,42 @@ CONNECTION_CALLS_MAX: Final = 4_096
 """Calls and streams on one connection. A gRPC client waits for a free slot."""
 WINDOW_BYTES: Final = 1 * MIB
 """Data of one connection that its calls have not consumed yet. One call may use half of it."""
+DECODED_HEADS_FACTOR: Final = 8
+"""Headers of up to this many times their limit are decoded, so that the connection stays usable."""
 GRPC_HEADERS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 GRPC_OK: Final = [(b"grpc-status", b"0")]
 _INITIAL_WINDOW_BYTES: Final = 65_535
 _INITIAL_TABLE_BYTES: Final = 4_096
 _KNOWN_SETTINGS: Final = frozenset(SettingCodes)
 _FRAME: Final = struct.Struct(">IBI")  # the length with the type, the flags, and the stream
+_UNRESERVED_BITS: Final = 2**31 - 1
 _DATA, _HEADERS, _END_STREAM, _END_HEADERS = 0, 1, 1, 4
 _HEADERS_BLOCK, _OK_BLOCK = (
     Encoder().encode([NeverIndexedHeaderTuple(*each) for each in headers], huffman=False)
     for headers in (GRPC_HEADERS, GRPC_OK)
 )
 """These do not use HPACK's dynamic table, so they are valid on every connection."""
+
+
+class _FrameBuffer(FrameBuffer):  # type: ignore[misc]
+    def __next__(self) -> Any:
+        """Also return frames that jh2 cannot parse, but that are no connection errors. Hot path."""
+        try:
+            return super().__next__()
+        except ProtocolError as error:
+            if self._headers_buffer or not isinstance(error.__context__, HyperframeError):
+                raise
+            first, _, stream_id = _FRAME.unpack_from(self._data, self._data_offset)
+            (size, kind), start = divmod(first, 256), self._data_offset + _FRAME.size
+            self._data_offset = end = start + size
+            if kind == WindowUpdateFrame.type and size == 4:  # zero, or with the reserved bit
+                increment = int.from_bytes(self._data[start:end]) & _UNRESERVED_BITS
+                return WindowUpdateFrame(stream_id & _UNRESERVED_BITS, increment)
+            if kind == AltSvcFrame.type:  # an extension that servers ignore
+                return AltSvcFrame(0)
+            if kind == SettingsFrame.type and not stream_id:  # such as an ACK with a payload
+                error.error_code = ErrorCodes.FRAME_SIZE_ERROR
+            raise
 
 
 class StateMachine(H2Connection):  # type: ignore[misc]
@@ -72,7 +100,8 @@ class StateMachine(H2Connection):  # type: ignore[misc]
             SettingCodes.HEADER_TABLE_SIZE: _INITIAL_TABLE_BYTES,
         })  # fmt: skip
         self.remote_settings.acknowledge()
-        self.decoder.max_header_list_size = head_bytes_max
+        self.decoder.max_header_list_size = DECODED_HEADS_FACTOR * head_bytes_max
+        self.incoming_buffer = _FrameBuffer(server=True)
         self.initiate_connection()
         self.increment_flow_control_window(WINDOW_BYTES - _INITIAL_WINDOW_BYTES)
 
@@ -118,6 +147,8 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         """Correct the scope and the code of errors. Hot path."""
         if not self._is_greeted and (type(frame) is not SettingsFrame or "ACK" in frame.flags):
             raise ProtocolError("the first frame must be SETTINGS")
+        if type(frame) is HeadersFrame and len(frame.data) > self.decoder.max_header_list_size:
+            raise DenialOfServiceError("oversized headers")  # jh2 does not count empty fields
         highest = self.highest_inbound_stream_id
         try:
             return super()._receive_frame(frame)
@@ -138,9 +169,9 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         return [event]
 
     def _concerns_one_stream(self, frame: Any, error: Exception) -> bool:
-        """Recognize trailers that do not end their stream, and a stream that depends on itself."""
+        """Recognize trailers without END_STREAM, a self-dependency, and a window update of 0."""
         return (
-            type(frame) in (HeadersFrame, PriorityFrame)
+            type(frame) in (HeadersFrame, PriorityFrame, WindowUpdateFrame)
             and frame.stream_id in self.streams
             and type(error) is ProtocolError
             and error.__context__ is None  # not from HPACK, whose table all streams share
@@ -155,6 +186,17 @@ class StateMachine(H2Connection):  # type: ignore[misc]
     def _receive_goaway_frame(self, frame: Any) -> Any:
         """Without an error, GOAWAY ends none of the client's calls (section 6.8)."""
         return super()._receive_goaway_frame(frame) if frame.error_code else ([], [])
+
+    def _receive_window_update_frame(self, frame: Any) -> Any:
+        frames, found = super()._receive_window_update_frame(frame)
+        if found and not frame.window_increment:  # a closed stream has no event
+            raise ProtocolError("WINDOW_UPDATE without an increment")
+        return frames, found
+
+    def _receive_priority_frame(self, frame: Any) -> Any:
+        """Ignore the priority of an idle stream, which must not be reset (section 6.4)."""
+        is_known = frame.stream_id in self.streams
+        return super()._receive_priority_frame(frame) if is_known else ([], [])
 
     def _receive_rst_stream_frame(self, frame: Any) -> Any:
         if frame.stream_id > self.highest_inbound_stream_id:

@@ -12,11 +12,19 @@ from pathlib import Path
 from typing import Any, Final
 
 import trio
+from jh2.errors import ErrorCodes
+from jh2.hyperframe.frame import GoAwayFrame, SettingsFrame
 
 from cluster.config.etcd import EtcdSettings
 from cluster.gateway.callers import Callers
 from cluster.gateway.certificate import ReloadingCertificate
-from cluster.gateway.connections import Connection, ConnectionSlots, protocols
+from cluster.gateway.connections import (
+    RETRY_AFTER_S,
+    TOO_MANY,
+    Connection,
+    ConnectionSlots,
+    protocols,
+)
 from cluster.gateway.etcd import errors
 from cluster.gateway.etcd.app import PEER, Application
 from cluster.gateway.etcd.call import Peer
@@ -31,6 +39,7 @@ from tremula.net.reloading import Reloader
 from tremula.net.tls import server_context, subject_of
 
 _PREFACE: Final = b"PRI "  # how HTTP/2 begins (RFC 9113, section 3.4)
+_REFUSED: Final = GoAwayFrame(0, 0, ErrorCodes.ENHANCE_YOUR_CALM, TOO_MANY.encode())
 _KEEPALIVE: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S),
@@ -90,6 +99,7 @@ class _SharedConnection(Connection):
     application: Application
     _first_bytes: bytes | None = b""  # None once the protocol is known
     _http2: Http2Connection | None = None
+    _refusal: bytes | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -103,6 +113,10 @@ class _SharedConnection(Connection):
         self._peer = Peer(self.client[0] if self.client else "", certificate, transport.abort)
         self.app_state = {PEER: self._peer}
         self.application.peers.add(self._peer)
+
+    def on_refused(self, response: bytes) -> None:
+        """Wait for the first bytes, which show in which protocol to respond."""
+        self._refusal = response
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.application.peers.discard(self._peer)
@@ -120,12 +134,18 @@ class _SharedConnection(Connection):
             self._first_bytes = None
             if data.startswith(_PREFACE):
                 self._cancel_timer()
-                start = partial(self.application.start_http2, self._peer)
-                self._http2 = Http2Connection(self._raw, self.limits, start)
-        if self._http2 is None:
-            super().data_received(data)
-        else:
+                if self._refusal:  # delayed, because gRPC clients reconnect at once after GOAWAY
+                    frames = SettingsFrame().serialize() + _REFUSED.serialize()
+                    self._timer = self.loop.call_later(RETRY_AFTER_S, self._finish, frames)
+                else:
+                    start = partial(self.application.start_http2, self._peer)
+                    self._http2 = Http2Connection(self._raw, self.limits, start)
+            elif self._refusal:
+                self._finish(self._refusal)
+        if self._http2 is not None:
             self._http2.data_received(data)
+        elif not self._refusal:
+            super().data_received(data)
 
     def eof_received(self) -> bool:  # type: ignore[override]
         return self._http2 is None and super().eof_received()

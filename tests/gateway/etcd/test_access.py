@@ -16,7 +16,7 @@ import trio
 from cluster.gateway.etcd import messages as pb
 from cluster.security.certs import create_ca, issue
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
-from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
+from tests.gateway.etcd.ports import HOST, JsonClient, add_etcd_ports
 from tests.real.processes import RealCluster, make_certificate
 from tests.waiting import until_sync
 from tremula.client import ClientOptions, open_client
@@ -65,6 +65,14 @@ def watch(client: GrpcClient, **metadata: str) -> int:
     return stream
 
 
+async def curl(port: int, ca: Path, crt: Path, key: Path, request: str) -> str:
+    """Read a range with the protocol that curl negotiates, and append that and the status."""
+    command = ["curl", "-sS", "--noproxy", "*", "-w", " HTTP/%{http_version} %{http_code}"]
+    command += ["--cacert", str(ca), "--cert", str(crt), "--key", str(key)]
+    command += ["-d", request, f"https://{HOST}:{port}/v3/kv/range"]
+    return (await trio.run_process(command, capture_stdout=True)).stdout.decode()
+
+
 @asynccontextmanager
 async def tls_node(
     folder: Path, settings: str = ""
@@ -96,6 +104,9 @@ async def test_certificates_and_tokens_get_their_own_grants(tmp_path: Path) -> N
             json = JsonClient(port, context(ca, *files, protocol="http/1.1"))
             assert json("kv/range", key="YXBwL2s=")["count"] == "1"
             assert json("kv/range", key="YQ==")["code"] == DENIED[0]
+            found = await curl(port, ca, *files, '{"key":"YXBwL2s="}')
+            assert found.endswith('"count":"1"} HTTP/2 200')
+            assert (await curl(port, ca, *files, '{"key":"YQ=="}')).endswith("HTTP/2 403")
 
             (member,) = app.call("Cluster/MemberList", pb.MemberListRequest()).members
             for method, request in {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ import pytest
 from jh2.errors import ErrorCodes
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 
+from cluster.gateway.connections import REFUSED_MAX
 from cluster.gateway.etcd import messages as pb
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
@@ -29,7 +30,7 @@ from tests.peers.grpc_wire import (
     frame,
 )
 
-PRIORITY, CONTINUATION, PADDED = 2, 9, 8
+PRIORITY, CONTINUATION, ALTSVC, PADDED = 2, 9, 10, 8
 GREETING = frame(SETTINGS, 0, 0, b"")
 GET = framed(pb.RangeRequest(key=b"absent"))
 CALL = [
@@ -93,6 +94,11 @@ def connect(port: int, frames: bytes, greeting: bytes = GREETING) -> Iterator[Wi
         yield Wire(sock)
 
 
+EMPTY_FIELDS = (
+    frame(HEADERS, 0, 1, b"")
+    + frame(CONTINUATION, 0, 1, bytes(15_000)) * 20
+    + frame(CONTINUATION, END_HEADERS, 1, b"")
+)
 ALLOWED = {
     "goaway": headers() + frame(GOAWAY, 0, 0, bytes(8)) + body(),
     "padding": headers() + frame(DATA, END_STREAM | PADDED, 1, b"\3" + GET + bytes(3)),
@@ -102,6 +108,9 @@ ALLOWED = {
     "trailers": headers() + frame(DATA, 0, 1, GET) + headers([("a", "b")], END_STREAM),
     "unknown frames": frame(77, 0, 0, b"x") + headers() + frame(77, 0, 1, b"x") + body(),
     "unknown setting": frame(SETTINGS, 0, 0, b"\1\1" + bytes(4)) + headers() + body(),
+    "invalid extension": frame(ALTSVC, 0, 0, b"x") + headers() + body(),
+    "reserved bit": headers() + frame(WINDOW_UPDATE, 0, 1, b"\x80\0\0\1") + body(),
+    "idle priority": frame(PRIORITY, 0, 1, b"\0\0\0\1\0") + headers() + body(),
     "bytewise": headers() + b"".join(frame(DATA, 0, 1, bytes([n])) for n in GET) + body(b""),
 }
 STREAM_ERRORS = {
@@ -119,6 +128,7 @@ STREAM_ERRORS = {
     "invalid length": headers([*CALL, ("content-length", "x")]),
     "open trailers": headers() + headers([("a", "b")]),
     "path in trailers": headers() + headers([(":path", "/")], END_STREAM),
+    "no increment": headers() + frame(WINDOW_UPDATE, 0, 1, bytes(4)),
     "own priority": headers() + frame(PRIORITY, 0, 1, b"\0\0\0\1\0"),
 }
 
@@ -148,13 +158,44 @@ def test_malformed_request_resets_only_its_stream(port: LivePort, name: str) -> 
         (GREETING + headers() + frame(RESET, 0, 3, bytes(4)), ErrorCodes.PROTOCOL_ERROR),
         (GREETING + headers() + frame(HEADERS, 5, 1, b"\x80"), ErrorCodes.COMPRESSION_ERROR),
         (GREETING + headers() + body(bytes(20_000)), ErrorCodes.FRAME_SIZE_ERROR),
+        (GREETING + frame(WINDOW_UPDATE, 0, 0, bytes(4)), ErrorCodes.PROTOCOL_ERROR),
+        (GREETING + frame(SETTINGS, 1, 0, bytes(6)), ErrorCodes.FRAME_SIZE_ERROR),
+        (GREETING + EMPTY_FIELDS, ErrorCodes.ENHANCE_YOUR_CALM),
     ],
-    ids=["no settings", "idle stream", "hpack", "large frame"],
+    ids=["no settings", "idle stream", "hpack", "large frame", "no increment", "ack", "huge head"],
 )
 def test_connection_error_has_its_code(port: LivePort, frames: bytes, code: int) -> None:
     """GOAWAY says why the connection ends."""
     with connect(port.etcd.port, frames, greeting=b"") as wire:
         assert int.from_bytes(wire.until(GOAWAY).body[4:]) == code
+
+
+def test_oversized_headers_fail_only_their_call(grpc: GrpcClient) -> None:
+    """The next call refers to the fields that they have added to the HPACK table."""
+    request = pb.RangeRequest(key=b"absent")
+    for size in 33_000, 200_000:
+        status = grpc.error("KV/Range", request, large="x" * size, small=str(size))
+        assert status == (-ErrorCodes.ENHANCE_YOUR_CALM, "reset")
+        assert grpc.call("KV/Range", request, small=str(size)).count == 0
+
+
+@pytest.mark.slow
+def test_connection_is_refused_in_its_own_protocol(tmp_path: Path) -> None:
+    """Its calls do not run, and only a few refused connections stay open."""
+    limits = "[limits.gateway]\naddress_connections_max = 3\nhead_ms_max = 600000\n"
+    put = call_of("KV/Put") + body(framed(pb.PutRequest(key=b"k")))
+    with live_port(tmp_path, limits) as port, ExitStack() as stack:
+        silent = [
+            stack.enter_context(socket.create_connection((HOST, port.etcd.port), TIMEOUT_S))
+            for _ in range(4 + REFUSED_MAX)
+        ]
+        assert silent[3].recv(1) == b""
+        assert port.etcd("kv/put", key="aw==", value="A" * 1_000_000)["status"] == 429
+        with connect(port.etcd.port, put) as wire:
+            reason = ErrorCodes.ENHANCE_YOUR_CALM.to_bytes(4) + b"there are too many connections"
+            assert wire.until(GOAWAY).body == bytes(4) + reason
+            assert [each.kind for each in wire.seen] == [SETTINGS, GOAWAY]
+        assert port.client.get("k") is None
 
 
 def test_default_window_of_a_stream_is_obeyed(port: LivePort, grpc: GrpcClient) -> None:
