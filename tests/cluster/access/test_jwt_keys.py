@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 import trio
@@ -28,6 +29,7 @@ from tests.cluster.access.providers import (
     signed_token,
 )
 from tests.cluster.served_node import served
+from tests.hooks.test_connecting import GOOD, resolving, unresponsive_server
 from tests.waiting import until
 from tremula.client import ClientOptions, open_client
 from tremula.errors import Unreachable
@@ -61,6 +63,17 @@ async def test_keys_are_fetched_once(discovers: bool) -> None:
             assert await provider.accepts(signed_token(iss=server.url, kid="one"))
         assert server.requests == [DISCOVERY_PATH] * discovers + ["/keys"]
         assert [each.level for each in await provider.findings()] == ["ok"]
+
+
+async def test_keys_load_if_the_first_address_drops_packets() -> None:
+    """Both the discovery and the fetch reach the second address."""
+    async with provider_server() as server:
+        working, server.url = (GOOD, urlsplit(server.url).port or 0), "http://provider.test/"
+        server.documents[DISCOVERY_PATH] = {"issuer": server.url, "jwks_uri": f"{server.url}keys"}
+        with ExitStack() as stack, resolving(unresponsive_server(stack).getsockname(), working):
+            async with started(server, open_networks=("127.0.0.0/8",)) as provider:
+                assert await provider.accepts(signed_token(iss=server.url, kid="one"))
+        assert server.requests == [DISCOVERY_PATH, "/keys"]
 
 
 async def test_an_unknown_kid_causes_a_rate_limited_refresh(clock: MockClock) -> None:
