@@ -2,7 +2,7 @@
 
     ./dev programs [NAME...]
 
-Programs come from conda-forge, through micromamba, or from PyPI. Each gets its own folder in
+Programs come from conda-forge, through micromamba, PyPI or npm. Each gets its own folder in
 $TREMULA_PROGRAMS, by default tremula/programs in ~/.cache, or in /var/cache for root. Without
 names, all of them are installed, which takes about 2 GB.
 """
@@ -26,7 +26,14 @@ class Package(NamedTuple):
     pypi: tuple[str, ...] = ()
 
 
-PACKAGES: Final = {
+class NpmPackage(NamedTuple):
+    """A library that is installed from npm, beside a Node.js of its own."""
+
+    npm: str
+    conda: tuple[str, ...] = ("nodejs=22",)
+
+
+PACKAGES: Final[dict[str, Package | NpmPackage]] = {
     "etcd": Package(conda=("etcd=3.4",)),
     "kubernetes": Package(conda=("kubernetes-server=1.34", "kubernetes-client=1.34")),
     "vault": Package(conda=("vault=2.0",)),
@@ -35,6 +42,7 @@ PACKAGES: Final = {
     "dnspython": Package(pypi=("dnspython==2.*",)),
     "postgresql": Package(conda=("postgresql=18",)),
     "patroni": Package(pypi=("patroni[etcd3]==4.*", "psycopg[binary]==3.*")),
+    "etcd3": NpmPackage("etcd3@1.1.2"),
     "etcd3gw": Package(pypi=("etcd3gw==2.8.0", "pytest", "oslotest")),
     "tooz": Package(
         pypi=("tooz[etcd3gw]==9.2.0", "pytest", "oslotest", "redis", "pymemcache", "sysv-ipc")
@@ -89,7 +97,10 @@ def _install(name: str) -> None:
         create = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(folder)]
         channel = ["--override-channels", "--channel", "conda-forge"]
         subprocess.run([*create, *channel, *package.conda], check=True, stdout=subprocess.DEVNULL)
-    else:
+    if isinstance(package, NpmPackage):
+        npm = [folder / "bin" / "node", folder / "bin" / "npm", "install", "--prefix", folder]
+        subprocess.run([*npm, "--ignore-scripts", "--no-audit", package.npm], check=True)
+    elif package.pypi:
         subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
         pip = [str(folder / "bin" / "pip"), "install", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, *package.pypi], check=True)
