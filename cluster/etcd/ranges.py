@@ -234,7 +234,7 @@ def _order_query(
         return query
 
     stored = f"kv WHERE {in_range}"
-    if is_whole or sort != "key":  # every row is needed: in the order of ids, no page is read twice
+    if sort != "key":  # this visits every row; in the order of ids, no page is read twice
         stored = f"kv WHERE id IN (SELECT id FROM {stored})"
     rows = select(COLUMNS, "id, mod_revision", stored)
     if is_past:
