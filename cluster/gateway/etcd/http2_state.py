@@ -52,6 +52,8 @@ _HEADERS_BLOCK, _OK_BLOCK = (
 
 
 class _FrameBuffer(FrameBuffer):  # type: ignore[misc]
+    _data_offset: int
+
     def __next__(self) -> Any:
         """Also return frames that jh2 cannot parse, but that are no connection errors. Hot path."""
         try:
