@@ -146,6 +146,9 @@ class ReadScheduler:
 
     async def _search(self, caller: Caller, read: Read) -> None:
         """Run a read whose cost grows with the store in a thread, on the current state."""
+        if caller.is_pending(read.request_id):  # a timeout would only make the client start another
+            longest_ms = self._context.limits.timeout_ms_max
+            caller.pending[read.request_id] = caller.deadline(trio.current_time(), longest_ms)
         try:
             result = await read_in_thread(self._node, read.run)
             result = await caller.encode_in_steps(read.request_id, result)

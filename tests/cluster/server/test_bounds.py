@@ -33,6 +33,27 @@ async def test_large_responses_wait_for_their_reader() -> None:
         assert all(response[1] == OK for response in responses)
 
 
+async def test_a_running_search_outlasts_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a search that takes longer than one attempt would never succeed."""
+    started, released = trio.Event(), trio.Event()
+
+    async def blocking(function: Any) -> Any:
+        started.set()
+        await released.wait()
+        return function()
+
+    async with served() as port:
+        client = await port.open()
+        monkeypatch.setattr(port.node, "blocking", blocking)
+        client.send([1, "count", ["", None], [0, 0, 500]])
+        await started.wait()
+        port.node.held = True
+        client.send([2, "put", ["k", b"v"], [0, 0, 600]])
+        assert (await client.receive())[:2] == [2, ERROR]
+        released.set()
+        assert (await client.receive())[:2] == [1, OK]
+
+
 async def test_a_deadline_that_passes_is_an_unknown_outcome() -> None:
     """A mutation that waits too long gets a timeout, and its late result is discarded."""
     async with served() as port:
