@@ -1,4 +1,4 @@
-"""What erasure adds to the state machine."""
+"""The state machine plugin for erasure."""
 
 from __future__ import annotations
 

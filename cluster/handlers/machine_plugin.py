@@ -1,4 +1,4 @@
-"""What handlers add to the state machine."""
+"""The state machine plugin for handlers."""
 
 from __future__ import annotations
 

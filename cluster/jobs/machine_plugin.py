@@ -1,4 +1,4 @@
-"""What jobs add to the state machine. Their tables are among those of consumer groups."""
+"""The state machine plugin for jobs. Their tables are among those of consumer groups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What leases add to the state machine."""
+"""The state machine plugin for leases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What locks add to the state machine."""
+"""The state machine plugin for locks."""
 
 from __future__ import annotations
 

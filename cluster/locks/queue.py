@@ -45,7 +45,7 @@ CHANGED_CONTENDERS_MAX: Final = 16_384  # beyond this, all waiters are checked
 
 
 class LockChanges:
-    """What apply reports to this node's waiters. It is not replicated."""
+    """The changes that apply reports to this node's waiters. They are not replicated."""
 
     def __init__(self) -> None:
         # The tokens of contenders whose state has changed. The client port drains it.

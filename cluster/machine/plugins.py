@@ -27,7 +27,7 @@ Call = tuple[Any, Any]
 
 
 class Nesting(NamedTuple):
-    """How a kind of request contains other operations."""
+    """The layout of a request that contains other operations."""
 
     contents: Callable[[list[Any]], Iterable[Call]]
     is_atomic: bool = False  # a savepoint can undo all of it
@@ -47,7 +47,7 @@ class Compare(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MachinePlugin:
-    """What a feature adds to the state machine."""
+    """A feature's additions to the state machine."""
 
     # --- tables ---
 

@@ -56,15 +56,11 @@ class Core(Replicator):
     """See the module docstring for the call order. Every callback is called exactly once."""
 
     def __init__(
-        self,
-        *,
-        bounds: Bounds | None = None,
-        held_version: int | None = None,
-        weigh: Callable[[bytes], int] = len,
-        **arguments: Any,
+        self, *, bounds: Bounds | None = None, held_version: int | None = None, **arguments: Any
     ) -> None:
         now: float = arguments["now"]
         self.bounds = bounds or Bounds()
+        weigh = arguments.pop("weigh", len)  # only the state machine knows what is costly
         self.proposals = Proposals(arguments["random"].getrandbits(48), weigh)
         self._leaderless_since = now
         self._batch_delay = BatchDelay()

@@ -1,4 +1,4 @@
-"""What schedules add to the state machine."""
+"""The state machine plugin for schedules."""
 
 from __future__ import annotations
 

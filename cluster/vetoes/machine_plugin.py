@@ -1,4 +1,4 @@
-"""What veto rules add to the state machine."""
+"""The state machine plugin for veto rules."""
 
 from __future__ import annotations
 

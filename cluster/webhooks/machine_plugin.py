@@ -1,4 +1,4 @@
-"""What webhooks add to the state machine."""
+"""The state machine plugin for webhooks."""
 
 from __future__ import annotations
 
