@@ -1,26 +1,25 @@
 """The grants that reading events requires.
 
 Some of the cluster's own events quote data that other grants protect: a key, a payload, an error.
-`QUOTES` lists them. Direct readers get them without those fields (redaction.py). Consumer groups
-and webhooks store and forward whole events, so they require the grants for all data.
+`all_quotes` lists them. Direct readers get them without those fields (redaction.py). Consumer
+groups and handlers store and forward whole events, so they require the grants for all data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping
+from functools import cache, lru_cache
+from typing import Any, Final
 
 from cluster.access.grants import ALL_NAMES, ALL_TOPICS, Need
+from cluster.access.rules import Needs, Quote, feature_rules
 from hooks.configuration.terms import ExecutionMode
 from hooks.jobs.submission import EVENT_TYPE, delivery_of
-from hooks.vetoes.rule import Operation
-from hooks.webhooks.failure_state import FAILED_FOR_LONG
+from hooks.replicated.switches import FAILED_FOR_LONG
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
 from tremula.events.topics import pattern_covers, patterns_overlap
 
-Needs = Iterable[Need]
 Keys = tuple[str, str | None]
 """The scope and the end of a `Need`: one key, or a range."""
 
@@ -43,7 +42,7 @@ def needs_for_pattern(
     needs = []
     if keys == ALL_KEYS or not pattern_covers(_KEY_EVENTS, pattern):
         needs.append(Need("topics.read", pattern))
-    quotes = not is_redacted and any(patterns_overlap(topic, pattern) for topic in QUOTES)
+    quotes = not is_redacted and any(patterns_overlap(topic, pattern) for topic in all_quotes())
     if quotes or patterns_overlap(_KEY_EVENTS, pattern):
         needs.append(Need("keys.read", *keys))
     if quotes or patterns_overlap(_JOB_EVENTS, pattern):
@@ -64,7 +63,7 @@ def needs_for_topic(topic: str | None, key: str | None) -> Needs:
 def needs_for_event(event: Event) -> Needs:
     """Return the needs for reading one whole event."""
     if event.topic == TRIGGERED:
-        return QUOTES[TRIGGERED].needs(event)
+        return _QUOTES[TRIGGERED].needs(event)
     return needs_for_topic(event.topic, event.key)
 
 
@@ -87,16 +86,6 @@ def needs_for_submitter(policy: Mapping[str, Any]) -> Needs:
     )
 
 
-def needs_for_objection(operation: str, about: str) -> Iterator[Need]:
-    """Yield the needs for reading what a veto rule objected to. Its reason may quote the value."""
-    if operation in (Operation.PUT, Operation.DELETE):
-        yield Need("keys.read", about)
-    elif operation == Operation.JOB:
-        yield Need("jobs.read", about)
-    elif operation != Operation.MEMBER:
-        yield Need("topics.read", about)
-
-
 def needs_for_disabled_reason(reason: str | None) -> Needs:
     """Return the needs for reading why a handler is disabled, which may be its last error."""
     # The prefix is stored data, and the only mark that release 0.2 leaves on such a reason.
@@ -114,27 +103,19 @@ def _needs_for_change(event: Event) -> Needs:
     return (Need("keys.read", key),) if (event.data[1], kind) == ("erasure.start", "key") else ()
 
 
-class Quote(NamedTuple):
-    """The data that events of one type quote from elsewhere."""
-
-    positions: tuple[int, ...]  # in the event's data
-    needs: Callable[[Event], Needs] = lambda event: ALL_DATA
-
-
-QUOTES: Final = {
+_QUOTES: Final = {
     TRIGGERED: Quote((0,), lambda e: needs_for_topic(e.data[2][TRIGGERED_TOPIC_HEADER], e.key)),
     "hooks.hook.failed": Quote((3, 5), lambda e: needs_for_topic(*e.data[2:4])),
     "hooks.hook.executed": Quote((3,), lambda e: needs_for_topic(*e.data[2:4])),
     "hooks.hook.disabled": Quote((1,), lambda e: needs_for_disabled_reason(e.data[1])),
-    "hooks.webhook.disabling": Quote((3,)),
-    "hooks.group.event_replayed": Quote(()),  # it carries the key of the original event
+    "hooks.group.event_replayed": Quote((), lambda e: ALL_DATA),  # it has the original key
     "hooks.group.event_redriven": Quote((3, 6), lambda e: needs_for_topic(e.data[2], e.key)),
-    "hooks.veto.refused": Quote((2, 3), lambda e: needs_for_objection(*e.data[1:3])),
-    "hooks.veto.overridden": Quote((1, 2)),
     "hooks.audit.changed": Quote((2,), _needs_for_change),
     "hooks.audit.refused": Quote((2,), _needs_for_refusal),
-    **dict.fromkeys(
-        ("hooks.lock.acquired", "hooks.lock.released", "hooks.lock.lost"),
-        Quote((1, 3, 5), lambda e: (Need("keys.read", e.data[3]),)),
-    ),
 }
+
+
+@cache
+def all_quotes() -> dict[str, Quote]:
+    """Return what the events of the core and of the features quote, by topic."""
+    return {**_QUOTES, **feature_rules().quotes}

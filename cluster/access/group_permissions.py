@@ -15,12 +15,12 @@ import apsw
 
 from cluster.access.event_permissions import (
     ALL_DATA,
-    Needs,
     needs_for_job,
     needs_for_pattern,
     needs_for_topic,
 )
 from cluster.access.grants import ALL_NAMES, Need, concealed
+from cluster.access.rules import Needs
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.replicated import handler_groups
 from pubsub.consumer_groups import membership

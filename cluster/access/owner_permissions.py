@@ -12,9 +12,10 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.access.event_permissions import Needs, needs_for_pattern
+from cluster.access.event_permissions import needs_for_pattern
 from cluster.access.grants import ADMIN, ALL_TOPICS, Grant, Need
 from cluster.access.group_permissions import needs_for_dead_letter, needs_for_handler
+from cluster.access.rules import Args, Needs
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.configuration.stored_webhook_settings import FILE
 from hooks.configuration.webhook_settings import TOKEN
@@ -29,7 +30,6 @@ READ: Final = "webhooks.read"
 MANAGE: Final = "webhooks.manage"
 OWNER_POSITION: Final = 4  # in the arguments of `webhook.list`
 _CREDENTIALS: Final = ("token", "basic_auth")  # sent to a webhook's receiver
-Args = list[Any]
 
 
 def owners_of(grants: Iterable[Grant] | None, action: str = READ) -> list[str]:
@@ -51,7 +51,7 @@ def needs_as_owner(
 ) -> list[Need] | None:
     """Return the needs of a request about the caller's own webhooks, and None for any other."""
     action = MANAGE if row.changes_state else READ
-    subjects, more = _RULES[row.for_owner]
+    subjects, more = OWNER_RULES[row.for_owner]
     concerned = subjects(args, connection)
     if not set(concerned) <= set(owners_of(grants)):
         return None
@@ -141,7 +141,7 @@ def _letter(args: Args, connection: apsw.Connection) -> Needs:
 
 
 _Subjects = Callable[[Args, apsw.Connection], list[str | None]]
-_RULES: Final[dict[str, tuple[_Subjects, Callable[[Args, apsw.Connection], Needs]]]] = {
+OWNER_RULES: Final[dict[str, tuple[_Subjects, Callable[[Args, apsw.Connection], Needs]]]] = {
     "list": (_listed, _nothing),
     "own": (_named, _nothing),
     "letters": (_of_group, _nothing),  # redaction.py checks each of them

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.backup.capture import catch_up
+from cluster.backup.service import Backups
 from cluster.server.caller import Caller
 from tremula.errors import Malformed
 
@@ -17,20 +18,20 @@ async def start(node: Node, caller: Caller, is_local: bool | None) -> None:
     if not is_local:
         await catch_up(node)
     caller.authorizer.check("backup.start", [])  # the node may just have applied a revocation
-    node.backups.start_download(caller)
+    node.components[Backups].start_download(caller)
     node.report_change(caller.principal, "backup.start", node.name)
     node.log.info("backup started", principal=caller.principal)
 
 
 async def read(node: Node, caller: Caller, number: int) -> dict[str, Any]:
     """`backup.read [number]`: return the progress and, if it is ready, a chunk."""
-    return await node.backups.download_of(caller).read(number)
+    return await node.components[Backups].download_of(caller).read(number)
 
 
 async def finish(node: Node, caller: Caller) -> None:
     """`backup.finish`: record that the client has stored the whole backup."""
-    download = node.backups.download_of(caller)
+    download = node.components[Backups].download_of(caller)
     if download.manifest is None or not download.is_complete:
         raise Malformed("a backup can be finished only after its last chunk")
     download.is_dropped = True
-    node.backups.records.add(download.manifest, principal=caller.principal)
+    node.components[Backups].records.add(download.manifest, principal=caller.principal)

@@ -16,10 +16,10 @@ from typing import Final
 import trio
 
 from cluster.backup.archive import CHUNK_BYTES, Manifest, new_compressor
-from cluster.backup.node import BackupNode
 from cluster.backup.throttle import Stopped, Throttle
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState
+from cluster.node.node import Node
 from cluster.raft.log import StorageFailed
 from cluster.storage.storage import Snapshot
 from tremula.errors import Overloaded, Rejected, TremulaError
@@ -36,7 +36,7 @@ Sink = Callable[[Manifest, bytes, bool], Awaitable[None]]
 """Receives the manifest with each compressed chunk, and whether that is the last."""
 
 
-async def catch_up(node: BackupNode) -> None:
+async def catch_up(node: Node) -> None:
     """Wait until the node has applied every acknowledged write. Raises TremulaError."""
     if isinstance(error := await await_callback(node.read_index), TremulaError):
         raise error
@@ -45,7 +45,7 @@ async def catch_up(node: BackupNode) -> None:
 class Capture:
     """One backup. `running` has the node's running backups."""
 
-    def __init__(self, node: BackupNode, running: set[Capture]) -> None:
+    def __init__(self, node: Node, running: set[Capture]) -> None:
         """Raises Rejected if the disk has no space for the copy."""
         assert node.storage is not None, "backups are taken while the node serves"
         self._node, self._storage, self._running = node, node.storage, running

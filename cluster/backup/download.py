@@ -13,8 +13,8 @@ import trio
 
 from cluster.backup.archive import Manifest
 from cluster.backup.capture import WATCH_INTERVAL_S, Capture
-from cluster.backup.node import BackupNode
 from cluster.backup.records import BackupRecords
+from cluster.node.node import Node
 from cluster.server.caller import Caller
 from tremula.errors import Malformed, TremulaError
 
@@ -25,7 +25,7 @@ READ_WAIT_S: Final = 0.25
 class Download:
     """A backup that one client is reading."""
 
-    def __init__(self, node: BackupNode, caller: Caller, capture: Capture) -> None:
+    def __init__(self, node: Node, caller: Caller, capture: Capture) -> None:
         self.caller = caller
         self.is_dropped = False
         self.manifest: Manifest | None = None

@@ -15,9 +15,9 @@ import trio
 from cluster.backup.archive import Manifest, Writer, read_passphrase
 from cluster.backup.atomic_file import PARTIAL_SUFFIX, AtomicFile
 from cluster.backup.capture import Capture, catch_up
-from cluster.backup.node import BackupNode
 from cluster.backup.records import NEWEST, SCHEDULED, BackupRecords
 from cluster.config.backup import BackupSection
+from cluster.node.node import Node
 from cluster.private_files import make_private_directory
 from pubsub import history
 from tremula.errors import TremulaError
@@ -32,7 +32,7 @@ class BackupSchedule:
 
     def __init__(
         self,
-        node: BackupNode,
+        node: Node,
         settings: BackupSection,
         records: BackupRecords,
         running: set[Capture],

@@ -9,11 +9,11 @@ import trio
 
 from cluster.backup.capture import Capture
 from cluster.backup.download import Download
-from cluster.backup.node import BackupNode
 from cluster.backup.records import NEWEST, BackupRecords
 from cluster.backup.schedule import BackupSchedule
 from cluster.findings import Finding
 from cluster.node.metrics.registry import NodeMetrics
+from cluster.node.node import Node
 from cluster.server.caller import Caller
 from tremula.errors import Overloaded, Rejected
 
@@ -21,18 +21,24 @@ BACKUP_DOWNLOADS_MAX: Final = 2
 
 
 class Backups:
-    """Runs a node's backups in `nursery`."""
+    """Runs a node's backups."""
 
-    def __init__(self, node: BackupNode, records: BackupRecords, nursery: trio.Nursery) -> None:
+    def __init__(self, node: Node, records: BackupRecords) -> None:
         self.records = records
         self._node = node
-        self._nursery = nursery
+        self._nursery: trio.Nursery  # set by `run`
         self._running: set[Capture] = set()
         self._downloads: dict[Download, None] = {}  # until they have released their copies
         self._schedule = None
         if node.config.backup is not None:
             self._schedule = BackupSchedule(node, node.config.backup, records, self._running)
-            nursery.start_soon(self._schedule.run)
+
+    async def run(self) -> None:
+        """Run the schedule and the downloads until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            if self._schedule is not None:
+                self._nursery.start_soon(self._schedule.run)
+            await trio.sleep_forever()
 
     def start_download(self, caller: Caller) -> None:
         """Start a backup in place of this connection's earlier one. Raises DefiniteError."""

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, get_args
+from typing import Final, Literal, get_args
 
 from cluster.config import values
 from cluster.config.backup import BackupSection
@@ -18,7 +18,6 @@ from cluster.config.etcd import EtcdSection, EtcdSettings, etcd_settings
 from cluster.config.gateway import GatewaySection
 from cluster.config.initial import InitialSection
 from cluster.config.tls import TlsSection
-from cluster.node.process import Scheduling
 from cluster.webhooks.incoming_config import WebhooksSection
 from hooks.configuration.config import HooksConfig
 from hooks.configuration.parsers import (
@@ -38,6 +37,7 @@ _NETWORKS: Final = keys_of(WebhookRules)["open_networks"].parser
 _JWT_ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
 )  # fmt: skip
+Scheduling = Literal["batch", "normal"]
 
 
 @parser("string or array of strings")

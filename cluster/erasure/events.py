@@ -14,8 +14,8 @@ import apsw
 import msgpack
 
 from cluster.erasure.table import EVENT, KEY, Erasure
+from hooks.replicated.switches import FAILED_FOR_LONG
 from hooks.vetoes.rule import Operation, question_header
-from hooks.webhooks.failure_state import FAILED_FOR_LONG
 from pubsub import log
 from tremula.events import event as events
 from tremula.events.addressing import REDRIVEN, REPLAYED

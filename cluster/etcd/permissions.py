@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
-from cluster.access import lease_permissions
+from cluster.access.event_permissions import ALL_KEYS
 from cluster.access.grants import Need
+from cluster.access.permissions import optional
+from cluster.access.rules import AccessRules
 from cluster.etcd import items
 from cluster.etcd.keys import NO_END
+from cluster.leases import permissions as lease_permissions
 from tremula.limits.keys import INTEGER_MAX, KEY_BYTES_MAX
 from tremula.protocol import prefix_range
 
@@ -60,3 +63,14 @@ def _valid_start(bound: bytes) -> str:
         return bound.decode()
     except UnicodeDecodeError as error:
         return bound[: error.start].decode()
+
+
+RULES: Final = AccessRules(
+    needs={
+        "etcd.txn()": lambda args, connection: needs_for_txn(args),
+        "etcd.range()": lambda args, connection: (
+            need_for_range("keys.read", args[0], optional(args, 1)),
+        ),
+        "all_keys()": lambda args, connection: (Need("keys.write", *ALL_KEYS),),
+    },
+)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cluster.etcd import history
-from cluster.etcd.watches import Watch, bounds_of
+from cluster.etcd.watches import Watch, Watches, bounds_of
 from cluster.server.caller import Caller
 from cluster.server.node import ServedNode
 from cluster.server.streams import Stream, Streams
@@ -24,6 +24,18 @@ CHANGE_OVERHEAD_BYTES: Final = 128
 READ_COST_ROWS: Final = 8
 """The fixed cost of one read of the history, in addition to its rows."""
 ALL_WATCHES: Final = 0
+
+
+class ServedWatches(Watches):
+    """The watches of a client port."""
+
+    def __init__(self, streams: Streams) -> None:
+        super().__init__()
+        self.streams = streams
+
+    def has_changes(self) -> bool:
+        """Wake the watches that new changes may concern, and return whether any do. Hot path."""
+        return bool(self.held) and self.scan(self.streams.node.machine)
 
 
 @dataclass(eq=False, slots=True)
@@ -57,12 +69,12 @@ class WatchStream(Stream):
     FOLLOWS_LOG = False
     __slots__ = ("_credits", "_members", "_watches", "lagging", "wants_progress")
 
-    def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
-        super().__init__(streams, caller, request_id)
+    def __init__(self, watches: ServedWatches, caller: Caller, request_id: int) -> None:
+        super().__init__(watches.streams, caller, request_id)
         self.lagging: dict[StreamedWatch, None] = {}  # in the order of their next turns
         self.wants_progress = False
         self._members: dict[StreamedWatch, None] = {}
-        self._watches = streams.watches
+        self._watches = watches
         self._credits = 0
 
     def add(self, watch: StreamedWatch) -> None:
@@ -158,13 +170,14 @@ class WatchStream(Stream):
             self.caller.send(self.request_id, EVENTS, (ALL_WATCHES, (0, head, ())))
 
 
-def open_stream(streams: Streams, caller: Caller, request_id: int, credits: int) -> None:
+def open_stream(watches: ServedWatches, caller: Caller, request_id: int, credits: int) -> None:
     """Serve `etcd.watches`."""
+    streams = watches.streams
     bounds_of(streams.node.machine)
-    streams.watches.hold(caller)
-    streams.watches.scan(streams.node.machine)
+    watches.hold(caller)
+    watches.scan(streams.node.machine)
     caller.detach(request_id)
-    stream = WatchStream(streams, caller, request_id)
+    stream = WatchStream(watches, caller, request_id)
     streams.add(stream)
     stream.grant(credits)
 

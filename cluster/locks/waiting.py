@@ -52,7 +52,6 @@ class LockWaiters:
         self._waits.setdefault(wait.token, {})[wait] = scope
         self._start_task(self._time_out, wait, scope)
 
-    @property
     def has_changes(self) -> bool:
         """Whether entries or a snapshot have changed contenders since `wake`. Hot path."""
         changed = self._node.machine.states[LockChanges].contenders

@@ -6,49 +6,27 @@ from the bundle. On the client port, revocations are part of a client's rights (
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from cluster.access import revocations
-from cluster.blocking import Blocking
 from cluster.findings import Finding
-from cluster.logs import NodeLog
-from cluster.machine.machine import Machine
-from cluster.raft.core import Core
-from cluster.raft.transport import Transport
 from cluster.security.certs import CertificateInfo
-from cluster.security.credentials import Credentials
-from cluster.server import Server
 from tremula.net.tls import Subject
+
+if TYPE_CHECKING:
+    from cluster.node.node import Node
 
 POLL_INTERVAL_S: Final = 1.0
 CLIENTS_LISTED_MAX: Final = 1_000
 
 
-class WatchedNode(Protocol):
-    """The parts of a `Node` that this module uses."""
-
-    name: str
-    log: NodeLog
-    blocking: Blocking
-    credentials: Credentials
-    certificates: CertificateWatcher
-    transport: Transport
-    server: Server | None
-    on_applied: list[Callable[[], None]]
-
-    @property
-    def core(self) -> Core | None: ...
-    @property
-    def machine(self) -> Machine: ...
-
-
 class CertificateWatcher:
     """Reloads the files of one node, and reviews its sessions. Without TLS it does nothing."""
 
-    def __init__(self, node: WatchedNode) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self._files = node.credentials.files
         self._lock = trio.Lock()
@@ -111,7 +89,7 @@ class CertificateWatcher:
             self._node.transport.close_refused(self.refusal)
 
 
-async def status(node: WatchedNode) -> dict[str, Any]:
+async def status(node: Node) -> dict[str, Any]:
     """`certificate.status`: describe the certificates that this node and its clients use."""
     await node.certificates.reload()
     files = node.credentials.files

@@ -5,38 +5,17 @@ It is a gateway of its own, so that lease renewals never wait behind the dashboa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import trio
 
-from cluster.config import NodeConfig
 from cluster.gateway.etcd.view import Member, Report
-from cluster.logs import NodeLog
-from cluster.machine.machine import Machine
 from cluster.node.gateway import GatewaySupervisor
-from cluster.raft.core import Core
-from cluster.storage.disk_space import DiskSpace
-from hooks.ports import Spawn
+from cluster.node.node import Node
 
 LEADERLESS_ELECTIONS: Final = 3
 """As in etcd, streams that require a leader end after this many election timeouts without one."""
 _NOT_ENABLED: Final = "the etcd API is not enabled yet: all members must run this version"
-
-
-class _Node(Protocol):
-    config: NodeConfig
-    disk_space: DiskSpace
-
-    @property
-    def uid(self) -> str: ...
-    @property
-    def cluster_id(self) -> str | None: ...
-    @property
-    def core(self) -> Core | None: ...
-    @property
-    def machine(self) -> Machine: ...
-    def readiness_problem(self) -> str | None: ...
 
 
 class EtcdSupervisor(GatewaySupervisor):
@@ -47,15 +26,9 @@ class EtcdSupervisor(GatewaySupervisor):
     page = ""
     poll_interval_s = 0.2
 
-    def __init__(
-        self,
-        node: _Node,
-        environment: Mapping[str, str],
-        log: NodeLog,
-        spawn: Spawn,
-        addresses: Callable[[], dict[str, str]],
-    ) -> None:
-        super().__init__(node.config, environment, log, spawn, addresses)
+    def __init__(self, node: Node) -> None:
+        ports, addresses = node.ports, node.peering.client_addresses
+        super().__init__(node.config, ports.environment, node.log, ports.spawn, addresses)
         self._settings = node.config.etcd_port
         self._node = node
         self._leader_seen_at: float | None = None

@@ -16,7 +16,6 @@ from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import CountBacklog, OpenIndex, backlog_counter, group_backlog
 from hooks.configuration.definition import handler_of
-from hooks.replicated import abandoned
 from pubsub import groups, retention
 from pubsub.consumer_groups import losses, sleeping
 from tremula.errors import Overloaded
@@ -62,14 +61,6 @@ def group_findings(
                     connection, described, patterns_by_group.get(name, []), count_backlog, now_ms
                 )
                 found += _lost_event_findings(described, steady_ms)
-    if gaps := abandoned.with_gaps(connection):
-        more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
-        text = (
-            f"retention has deleted events of long-disabled webhooks: {handler_of(gaps[0])}{more}"
-        )
-        found.append(
-            Finding("groups", "warning", text, "Enable or delete them: cluster webhook list")
-        )
     return found
 
 

@@ -9,7 +9,6 @@ again for as long as the state requires them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -17,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from cluster.machine import operations
+from cluster.server.dispatch import Check, check_step
 from hooks.ports import Unavailable
 from tremula.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
 from tremula.tasks.callback_result import Done, await_callback
@@ -27,11 +27,6 @@ ATTEMPT_TIMEOUT_S: Final = 2.0
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.02, 0.5
 TIMEOUT_S: Final = 30.0  # an election takes about a second
 SESSIONS_MAX: Final = 16
-
-Check = Callable[[], Any]
-"""Returns the meta of an operation, or raises the error with which its caller is refused."""
-check_step: ContextVar[Check | None] = ContextVar("check_step", default=None)
-"""Set in the task of a client's action, which may wait for long before it submits an operation."""
 
 
 class _Session:

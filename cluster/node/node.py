@@ -1,13 +1,14 @@
 """One node: creates all components, starts them in order, and stops them in order.
 
 The order is: data directory, code of the hooks, peers (form or join a cluster), Raft log, state and
-engine, then the hook service and the client port. `Node` implements `ServedNode` for the client
-port, and is the first argument of the functions of administrative requests.
+engine, plugins (plugin.py), then the hook service and the client port. `Node` implements
+`ServedNode`, and is the first argument of the functions of administrative requests.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -17,12 +18,7 @@ import trio
 from cluster import findings
 from cluster.access import operator_token, secrets
 from cluster.access.token_findings import check_tokens
-from cluster.backup.records import BackupRecords
-from cluster.backup.service import Backups
 from cluster.config import NodeConfig
-from cluster.erasure.purge import Purger
-from cluster.etcd.declaration import declare_port
-from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
 from cluster.machine.weights import weigh
@@ -32,7 +28,6 @@ from cluster.net import descriptors
 from cluster.net.network import Listener
 from cluster.node.certificates import CertificateWatcher
 from cluster.node.clocks import Clocks
-from cluster.node.etcd_port import EtcdSupervisor
 from cluster.node.gateway import GatewaySupervisor
 from cluster.node.group_findings import check_groups
 from cluster.node.hooks.port import HookPort, Host
@@ -56,25 +51,20 @@ from cluster.raft.core import CLOCK_NOTE, Bounds, Core
 from cluster.raft.engine import Engine
 from cluster.raft.membership import Membership
 from cluster.raft.sqlite_log import SqliteLog
-from cluster.schedules.file_sync import ScheduleFileSync
 from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.admission import Admission
-from cluster.space.defrag import Defragmenter
-from cluster.space.findings import retention_findings
-from cluster.space.scans import Scans
+from cluster.server.extensions import Components, WriteGate
 from cluster.storage.datadir import DataDir
 from cluster.storage.disk_space import Disk, DiskSpace
 from cluster.storage.housekeeping import Housekeeping
 from cluster.storage.indexing import EventIndex
 from cluster.storage.storage import Storage
-from cluster.vetoes.node_rules import NodeVetoRules
-from cluster.vetoes.proposed_changes import Item
-from hooks import zone_data
 from pubsub import history, retention
 from pubsub.log import Compacted
-from tremula.errors import Stopping, TremulaError
-from tremula.tasks.callback_result import Done, await_callback
+from tremula.errors import TremulaError
+from tremula.requests.features import load_plugins
+from tremula.tasks.callback_result import await_callback
 from tremula.version import VERSION
 
 
@@ -91,8 +81,24 @@ class Ports(Host, Protocol):
         """Return the IP addresses of a host. Raises OSError, or ValueError for a bad name."""
 
 
+class Stage(Enum):
+    """When a node starts a task."""
+
+    RAFT = auto()  # with the engine
+    HOOKS = auto()  # after the hook service; it reaches its first wait before the client port opens
+    SERVING = auto()  # once the client port is open
+
+
 class Node:
     """A node of the cluster. `run` starts it, serves, and stops it."""
+
+    # Set once the node has a state, before the plugins are installed:
+    raft_log: SqliteLog
+    housekeeping: Housekeeping
+    clocks: Clocks
+    timers: LeaderTimers
+    gate: WriteGate
+    components: Components
 
     def __init__(
         self, config: NodeConfig, ports: Ports, log: NodeLog, directory: DataDir | None = None
@@ -104,12 +110,14 @@ class Node:
         # Components add their own checks for `cluster doctor`.
         clients_max = config.limits.client.connections_max
         self.checks: list[findings.Check] = [partial(descriptors.findings, clients_max)]
-        self._ports = ports
+        self.tasks: dict[Stage, list[Callable[[], Awaitable[None]]]] = {each: [] for each in Stage}
+        self.on_stop: list[Callable[[], None]] = []  # first in a shutdown; tasks are cancelled last
+        self.status_fields: dict[str, Callable[[], object]] = {}
+        self.ports = ports
         self.random = ports.random
         self.blocking = ports.blocking
         self.wall_ms = ports.wall_ms
         self.resolve = ports.resolve
-        self._stopping = False
         self.directory = directory or DataDir.open(
             config.node.data_dir, self.name, lambda: f"{ports.random.getrandbits(64):016x}"
         )
@@ -123,28 +131,14 @@ class Node:
         )
         self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
         self.open_reader, self.open_index = replica.open_reader, replica.open_index
-        self.read_events = replica.read_events
-        self.defragmenter = Defragmenter(replica, self.disk_space, ports.blocking, log)
-        self.scans = Scans()
-        self.checks.append(partial(retention_findings, self))
+        self.read_events, self.submit = replica.read_events, replica.propose
         self.server: Server | None = None
         self.reporting: NodeReporter | None = None
-        self.client = LocalClient(self.name, replica.propose, ports.random)
+        self.client = LocalClient(self.name, partial(replica.propose, is_own=True), ports.random)
         self.is_scanning = False  # `cluster doctor --deep` is checking its files
         self.own_token = secrets.generate_token(ports.random.randbytes)  # for handlers' clients
         self.hooks = HookPort(config, ports, replica, self.client, self.own_token, log)
         self.checks.append(self.hooks.findings)
-        supervision = ports.environment, log, ports.spawn, lambda: self.peering.client_addresses()
-        self.gateway = GatewaySupervisor(config, *supervision)
-        self.etcd_port = EtcdSupervisor(self, *supervision)
-        self.checks += self.gateway.findings, self.etcd_port.findings
-        runtime = self.hooks.runtime
-        self.schedule_sync = ScheduleFileSync(replica, runtime, self.client, ports.wall_ms, log)
-        self.checks.append(self.schedule_sync.findings)
-        self.vetoes = NodeVetoRules(replica, runtime, self.hooks.evaluator, self.client, log)
-        self.checks.append(self.vetoes.findings)
-        self.hooks.on_replaced.append(self.schedule_sync.recheck)
-        self.hooks.reload.on_reloaded += [self.schedule_sync.recheck, self.vetoes.recheck]
         self.credentials = Credentials(config, ports.wall_ms)
         self.certificates: CertificateWatcher = CertificateWatcher(self)
         self.checks.append(self.certificates.findings)
@@ -164,7 +158,16 @@ class Node:
         )
         self.transport = self.peering.transport
         self.checks.append(self.peering.findings)
-        self.backups: Backups  # set before the client port opens
+        addresses = self.peering.client_addresses
+        self.gateway = GatewaySupervisor(config, ports.environment, log, ports.spawn, addresses)
+
+    def supervise(self, gateway: GatewaySupervisor) -> None:
+        """Run a gateway's process while the client port is open, and report on it."""
+        self.tasks[Stage.SERVING].append(gateway.run)
+        self.on_stop.append(gateway.stop)
+        self.status_fields[gateway.section] = gateway.status
+        self.checks.append(gateway.findings)
+        node_metrics.publish_gateway(self.metrics, gateway)
 
     def _trust_local_tokens(self, admission: Admission) -> None:
         """Trust this node's handlers, and the operator token in its data directory.
@@ -197,7 +200,7 @@ class Node:
                 self.metrics, live=lambda: None, ready=self.readiness_problem, refusal=refusal
             )
             with attribute_errors_to("listen", "http"):
-                http = await self._ports.network.serve(
+                http = await self.ports.network.serve(
                     listen.http.host, listen.http.port, http_tls, pages.serve, nursery
                 )
             self._report_refusals("metrics port", http)
@@ -234,17 +237,22 @@ class Node:
             wake=engine.wake,
             clock=trio.current_time,
         )
-        self.server = self._make_server()
+        self.server = server = self._make_server()
         self._trust_local_tokens(self.server.admission)
         index = self.replica.start_index()
         self.reporting = self._make_reporting(engine.core, storage, index)
         self._publish_metrics(self.server)
-        housekeeping = self._make_housekeeping(storage, raft_log, engine)
-        purger = self._make_purger(housekeeping)
+        self.raft_log, self.gate, self.components = raft_log, server.gate, server.components
+        self.housekeeping = self._make_housekeeping(storage, raft_log, engine)
+        self.clocks = Clocks(engine.core, lambda: self.machine, self.log)
+        self.timers = self._make_leader_timers(self.clocks)
+        self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
+        self.supervise(self.gateway)
+        for plugin in load_plugins("node_plugin"):
+            plugin.install(self)
         async with trio.open_nursery() as nursery:
             storage.run_in(nursery)
-            for component in (engine, housekeeping, purger, self._make_leader_timers(engine.core)):
-                nursery.start_soon(component.run)
+            self._start_tasks(Stage.RAFT, nursery)
             nursery.start_soon(self.disk_space.run, storage.sizes, engine.core, self.transport)
             nursery.start_soon(index.run)
             self.reporting.seed_capture(self.config.hooks.capture)
@@ -255,30 +263,27 @@ class Node:
                 nursery.cancel_scope.cancel()
                 await trio.lowlevel.checkpoint()
             # Start the hook service before the port opens, so that the first client can query it.
-            await self.hooks.serve(self.reporting, self.server.fetches)
-            nursery.start_soon(self.schedule_sync.run)
-            nursery.start_soon(declare_port, self.config, self.replica, self.client)
-            await nursery.start(self.vetoes.run, self.server.gate, self.server.replies)
-            self._start_backups(BackupRecords(raft_log, engine.wake, self.log), nursery)
+            await self.hooks.serve(self.reporting)
+            self._start_tasks(Stage.HOOKS, nursery)
+            await trio.lowlevel.checkpoint()  # see `Stage.HOOKS`
             client = self.config.listen.client
             listener: Listener = await nursery.start(
                 self.server.run,
-                self._ports.network,
+                self.ports.network,
                 client.host,
                 client.port,
                 self.credentials.server,
             )
             self._observe_client_port(listener)
             nursery.start_soon(self._make_readiness(engine.core).run)
-            nursery.start_soon(self.gateway.run)
-            nursery.start_soon(self.etcd_port.run)
+            self._start_tasks(Stage.SERVING, nursery)
             self.log.info("serving", cluster=self.cluster_id, client=str(client))
             self.reporting.node_started(VERSION, self.uid)
             await stop.wait()
-            self._stopping = True
+            self.replica.is_stopping = True
             administration.announce_stop()
-            self.gateway.stop()
-            self.etcd_port.stop()
+            for callback in self.on_stop:
+                callback()
             await shut_down(
                 self.config.limits.hooks,
                 self.hooks,
@@ -290,6 +295,10 @@ class Node:
             nursery.cancel_scope.cancel()
         self.replica.close(raft_log)
         self.log.info("stopped")
+
+    def _start_tasks(self, stage: Stage, nursery: trio.Nursery) -> None:
+        for task in self.tasks[stage]:
+            nursery.start_soon(task)
 
     def _observe_client_port(self, listener: Listener) -> None:
         node_metrics.publish_refused_connections(self.metrics, {"client": listener})
@@ -313,9 +322,8 @@ class Node:
         node_metrics.publish_raft(metrics, replica, self.transport)
         node_metrics.publish_state(metrics, replica, self.disk_space)
         node_metrics.publish_client_port(metrics, server)
-        node_metrics.publish_gateways(metrics, self.gateway, self.etcd_port)
         node_metrics.publish_identity(metrics, self.credentials)
-        publish_handler_metrics(metrics, replica, self.hooks.runtime)
+        publish_handler_metrics(metrics, self.hooks.runtime)
         publish_backlog_metrics(metrics, self, self.hooks.runtime)
 
     def _make_server(self) -> Server:
@@ -327,19 +335,12 @@ class Node:
             provider = IdentityProvider(config.jwt, self.log)
             self.checks.append(provider.findings)
         return Server(
-            self, limits=config.limits.client, certificate_required=needs, provider=provider,
-            own_rules=self.vetoes,
-        )  # fmt: skip
-
-    def _start_backups(self, records: BackupRecords, nursery: trio.Nursery) -> None:
-        self.backups = Backups(self, records, nursery)
-        self.backups.publish_metrics(self.metrics)
-        self.checks.append(self.backups.findings)
+            self, limits=config.limits.client, certificate_required=needs, provider=provider
+        )
 
     def _make_readiness(self, core: Core) -> Readiness:
         self.readiness = Readiness(self.name, core, self.transport, self.read_index)
         self.replica.on_leader.append(self.readiness.leader_changed)
-        self.replica.on_leader.append(self.etcd_port.update_soon)  # a Put's header has its term
         return self.readiness
 
     def _make_housekeeping(
@@ -357,13 +358,6 @@ class Node:
             disk_bytes_max=self.disk_space.log_bytes_max,
             state_bytes=lambda: self.disk_space.state_bytes,
         )
-
-    def _make_purger(self, housekeeping: Housekeeping) -> Purger:
-        rewrite, on_erased = self.defragmenter.run, self.hooks.note_erasure
-        purger = Purger(self.replica, housekeeping, self.client, rewrite, on_erased)
-        self.on_applied.insert(0, purger.applied)  # before the hook service starts attempts
-        self.checks.append(purger.findings)
-        return purger
 
     def _make_reporting(self, core: Core, storage: Storage, index: EventIndex) -> NodeReporter:
         reporting = NodeReporter(
@@ -390,20 +384,11 @@ class Node:
         self.replica.on_leader.append(leader_changed)
         return reporting
 
-    def _make_leader_timers(self, core: Core) -> LeaderTimers:
-        clocks = Clocks(core, lambda: self.machine, self.log)
+    def _make_leader_timers(self, clocks: Clocks) -> LeaderTimers:
         of_groups = partial(check_groups, self, clocks.stamps)
-        of_jobs = JobFindings(lambda: self.machine, lambda: clocks.stamps() is not None)
         of_tokens = partial(check_tokens, self, clocks.stamps)
-        self.checks += [clocks.findings, of_groups, of_jobs, of_tokens]
-        timers = LeaderTimers(
-            lambda: self.machine,
-            clocks,
-            self.client,
-            self._log_lost_events,
-            self.config.limits.hooks,
-            lambda: self.hooks.file_webhooks(),
-        )
+        self.checks += [clocks.findings, of_groups, of_tokens]
+        timers = LeaderTimers(lambda: self.machine, clocks, self.client, self._log_lost_events)
         self.on_applied.append(timers.applied)
         return timers
 
@@ -418,10 +403,8 @@ class Node:
             log=raft_log,
             applied_index=machine.applied_index,
             members=Membership.decode(machine.members),
-            clock=ClusterClock(
-                self.name, self._ports.wall_ms, remembered_ms, self._ports.asleep_ms
-            ),
-            random=self._ports.random,
+            clock=ClusterClock(self.name, self.ports.wall_ms, remembered_ms, self.ports.asleep_ms),
+            random=self.ports.random,
             timing=Timing(
                 raft.heartbeat_ms / 1000,
                 raft.election_timeout_min_ms / 1000,
@@ -467,17 +450,6 @@ class Node:
     @property
     def leader(self) -> str | None:
         return None if self.core is None else self.core.leader
-
-    def submit(self, operation: bytes, done: Done) -> None:
-        """Replicate a packed operation.
-
-        `done` is called once, with a TremulaError, or with the result or a Rejection after this
-        node has applied the operation.
-        """
-        if self._stopping:
-            done(Stopping())
-        else:
-            self.replica.propose(operation, done)
 
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
         """Call `done(None)` once the applied state includes all that was committed before this
@@ -526,7 +498,6 @@ class Node:
             "revision": machine.revision,
             "digest": machine.digest.hex(),
             "wall_ms": machine.wall_ms,
-            "time_zone_data": zone_data.version(),
             "elapsed_ms": machine.elapsed_ms,
             "members": machine.members,
             "client_addresses": self.peering.client_addresses(),
@@ -538,11 +509,9 @@ class Node:
                 }
                 for name, progress in core.progress().items()
             },
-            "gateway": self.gateway.status(),
-            "etcd": self.etcd_port.status(),
+            **{name: read() for name, read in self.status_fields.items()},
             "problem": self.readiness_problem(),
             "paused": history.is_paused(machine.connection),
-            "backup": self.backups.status(),
             "failed_attempts": 0 if service is None else service.history.failed_attempts,
             "recent_failures": service.history.recent_failures(self.wall_ms()) if service else 0,
         }
@@ -563,11 +532,6 @@ class Node:
         """See `ServedNode`."""
         self.log.error("a request met a fault", error, request=request)
 
-    async def evaluate_vetoes(self, items: Sequence[Item], principal: str) -> None:
-        """See `ServedNode`."""
-        assert self.server is not None, "only a node that belongs to a cluster is served"
-        await self.server.gate.evaluate_action(items, principal)
-
     async def administer(
         self, request: Request, name: str | None, address: str = "", seen: list[str] | None = None
     ) -> object:
@@ -584,7 +548,7 @@ class Node:
         if core is None:
             is_loaded = self.hooks.is_loaded
             return "waiting to form or join a cluster" if is_loaded else "loading its hooks"
-        if self._stopping:
+        if self.replica.is_stopping:
             return "stopping"
         if not self.peering.is_member:
             return "not a member of the cluster: run `cluster member add` or `replace`"

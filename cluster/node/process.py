@@ -11,13 +11,12 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import trio
 
+from cluster.config.models import Scheduling
 from cluster.net import descriptors
-
-Scheduling = Literal["batch", "normal"]
 
 COLLECTOR_THRESHOLDS: Final = (100_000, 50, 100)
 COLLECT_EVERY_S: Final = 60.0

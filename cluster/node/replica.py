@@ -29,6 +29,7 @@ from cluster.storage.divergence import Divergence
 from cluster.storage.indexing import AppliedLog, EventIndex, IndexView
 from cluster.storage.storage import Storage
 from pubsub.log import read_events
+from tremula.errors import Stopping
 from tremula.events.event import Event
 from tremula.tasks.callback_result import Done
 
@@ -55,6 +56,7 @@ class Replica:
         self.index: EventIndex | None = None
         self.divergence = Divergence()
         self.leader_changes = 0
+        self.is_stopping = False
         self.on_leader: list[Callable[[], None]] = []  # the leader has changed, or there is none
         self.on_tick: list[Callable[[], None]] = []  # after each tick, before the first flush
         self.on_applied: list[Callable[[], None]] = []  # after a tick that applied entries
@@ -140,11 +142,13 @@ class Replica:
         assert self.storage is not None, _NOT_OPEN
         return self.storage.machine
 
-    def propose(self, operation: bytes, done: Done) -> None:
-        """Replicate a packed operation, unless there is no disk space for it."""
+    def propose(self, operation: bytes, done: Done, is_own: bool = False) -> None:
+        """Replicate a packed operation, unless there is no disk space for it. A node that is
+        stopping accepts only its own. Hot path."""
         assert self.engine is not None, _NOT_OPEN
-        refusal = self._disk_space.refusal(operation)
-        if refusal is None:
+        if self.is_stopping and not is_own:
+            done(Stopping())
+        elif (refusal := self._disk_space.refusal(operation)) is None:
             self.engine.propose(operation, done)
         else:
             done(refusal)

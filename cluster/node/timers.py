@@ -6,6 +6,7 @@ on every node.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final, NamedTuple
@@ -14,31 +15,22 @@ import apsw
 import trio
 
 from cluster.access import state as access_state
-from cluster.erasure import table as erasure_table
-from cluster.etcd import operations as etcd_operations
-from cluster.leases import table as lease_table
 from cluster.machine import idempotency, kv, sessions
 from cluster.machine.machine import Machine
 from cluster.node.clocks import Clocks
 from cluster.node.local_client import LocalClient
-from cluster.schedules.slot_refresh import SlotRefresh
-from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.replicated import abandoned
-from hooks.schedules import firing
-from hooks.schedules import state as schedule_state
 from pubsub import retention
 from pubsub.consumer_groups import competing, membership, purging, replays
-from pubsub.jobs import changes
 from pubsub.publishing import delayed, message_ids, replies
 from tremula.errors import TremulaError
 from tremula.limits.events import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
+from tremula.requests.features import load_plugins
 
 POLL_INTERVAL_S: Final = 0.05  # while entries are applied, unless something is due sooner
 IDLE_POLL_INTERVAL_S: Final = 0.25  # otherwise; retention and replays have no stored due time
 POLL_INTERVAL_MIN_S: Final = 0.01  # batches timers that expire close together
 PAUSE_MIN_S: Final = 0.001  # between two rounds of overdue work
 RETENTION_PAUSE_FACTOR: Final = 100  # checks that delete nothing use at most 1% of the time
-ABANDON_INTERVAL_MS: Final = 5_000
 SLICE: Final = 500  # keys or events: about 3 ms on each node
 
 
@@ -51,17 +43,33 @@ class Timer(NamedTuple):
     slice: tuple[int, ...] = ()  # how much one operation processes
     plan: Callable[[apsw.Connection, int], Sequence[object]] | None = None
     """Computes the operation's argument on the leader, from the wall clock."""
+    is_clock_stale: Callable[[apsw.Connection, int, int], bool] | None = None
+    """Given the logged and the current elapsed clock, whether to propose it only to log that."""
+
+
+class Poller(ABC):
+    """Finds work that has no due time in the state. The leader polls it before its timers."""
+
+    operation: str
+
+    @abstractmethod
+    def poll(self, machine: Machine, steady_ms: int) -> list[object]:
+        """Return the arguments with which to propose the operation, or none if it is not due."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether to poll again soon, even if the cluster is idle."""
+        return False
+
+    def reset(self) -> None:  # noqa: B027 - optional
+        """Note that this node is not the leader."""
 
 
 TIMERS: Final = (
     Timer("kv.expire", kv.next_expiry, True, (SLICE,)),
-    Timer("kv.expire_leases", lease_table.next_deadline, False, (2 * SLICE,)),
     Timer("delayed.publish", delayed.next_due, True, (SLICE,)),
     Timer("reply.expire", replies.next_due, True),
-    Timer("job.due", changes.next_due, True),
-    Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
     Timer("access.expire", access_state.next_due, True),
-    Timer("etcd.trim", etcd_operations.next_trim, True),
     Timer("idempotency.expire", idempotency.next_expiry, True),
     Timer("session.expire", sessions.next_expiry, False),
     Timer("message.forget", message_ids.next_due, False),
@@ -69,8 +77,12 @@ TIMERS: Final = (
     Timer("group.rebalance", membership.next_rebalance, False),
     Timer("group.purge", purging.next_due, False),
     Timer("lease.expire", competing.next_due, False),
-    Timer("erasure.step", erasure_table.next_due, False),
 )
+
+
+def all_timers() -> list[Timer]:
+    """Return the timers of the core and of the features."""
+    return [*TIMERS, *(timer for plugin in load_plugins("node_plugin") for timer in plugin.timers)]
 
 
 class LeaderTimers:
@@ -86,8 +98,6 @@ class LeaderTimers:
         clocks: Clocks,
         client: LocalClient,
         report_lost: Callable[[list[str]], None] = lambda groups: None,
-        limits: HookLimits = DEFAULT_LIMITS,
-        file_webhooks: Callable[[], list[str]] = list,
     ) -> None:
         """`report_lost` is called with the groups that lost unread events to the log's size cap."""
         self._machine = machine
@@ -95,10 +105,8 @@ class LeaderTimers:
         self._client = client
         self._report_lost = report_lost
         self._lost: list[str] = []
-        self._slots = SlotRefresh()
-        self._disabled_retention_ms = limits.disabled_retention_ms
-        self._file_webhooks = file_webhooks
-        self._abandon_due_ms = 0  # on the steady clock
+        self.pollers: list[Poller] = []
+        self._timers = all_timers()
         self._retention_due = 0.0  # on trio's clock
         self._due_times: list[tuple[Timer, int]] = []
         self._due_times_index = -1  # the applied index at which they were read
@@ -123,21 +131,19 @@ class LeaderTimers:
             if (offset_ms := self._clocks.new_offset()) is not None:
                 await self._propose("clock.correct", [offset_ms])
             began = trio.current_time()
-            await self._move_slots()
-            has_more = await self._propose_due()
+            proposed = [await self._poll(poller) for poller in self.pollers]
+            has_more = await self._propose_due() or any(proposed)
             took_s = trio.current_time() - began
             pause_s = max(took_s, PAUSE_MIN_S) if has_more else self._time_to_next_poll(index)
 
-    async def _move_slots(self) -> None:
-        """Move the slots of schedules whose time zone rules have changed."""
+    async def _poll(self, poller: Poller) -> bool:
+        """Propose a poller's operation if it is due, and return whether it was applied."""
         stamps = self._clocks.stamps()
         if stamps is None:
-            self._slots.reset()
-            return
-        machine = self._machine()
-        now, wall_ms = trio.current_time(), machine.to_wall_ms(stamps[0])
-        if moves := self._slots.moves(machine.connection, now, wall_ms):
-            await self._propose("schedule.move", [moves])
+            poller.reset()
+            return False
+        arguments = poller.poll(self._machine(), stamps[0])
+        return bool(arguments) and await self._propose(poller.operation, arguments)
 
     async def _propose_due(self) -> bool:
         """Propose a slice of each kind that is due, and return whether some of it is left.
@@ -168,14 +174,13 @@ class LeaderTimers:
                 due.append((each.operation, [now_ms, *each.slice]))
             elif planned := each.plan(connection, self._machine().to_wall_ms(now_ms)):
                 due.append((each.operation, [planned]))
-        if not due and lease_table.is_clock_stale(
-            connection, self._machine().elapsed_ms, elapsed_ms
-        ):
-            due.append(("kv.expire_leases", [elapsed_ms, 1]))  # any entry records the clock
+        logged_ms = self._machine().elapsed_ms
+        for each in self._timers:
+            is_stale = each.is_clock_stale
+            if not due and is_stale and is_stale(connection, logged_ms, elapsed_ms):
+                due.append((each.operation, [elapsed_ms, 1]))  # any entry records the clock
         for replay_id in replays.due(connection, elapsed_ms):
             due.append(("replay.step", [replay_id, REPLAY_STEP_EVENTS_MAX]))
-        if arguments := self._abandon_arguments(steady_ms):
-            due.append(("webhook.abandon", arguments))
         if (began := trio.current_time()) >= self._retention_due:
             if retention.is_due(connection, steady_ms, revision):
                 due.append(("retention.trim", [RETENTION_SLICE_BATCHES_MAX]))
@@ -189,28 +194,17 @@ class LeaderTimers:
         machine = self._machine()
         if machine.applied_index != self._due_times_index:
             self._due_times_index = machine.applied_index
-            times = ((each, each.next_ms(machine.connection)) for each in TIMERS)
+            times = ((each, each.next_ms(machine.connection)) for each in self._timers)
             self._due_times = [(each, next_ms) for each, next_ms in times if next_ms is not None]
         return self._due_times
-
-    def _abandon_arguments(self, steady_ms: int) -> list[object] | None:
-        """Return the arguments of `webhook.abandon` if that is due."""
-        machine, limit_ms = self._machine(), self._disabled_retention_ms
-        is_enabled = limit_ms and machine.entry_version >= abandoned.SINCE
-        if not is_enabled or steady_ms < self._abandon_due_ms:
-            return None
-        since_ms, names = max(0, steady_ms - limit_ms), self._file_webhooks()
-        if abandoned.overdue(machine.connection, since_ms, names):
-            return [since_ms, names]
-        self._abandon_due_ms = steady_ms + min(limit_ms, ABANDON_INTERVAL_MS)
-        return None
 
     def _time_to_next_poll(self, polled_index: int) -> float:
         """Return the pause after a poll that began at the applied index `polled_index`."""
         stamps = self._clocks.stamps()
         if stamps is None:
             return inf
-        is_idle = self._machine().applied_index == polled_index and not self._slots.is_checking
+        is_busy = any(poller.is_busy for poller in self.pollers)
+        is_idle = self._machine().applied_index == polled_index and not is_busy
         steady_ms, elapsed_ms = stamps
         pauses_s = [
             max((next_ms - steady_ms) / 1000, POLL_INTERVAL_MIN_S)

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
+from cluster.server.context import ReadContext
+from cluster.server.listings import page_size
+from cluster.vetoes.gate import VetoGate
 from cluster.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
@@ -56,7 +59,7 @@ async def add(
         raise Malformed("effects: there is no such request") from None
     except (TypeError, ValueError, LookupError):
         raise Malformed("effects: expected a list of [name, arguments]") from None
-    await node.evaluate_vetoes(items, principal)
+    await node.components[VetoGate].evaluate_action(items, principal)
     arguments: list[object] = [name, definition, *times]
     if node.machine.entry_version >= schedule_state.IDEMPOTENT_SINCE:
         arguments.append(starts_now)
@@ -156,3 +159,22 @@ def _require_schedule(node: Node, name: str) -> schedule_state.Schedule:
 def _now_ms(node: Node) -> int:
     """Return the current time. The cluster's clock only advances with new entries."""
     return max(node.machine.wall_ms, node.wall_ms())
+
+
+def page(
+    context: ReadContext, after: str | None, limit: int | None, search: str | None
+) -> list[dict[str, Any]]:
+    """`schedule.list` -> maps, by name."""
+    found = schedule_state.page(
+        context.machine.connection, after or "", page_size(limit), search or ""
+    )
+    return [schedule._asdict() for schedule in found]
+
+
+def show(context: ReadContext, name: str) -> dict[str, Any]:
+    """`schedule.show` -> a map, with the nodes whose files have it."""
+    connection = context.machine.connection
+    found = schedule_state.find(connection, name)
+    if found is None:
+        raise Rejected.of(schedule_state.unknown(name))
+    return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}

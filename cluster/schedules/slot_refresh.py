@@ -6,25 +6,29 @@ checks all schedules, a page at a time, when it is elected and then every minute
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-import apsw
+import trio
 
+from cluster.machine.machine import Machine
+from cluster.node.timers import Poller
 from hooks import zone_data
 from hooks.schedules import firing
 
 CHECK_EVERY_S: Final = 60.0
 
 
-class SlotRefresh:
-    """Finds the slots that need to move. The node's timekeeper proposes the moves."""
+class SlotRefresh(Poller):
+    """Finds the slots that need to move."""
+
+    operation = "schedule.move"
 
     def __init__(self) -> None:
         self._after = ""  # the last schedule name checked
         self._next_check = 0.0
 
     @property
-    def is_checking(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether the current check has more pages."""
         return bool(self._after)
 
@@ -32,14 +36,14 @@ class SlotRefresh:
         """Reset while this node is not the leader, so that it checks as soon as it is elected."""
         self._after, self._next_check = "", 0.0
 
-    def moves(self, connection: apsw.Connection, now: float, wall_ms: int) -> list[list[Any]]:
-        """Check the next page if due, and return the argument of `schedule.move` (usually
-        empty)."""
-        if now < self._next_check:
+    def poll(self, machine: Machine, steady_ms: int) -> list[object]:
+        """Check the next page if that is due."""
+        if (now := trio.current_time()) < self._next_check:
             return []
         if not self._after:
             zone_data.reload()  # the time zone files may have been updated
-        found, self._after = firing.moves(connection, self._after, wall_ms)
+        wall_ms = machine.to_wall_ms(steady_ms)
+        found, self._after = firing.moves(machine.connection, self._after, wall_ms)
         if not self._after:
             self._next_check = now + CHECK_EVERY_S
-        return found
+        return [found] if found else []

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgpack
 
-from cluster.access import lease_permissions, revocations, secrets, tickets
+from cluster.access import revocations, secrets, tickets
 from cluster.access import state as access_state
 from cluster.access.grants import ADMIN, Grant, Need, first_missing, union
 from cluster.access.permissions import needs_as_owner, needs_of
 from cluster.access.quota_operations import is_reserved
+from cluster.access.rules import feature_rules
 from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
 from tremula.errors import Forbidden, Unauthorized
@@ -254,12 +255,9 @@ class Admission:
         needs = needs_of(row, args, connection)
         for need in needs:
             if need.lease:
-                return first_missing(
-                    grants,
-                    lease_permissions.resolve(
-                        needs, rights.principal, grants, connection, is_current
-                    ),
-                )
+                resolve = feature_rules().resolvers[need.action]
+                resolved = resolve(needs, rights.principal, grants, connection, is_current)
+                return first_missing(grants, resolved)
         missing = first_missing(grants, needs)
         if missing and row.for_owner and (own := needs_as_owner(row, args, grants, connection)):
             return first_missing(grants, own)

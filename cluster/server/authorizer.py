@@ -9,9 +9,9 @@ from cluster.access import preconditions
 from cluster.access.event_permissions import needs_for_event
 from cluster.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.access.grants import ADMIN, Need, concealed, first_missing
-from cluster.access.lease_permissions import is_limited_to_own
 from cluster.access.redaction import redact, restricted
-from cluster.access.targets import TARGETED, targets_of
+from cluster.access.rules import is_limited_to_own
+from cluster.access.targets import targeted, targets_of
 from cluster.machine.operations import PRECONDITIONS_SINCE
 from cluster.server.admission import Admission, Credentials, Rights
 from cluster.server.arguments import is_linearizable
@@ -51,7 +51,7 @@ class Authorizer:
         self._contain_fault = contain
         self._rights: Rights | None = admitted
         self._fingerprint = node.machine.fingerprints[admitted.principal]
-        self._own_leases_only = is_limited_to_own(admitted.grants)
+        self._own_only = is_limited_to_own(admitted.grants)
 
     def current_rights(self) -> Rights | None:
         """Return `admitted` itself if nothing has changed, and None if access was revoked."""
@@ -60,7 +60,7 @@ class Authorizer:
             rights = self._admission.rights(self.credentials)
             self._fingerprint = fingerprint
             self._rights = self.admitted if rights == self.admitted else rights
-            self._own_leases_only = rights is None or is_limited_to_own(rights.grants)
+            self._own_only = rights is None or is_limited_to_own(rights.grants)
         return self._rights
 
     def check(self, name: str, args: list[Any]) -> Rights:
@@ -125,7 +125,7 @@ class Authorizer:
         if machine.entry_version < FINGERPRINTS_SINCE:
             return trace
         fingerprint = machine.fingerprints[self.admitted.principal]
-        if self._own_leases_only:
+        if self._own_only:
             fingerprint = ~fingerprint
         return fingerprint if trace is None else [*trace, fingerprint]
 
@@ -135,7 +135,7 @@ class Authorizer:
         machine, grants = self._node.machine, self.admitted.grants
         if (
             grants is None
-            or name not in TARGETED
+            or name not in targeted()
             or machine.entry_version < PRECONDITIONS_SINCE
             or first_missing(grants, [Need(ADMIN)]) is None
         ):

@@ -24,7 +24,6 @@ from cluster.server.node import ServedNode
 from cluster.server.proposer import Proposer
 from cluster.server.reads import GET, Read, ReadScheduler
 from cluster.server.series import Series
-from cluster.webhooks.names import HANDLER_REQUESTS, resolve_name
 from tremula import protocol
 from tremula.errors import Malformed, Stopping, TremulaError, UnknownRequest
 from tremula.protocol import (
@@ -59,6 +58,7 @@ class Connection:
         self._contain_fault = callers.contain_fault
         self._node = node
         self._dispatcher = dispatcher
+        self._resolvers = dispatcher.resolvers
         self._proposer = proposer
         self._scheduler = scheduler
         self._last_id = 0
@@ -163,7 +163,7 @@ class Connection:
                     check_counts(name, args, self._callers.limits.batch_operations_max)
                     check_structure(args)
                 if (
-                    (name in HANDLER_REQUESTS and not self._resolve_name(name, args))
+                    (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
                     or (key is not None and self._recall(key, name) is not NEW)
                 ):
@@ -189,7 +189,7 @@ class Connection:
 
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
         grants = self._caller.authorizer.admitted.grants
-        return resolve_name(self._node.machine.connection, name, args, grants)
+        return self._resolvers[name](self._node.machine.connection, name, args, grants)
 
     def _recall(self, key: Key, name: str) -> Any:
         """Return NEW, or the response that this node's state has for an idempotency key.
@@ -287,7 +287,7 @@ class Connection:
         if request_id not in caller.pending:
             return
         try:
-            if name in HANDLER_REQUESTS:
+            if name in self._resolvers:
                 self._resolve_name(name, args)
             rights = caller.authorizer.check(name, args)
             if self._dispatcher.is_stopping or rights is not caller.rights:

@@ -5,15 +5,16 @@ This module knows the kinds of requests, but not what any one request means.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from contextvars import ContextVar
 from functools import cache, partial
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-from cluster.node.local_client import check_step
 from cluster.server.arguments import checked, is_linearizable
 from cluster.server.caller import Caller, Callers
 from cluster.server.context import ReadContext
+from cluster.server.extensions import NameResolver
 from cluster.server.fetching import RESPONSE_MARGIN_MS, Fetches
 from cluster.server.reads import Read, ReadScheduler
 from cluster.server.streams import Streams
@@ -22,6 +23,11 @@ from tremula.events.topics import closest
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.protocol import Meta
 from tremula.requests import REQUESTS, Growth, Kind, Request
+
+Check = Callable[[], Any]
+"""Returns the meta of an operation, or raises the error with which its caller is refused."""
+check_step: ContextVar[Check | None] = ContextVar("check_step", default=None)
+"""Set in the task of a client's action, which may wait for long before it submits an operation."""
 
 
 class _Call(NamedTuple):
@@ -49,10 +55,12 @@ class Dispatcher:
         reads: ReadScheduler,
         streams: Streams,
         fetches: Fetches,
-        waiters: Mapping[str, object],
         start_task: Callable[..., None],
     ) -> None:
         self.is_stopping = False  # the node shuts down: connections start no more requests
+        self.resolvers: dict[str, NameResolver] = {}  # by request
+        # By request, the first argument of an awaited one, or of a stream in place of `streams`.
+        self.waiters: dict[str, object] = {}
         self._context = context
         self._node = context.node
         self._callers = callers
@@ -66,8 +74,8 @@ class Dispatcher:
             Kind.READ: self._start_read,
             Kind.PAGE: self._start_read,
             Kind.SEARCH: self._start_read,
-            Kind.STREAM: partial(_delegate, streams),
-            Kind.AWAITED: lambda call: _delegate(waiters[call.row.name], call),
+            Kind.STREAM: lambda call: _delegate(self.waiters.get(call.row.name, streams), call),
+            Kind.AWAITED: lambda call: _delegate(self.waiters[call.row.name], call),
             Kind.QUERY: self._start_in_task,
             Kind.ACTION: self._start_in_task,
         }

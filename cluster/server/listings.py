@@ -1,10 +1,8 @@
-"""Requests that list stored objects: topics, delayed events, dead letters, replays, jobs,
-schedules, rules and tokens."""
+"""Requests that list topics, delayed events, dead letters, replays, rules and tokens."""
 
 from __future__ import annotations
 
-import json
-from typing import Any, Final
+from typing import Any
 
 import apsw
 
@@ -12,21 +10,13 @@ from cluster.access import quota_table, token_listing
 from cluster.access import state as access_state
 from cluster.server.context import ReadContext
 from hooks import capture
-from hooks.jobs.submission import EVENT_TYPE
-from hooks.schedules import state as schedule_state
-from hooks.vetoes import state as veto_state
 from pubsub import groups, retention
 from pubsub.consumer_groups import dead_letters, replays
-from pubsub.group_state import job_tables
-from pubsub.jobs import listing
-from pubsub.jobs import queues as job_queues
 from pubsub.publishing import delayed
 from tremula.errors import Rejected
 from tremula.events.topics import did_you_mean
 from tremula.limits.events import GROUPS_MAX, READ_ROWS_MAX
 from tremula.values.rejection import Rejection
-
-PREVIEW_CHARACTERS_MAX: Final = 200
 
 
 def topics(context: ReadContext, after: str | None, limit: int | None) -> object:
@@ -75,92 +65,6 @@ def replays_(context: ReadContext) -> object:
 def replay(context: ReadContext, replay_id: int) -> object:
     """`replay.show` -> a list with its map, if it is kept."""
     return [each for each in replays.listing(context.machine.connection) if each["id"] == replay_id]
-
-
-def queues(
-    context: ReadContext, after: str | None, limit: int | None, search: str | None
-) -> object:
-    """`queue.list` -> maps, by name."""
-    return job_queues.listing(
-        context.machine.connection, after or "", page_size(limit), search or ""
-    )
-
-
-def queue(context: ReadContext, name: str) -> object:
-    """`queue.show` -> a map, as `queue.list` has it."""
-    found = job_queues.show(context.machine.connection, name)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
-
-
-def job(context: ReadContext, queue: str, job_id: int) -> object:
-    """`job.show` -> a map with everything about a job."""
-    found = listing.show(context.machine.connection, queue, job_id)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
-
-
-def jobs(
-    context: ReadContext,
-    queue: str,
-    filters: dict[str, Any] | None,
-    after: int | None,
-    limit: int | None,
-    connection: apsw.Connection,
-) -> object:
-    """`job.list` -> maps, by id."""
-    found = listing.listing(connection, queue, filters or {}, after or 0, page_size(limit))
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return [{**job, "payload_preview": _payload_preview(connection, job)} for job in found]
-
-
-def _payload_preview(connection: apsw.Connection, job: dict[str, Any]) -> str | None:
-    """Return the start of a payload, unless it is large, binary, or an event with other grants."""
-    if job["size_bytes"] >= job_tables.SUMMARIZED_FROM_BYTES:
-        return None
-    content = job_tables.content_of(connection, job["id"])
-    if content.content_type == EVENT_TYPE:
-        return None
-    try:
-        return content.payload.decode()[:PREVIEW_CHARACTERS_MAX]
-    except UnicodeDecodeError:
-        return None
-
-
-def job_ids(
-    context: ReadContext,
-    queue: str,
-    filters: dict[str, Any] | None,
-    after: int | None,
-    connection: apsw.Connection,
-) -> object:
-    """`job.find` -> ids."""
-    found = listing.matching_ids(connection, queue, filters or {}, after or 0)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
-
-
-def schedules_(
-    context: ReadContext, after: str | None, limit: int | None, search: str | None
-) -> list[dict[str, Any]]:
-    """`schedule.list` -> maps, by name."""
-    found = schedule_state.page(
-        context.machine.connection, after or "", page_size(limit), search or ""
-    )
-    return [schedule._asdict() for schedule in found]
-
-
-def schedule(context: ReadContext, name: str) -> dict[str, Any]:
-    """`schedule.show` -> a map, with the nodes whose files have it."""
-    connection = context.machine.connection
-    found = schedule_state.find(connection, name)
-    if found is None:
-        raise Rejected.of(schedule_state.unknown(name))
-    return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}
 
 
 def retention_rules(context: ReadContext) -> object:
@@ -212,31 +116,3 @@ def roles(context: ReadContext) -> list[dict[str, Any]]:
 def page_size(limit: int | None) -> int:
     """Return the number of rows in a page, given the client's limit."""
     return min(limit or READ_ROWS_MAX, READ_ROWS_MAX)
-
-
-def veto_rules(context: ReadContext) -> object:
-    """`veto.list` -> maps, by name."""
-    machine = context.machine
-    found = []
-    for status in veto_state.listing(machine.connection):
-        last = status.last
-        found.append(
-            {
-                **status.rule.as_dict(),
-                "schema": json.loads(status.rule.schema or "null"),
-                "enabled": status.enabled,
-                "refused": status.refused,
-                "passed": status.passed,
-                "last": last
-                and {
-                    "operation": last[0],
-                    "about": last[1],
-                    "reason": last[2],
-                    "time_ms": machine.to_wall_ms(last[3]),
-                },
-                "nodes": [node for node in status.nodes if node],
-                "by_request": veto_state.BY_REQUEST in status.nodes,
-                "differing": [node or "a request" for node in status.differing],
-            }
-        )
-    return found

@@ -9,14 +9,10 @@ from typing import Any
 
 import trio
 
-from cluster.machine.operations import is_text
 from cluster.members.administration import Request
 from cluster.members.health import check_stop
 from cluster.server.node import ServedNode
-from cluster.vetoes.proposed_changes import Item
-from hooks.vetoes.rule import NO_REASON, Operation
-from tremula.errors import Malformed, NotLeader, OutcomeUnknown, Rejected, TremulaError
-from tremula.limits.events import NAME_BYTES_MAX
+from tremula.errors import NotLeader, OutcomeUnknown, Rejected, TremulaError
 from tremula.tasks.callback_result import await_callback
 
 HEALTH_POLL_INTERVAL_S = 0.02
@@ -27,12 +23,9 @@ async def add(
 ) -> object:
     """`member.add [name, address, override]`: add a learner.
 
-    Veto rules see only this membership change, because any other may be a repair.
+    The write gate sees only this membership change, because any other may be a repair.
     """
-    if override is None:
-        await node.evaluate_vetoes([Item(Operation.MEMBER, name, [name, address], [])], principal)
-    elif not override or not is_text(override, NAME_BYTES_MAX):
-        raise Malformed(NO_REASON)
+    await node.gate.check_member(name, address, principal, override)
     return await _administer(node, principal, "member.add", "add", name, address, override=override)
 
 

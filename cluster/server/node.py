@@ -6,7 +6,7 @@ immediately or later by the engine, with a result, a `Rejection` or a `TremulaEr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import apsw
@@ -14,8 +14,8 @@ import apsw
 from cluster.blocking import Blocking
 from cluster.machine.machine import Machine
 from cluster.members.administration import Request
+from cluster.server.extensions import WriteGate
 from cluster.storage.indexing import IndexView
-from cluster.vetoes.proposed_changes import Item
 from pubsub.log import Compacted
 from tremula.errors import DiskFull, TremulaError
 from tremula.events.event import Event
@@ -27,6 +27,7 @@ class ServedNode(Protocol):
 
     name: str
     blocking: Blocking
+    gate: WriteGate  # that of its client port
     on_applied: list[Callable[[], None]]  # called once per tick that applied something
     on_flush: list[Callable[[], None]]  # called in each tick, after responses were queued
 
@@ -96,12 +97,6 @@ class ServedNode(Protocol):
 
     def report_fault(self, request: str, error: Exception) -> None:
         """Log that a request hit a bug."""
-
-    async def evaluate_vetoes(self, items: Sequence[Item], principal: str) -> None:
-        """Evaluate the veto rules for a request that is not an operation of the log.
-
-        Raise Vetoed if they refuse it.
-        """
 
     async def administer(
         self, request: Request, name: str | None, address: str = "", seen: list[str] | None = None

@@ -6,26 +6,22 @@ path.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
 import apsw
 
-from cluster.access.grants import Grant
-from cluster.access.redaction import SHOWS_STORED_DATA, redact_veto
-from cluster.access.targets import TARGETED
+from cluster.access.targets import targeted
 from cluster.machine.operations import pack as pack_operation
 from cluster.server.admission import Rights
 from cluster.server.authorizer import LoggedMeta
 from cluster.server.caller import Caller, Callers
 from cluster.server.cost import check_replaced_bytes
+from cluster.server.extensions import WriteGate
 from cluster.server.large_writes import LARGE_BYTES, LargeWriteQueue, Submit
 from cluster.server.node import ServedNode
 from cluster.server.series import Series
 from cluster.server.splitting import SplitRequest
-from cluster.vetoes.gate import VetoGate
-from cluster.vetoes.operations import RuleCache
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from tremula.errors import Overloaded, Rejected, TremulaError
@@ -41,12 +37,13 @@ _TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
 
 
 class Proposer:
-    """Proposes mutations, through the veto rules if there are any, and responds with the result."""
+    """Proposes mutations, through the write gate if it is on, and responds with the result."""
 
-    def __init__(self, node: ServedNode, callers: Callers, gate: VetoGate) -> None:
+    def __init__(self, node: ServedNode, callers: Callers, gate: WriteGate) -> None:
         self._node = node
         self._callers = callers
         self._gate = gate
+        self._targeted = targeted()
         self._inflight_bytes_max = callers.limits.inflight_bytes_max
         self._large = LargeWriteQueue(callers.limits.large_bytes_max)
 
@@ -89,17 +86,17 @@ class Proposer:
             span = Span(name, "SERVER", [parent], {"tremula.request": name})
             if span.traceparent != parent:
                 meta = [*meta[:_TRACEPARENT], span.traceparent, *meta[_TRACEPARENT + 1 :]]
-        if name in TARGETED:
+        if name in self._targeted:
             meta = caller.authorizer.with_preconditions(meta, name, args)
         operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
         size = len(operation)
         caller.pending_bytes += size
         done: Done = partial(caller.respond_to_mutation, request_id, size, name)
         if (
-            name in SHOWS_STORED_DATA
+            name in self._gate.redacted_requests
             and (grants := caller.authorizer.restricted_grants) is not None
         ):
-            done = partial(self._redact_veto, name, args, grants, done)
+            done = partial(self._gate.redact, name, args, grants, done)
         if span is not None:
             done = partial(_end_span, span, done)
         if row.halve and not (row.nests and caller.splits_outcomes):
@@ -109,11 +106,6 @@ class Proposer:
             self._large.submit(caller, request_id, operation, done, submit)
         else:
             submit(operation, done)
-
-    def _redact_veto(
-        self, name: str, args: list[Any], grants: Iterable[Grant], done: Done, result: object
-    ) -> None:
-        done(redact_veto(result, name, args, grants, self._node.machine.states[RuleCache].active))
 
     def _propose_part(
         self,
@@ -130,7 +122,7 @@ class Proposer:
         self._large.submit(caller, request_id, operation, done, submit)
 
     def propose_series(self, caller: Caller, series: Series) -> None:
-        """Propose a series of mutations in as few operations as the veto rules allow."""
+        """Propose a series of mutations in as few operations as the write gate allows."""
         authorizer = caller.authorizer
         submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(None)
         for part in series.parts(self._gate.calls_max):
@@ -151,8 +143,8 @@ class Proposer:
         if isinstance(results, list):
             caller.respond_to_series(series, results)
         elif isinstance(results, Rejection):
-            # Nothing was applied, so propose each request separately. Either the veto rules refuse
-            # one of them or were not evaluated, or the caller's rights have changed, or a leader
+            # Nothing was applied, so propose each request separately. Either the write gate refuses
+            # one of them or did not see them, or the caller's rights have changed, or a leader
             # of the first release wrote an entry of version 1, which has no series
             # (cluster/machine/first_entries.py).
             submit = self.submit_for(caller.authorizer.admitted)

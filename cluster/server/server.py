@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.locks.waiting import LockWaiters
 from cluster.net import descriptors
 from cluster.net.network import Listener, Network
 from cluster.node.startup_errors import attribute_errors_to
@@ -18,6 +17,7 @@ from cluster.server.connection import Connection
 from cluster.server.context import ReadContext
 from cluster.server.counters import Counters
 from cluster.server.dispatch import Dispatcher
+from cluster.server.extensions import Components, FlushStep, WriteGate
 from cluster.server.faults import is_storage_failure
 from cluster.server.fetching import Fetches
 from cluster.server.handshake import Handshake
@@ -27,10 +27,10 @@ from cluster.server.proposer import Proposer
 from cluster.server.reads import ReadScheduler
 from cluster.server.replies import ReplyWaiters
 from cluster.server.streams import Streams
-from cluster.vetoes.gate import OwnRules, VetoGate
 from tremula.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
 from tremula.net.dialer import Session
 from tremula.requests import REQUESTS
+from tremula.requests.features import load_plugins
 
 if TYPE_CHECKING:
     from cluster.access.identity_provider import IdentityProvider
@@ -48,7 +48,6 @@ class Server:
         limits: ServerLimits | None = None,
         certificate_required: bool = False,
         provider: IdentityProvider | None = None,
-        own_rules: OwnRules | None = None,
     ) -> None:
         self.node = node
         self.limits = limits = limits or ServerLimits()
@@ -59,12 +58,10 @@ class Server:
         self.admission = Admission(
             node, certificate_required=certificate_required, provider=provider
         )
-        flush, contain, start_task = self.callers.flush, self.contain_fault, self._start_task
+        flush, contain, start_task = self.callers.flush, self.contain_fault, self.start_task
         self.streams = Streams(node, limits, flush, contain)
         self.fetches = Fetches(node, self.streams.idle_groups, flush, contain)
         self.replies = ReplyWaiters(node, start_task, flush, contain)
-        self.locks = LockWaiters(node, start_task, flush)
-        self.gate = VetoGate(node, own_rules or OwnRules(), start_task, flush, contain)
         context = ReadContext(node, limits)
         self._reads = ReadScheduler(context, flush, contain)
         self.dispatcher = Dispatcher(
@@ -73,9 +70,22 @@ class Server:
             reads=self._reads,
             streams=self.streams,
             fetches=self.fetches,
-            waiters={"reply.wait": self.replies, "lock.wait": self.locks},
             start_task=start_task,
         )
+        self.dispatcher.waiters["reply.wait"] = self.replies
+        self.on_applied: list[Callable[[], None]] = [
+            self._review_rights,  # first, so that a revoked token gets no more events
+            self.streams.idle_groups.applied,  # it wakes streams and fetches
+            self.streams.applied,
+            self.fetches.applied,
+            self.replies.applied,
+        ]
+        self.on_start: list[Callable[[], None]] = []  # before the port opens
+        self.flush_steps: list[FlushStep] = []
+        self.gate = WriteGate()
+        self.components = Components()
+        for plugin in load_plugins("node_plugin"):
+            plugin.extend_server(self)
         self._proposer = Proposer(node, self.callers, self.gate)
         self._handshake = Handshake(node, self.admission, limits, self.counts, contain)
         self._listener: Listener | None = None
@@ -91,17 +101,10 @@ class Server:
     ) -> None:
         """Serve until cancelled. Fail at once if the address cannot be bound."""
         node = self.node
-        on_applied = (
-            self._review_rights,  # first, so that a revoked token gets no more events
-            self.streams.idle_groups.applied,  # it wakes streams and fetches
-            self.streams.applied,
-            self.fetches.applied,
-            self.replies.applied,
-            self.gate.refresh,
-        )
         node.on_flush.append(self._send_responses)
-        node.on_applied.extend(on_applied)
-        self.gate.refresh()
+        node.on_applied.extend(self.on_applied)
+        for start in self.on_start:
+            start()
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -126,7 +129,7 @@ class Server:
                 task_status.started(self._listener)
         finally:
             node.on_flush.remove(self._send_responses)
-            for callback in on_applied:
+            for callback in self.on_applied:
                 node.on_applied.remove(callback)
 
     async def serve_connection(self, session: Session) -> None:
@@ -168,7 +171,8 @@ class Server:
         row = REQUESTS.get(name)
         return ActionFault(name) if row is not None and row.changes_state else NodeFault(name)
 
-    def _start_task(self, function: Callable[..., Awaitable[None]], *args: Any) -> None:
+    def start_task(self, function: Callable[..., Awaitable[None]], *args: Any) -> None:
+        """Run a function in a task that ends with the server."""
         assert self._nursery is not None, "requests arrive only while the server runs"
         self._nursery.start_soon(function, *args)
 
@@ -181,14 +185,12 @@ class Server:
         await self._handshake.refuse(session, reason)
 
     def _send_responses(self) -> None:
-        """Send a tick's responses. Handovers and the changes for etcd watches are among them, so
-        they do not wait for the fsync of the next entry, as `on_applied` does."""
-        if self.locks.has_changes:
-            self._review_rights()
-            self.locks.wake()
-        if self.streams.watches.index and self.streams.watches.scan(self.node.machine):
-            self._review_rights()
-            self.streams.applied()
+        """Send a tick's responses. Those of `flush_steps` are among them, so they do not wait for
+        the fsync of the next entry, as `on_applied` does."""
+        for is_due, respond in self.flush_steps:
+            if is_due():
+                self._review_rights()
+                respond()
         self.callers.flush()
 
     def _review_rights(self) -> None:
@@ -205,7 +207,7 @@ class Server:
     def _dismiss(self, caller: Caller) -> None:
         if not caller.is_leaving:
             caller.leave()
-            self._start_task(_disconnect, caller)
+            self.start_task(_disconnect, caller)
 
 
 async def _disconnect(caller: Caller) -> None:

@@ -13,14 +13,13 @@ memory for a slow reader.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
 import trio
 
 from cluster.access.redaction import redact_events
-from cluster.etcd.watches import Watches
 from cluster.server.arguments import count
 from cluster.server.caller import Caller
 from cluster.server.event_store import check_history
@@ -219,7 +218,7 @@ class Streams:
         self._contain_fault = contain
         self.active: dict[Stream, None] = {}
         self.reader_index: ReaderIndex[SubscriptionStream] = ReaderIndex()
-        self.watches = Watches()  # those of etcd's API, which follow the key history
+        self.exempt: list[Counter[Any]] = []  # by caller, the streams that have another limit
         self._subscriptions: dict[Stream, None] = {}  # the active streams that follow the log
         self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
         self.events_delivered = 0
@@ -238,7 +237,7 @@ class Streams:
 
     def check_limit(self, caller: Caller) -> None:
         """Raise LimitExceeded if the caller may not open another stream."""
-        actual = len(caller.streams) - self.watches.held[caller] + 1
+        actual = len(caller.streams) - sum(counts[caller] for counts in self.exempt) + 1
         maximum = self._limits.subscriptions_max
         if actual > maximum:
             raise LimitExceeded("subscriptions_max", actual, maximum)
@@ -273,13 +272,14 @@ class Streams:
             self.scanned_to = self.node.machine.revision
             return
         self._wake_matching()
-        self.watches.scan(self.node.machine)
         if len(self._awake) > INLINE_STREAMS_MAX:
             self._wake.set()
             return
         more = False
         for stream in list(self._awake):
-            if stream.FOLLOWS_LOG or not more:  # one step of an etcd watch may read many megabytes
+            if (
+                stream.FOLLOWS_LOG or not more
+            ):  # one step of any other stream may read many megabytes
                 more |= stream.caller.is_slow or self._pump(stream, INLINE_EVENTS_MAX)
         self._flush()
         if more:

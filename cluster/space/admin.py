@@ -12,7 +12,8 @@ import apsw
 
 from cluster.machine import state
 from cluster.space.breakdown import Breakdown, TopicBreakdown, event_sizes, key_group
-from cluster.space.scans import event_page, in_slices, key_page
+from cluster.space.defrag import Defragmenter
+from cluster.space.scans import Scans, event_page, in_slices, key_page
 from cluster.storage.datadir import INDEX, LOG, STATE
 from tremula.errors import Malformed
 from tremula.events.topics import compiled, validate_pattern
@@ -41,8 +42,8 @@ _TABLE_SIZES: Final = (
 
 async def summary(node: Node) -> dict[str, Any]:
     """Serve `usage.summary`."""
-    with node.scans.admitted():
-        parts = await node.scans.read(node, _state_parts)
+    with node.components[Scans].admitted():
+        parts = await node.components[Scans].read(node, _state_parts)
         files = await node.blocking(_file_sizes, node.directory.path)
     index_size, index_free = node.replica.index.sizes() if node.replica.index else (0, 0)
     parts["indexes"] += index_size - index_free
@@ -63,8 +64,8 @@ async def keys(node: Node, prefix: str | None, limit: int | None) -> dict[str, A
     """Serve `usage.keys`."""
     prefix, limit, found = prefix or "", _checked_limit(limit), Breakdown()
     start, end = prefix_range(prefix)
-    with node.scans.admitted():
-        while rows := await node.scans.read(node, partial(key_page, start, end)):
+    with node.components[Scans].admitted():
+        while rows := await node.components[Scans].read(node, partial(key_page, start, end)):
             async for part in in_slices(rows):
                 for key, size in part:
                     found.add(key_group(key, prefix), size)
@@ -79,8 +80,10 @@ async def topics(node: Node, pattern: str | None, limit: int | None) -> dict[str
         raise Malformed(problem)
     found, matches = TopicBreakdown(pattern), compiled(pattern).matches
     after, last = 0, node.machine.revision
-    with node.scans.admitted():
-        while page := await node.scans.read(node, partial(event_page, after, last, "ASC")):
+    with node.components[Scans].admitted():
+        while page := await node.components[Scans].read(
+            node, partial(event_page, after, last, "ASC")
+        ):
             async for part in in_slices(event_sizes(page.values())):
                 for topic, size in part:
                     if matches(topic):
@@ -92,13 +95,13 @@ async def topics(node: Node, pattern: str | None, limit: int | None) -> dict[str
 async def start_defrag(node: Node, principal: str) -> dict[str, Any]:
     """Serve `defrag.start`."""
     node.report_change(principal, "defrag.start", node.name)
-    node.defragmenter.start()
-    return node.defragmenter.status()
+    node.components[Defragmenter].start()
+    return node.components[Defragmenter].status()
 
 
 def defrag_status(node: Node) -> dict[str, Any]:
     """Serve `defrag.status`."""
-    return node.defragmenter.status()
+    return node.components[Defragmenter].status()
 
 
 def _checked_limit(limit: int | None) -> int:

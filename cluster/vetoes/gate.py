@@ -18,14 +18,16 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import trio
 
+from cluster.access.rules import Args, Grants
 from cluster.etcd import vetoes as etcd_vetoes
-from cluster.machine.machine import Machine
-from cluster.machine.operations import EACH, pack
+from cluster.machine.operations import EACH, is_text, pack
+from cluster.server.extensions import WriteGate
+from cluster.server.node import ServedNode
 from cluster.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.vetoes.key_states import KeyStates
 from cluster.vetoes.operations import (
@@ -39,10 +41,12 @@ from cluster.vetoes.operations import (
     may_apply,
 )
 from cluster.vetoes.ordering import Ticket, WriteOrder
+from cluster.vetoes.permissions import SHOWS_STORED_DATA, redact_veto
 from cluster.vetoes.proposed_changes import KEY_OPERATIONS, Item, RequestNotApplied, items_of
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_NOTES_MAX, VETO_PENDING_MAX, VETO_ROUNDS_MAX
+from hooks.vetoes.rule import NO_REASON, Operation
 from hooks.vetoes.state import ActiveRules, Objection
 from pubsub.group_state.effect_unit import replace_operations
 from tremula.errors import (
@@ -54,6 +58,7 @@ from tremula.errors import (
     Vetoed,
     unwrap_single,
 )
+from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.keys import SERIES_CALLS_MAX
 from tremula.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
@@ -72,19 +77,6 @@ _NO_OBJECTION: Final = Objection("", "", "", "")
 _NO_VERSION: Final = 0  # a verdict with this rules version is always outdated
 _FINISHED: Final = Evaluation(Kind.CONDITION, "")  # marks the end of `Steps`
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
-
-
-class Node(Protocol):
-    """The node behind the gate."""
-
-    @property
-    def machine(self) -> Machine: ...
-
-    def wall_ms(self) -> int: ...
-
-    def submit(self, operation: bytes, done: Done) -> None: ...
-
-    def read_index(self, done: Callable[[TremulaError | None], None]) -> None: ...
 
 
 class OwnRules:
@@ -137,20 +129,21 @@ class _Applied(Exception):
     """Another attempt of the request was applied; the argument is its result."""
 
 
-class VetoGate:
+class VetoGate(WriteGate):
     """Evaluates veto rules for the requests of a node's clients."""
+
+    redacted_requests = SHOWS_STORED_DATA
 
     def __init__(
         self,
-        node: Node,
-        own: OwnRules,
+        node: ServedNode,
         begin_task: Callable[..., None],
         flush: Callable[[], None],
         contain: Callable[[str, Exception], TremulaError],
     ) -> None:
         self._node = node
         self._machine = partial(attrgetter("machine"), node)
-        self._own = own
+        self.own = OwnRules()
         self._begin_task = begin_task
         self._flush = flush
         self._contain_fault = contain
@@ -160,14 +153,11 @@ class VetoGate:
         self._order = WriteOrder()
         # Two slices, so that delayed requests cannot use up the time of new ones.
         self._new_slice, self._delayed_slice = TimeSlice(), TimeSlice()
-        self.is_on = False
-        self.calls_max = SERIES_CALLS_MAX
-        """The most requests in a client's series that are evaluated as one."""
 
     def refresh(self) -> None:
         """Refresh the gate after entries were applied, because the rules may have changed."""
         active = self._node.machine.states[RuleCache].active
-        self.is_on = bool(active and active.operations) or self._own.has_undeclared
+        self.is_on = bool(active and active.operations) or self.own.has_undeclared
         calls_code = active is not None and self._rules_of(active).has_code
         self.calls_max = _CALLS_WITH_CODE_MAX if calls_code else SERIES_CALLS_MAX
         self._new_slice.renew()
@@ -185,6 +175,15 @@ class VetoGate:
         else:
             self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
 
+    def redact(self, name: str, args: Args, grants: Grants, done: Done, result: object) -> None:
+        done(redact_veto(result, name, args, grants, self._node.machine.states[RuleCache].active))
+
+    async def check_member(self, name: str, address: str, actor: str, override: str | None) -> None:
+        if override is None:
+            await self.evaluate_action([Item(Operation.MEMBER, name, [name, address], [])], actor)
+        elif not override or not is_text(override, NAME_BYTES_MAX):
+            raise Malformed(NO_REASON)
+
     async def evaluate_action(self, items: Sequence[Item], actor: str) -> None:
         """Evaluate the rules for a request that is not a log operation. Raises Vetoed.
 
@@ -194,7 +193,7 @@ class VetoGate:
         originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
         spent_s = 0.0
         for _ in range(VETO_ROUNDS_MAX + 1):
-            if self._own.has_undeclared:
+            if self.own.has_undeclared:
                 raise _not_declared()
             if (active := self._node.machine.states[RuleCache].active) is None:
                 return
@@ -221,7 +220,7 @@ class VetoGate:
     def _rules_of(self, active: ActiveRules) -> Rules:
         if self._rules is None or self._rules.active is not active:
             self._rules = Rules(active)
-            self._own.note_rules_changed()
+            self.own.note_rules_changed()
         return self._rules
 
     def _prepare(
@@ -251,7 +250,7 @@ class VetoGate:
     def _evaluate(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
         """Run one round of evaluation. Hot path."""
         node, order = self._node, self._order
-        if self._own.has_undeclared:
+        if self.own.has_undeclared:
             done(_not_declared())
             return
         active, name, args = node.machine.states[RuleCache].active, request.name, request.args
@@ -332,7 +331,7 @@ class VetoGate:
             if trio.current_time() - pending.checked_at >= RETRY_CHECK_S:
                 await self._check_not_applied(pending)
             if step is not None:
-                await self._own.evaluator.evaluate(step)
+                await self.own.evaluator.evaluate(step)
                 pending.spent_s += step.cpu_s
             if self._delayed_slice.left_s <= 0:
                 await self._delayed_slice.wait()
@@ -378,11 +377,11 @@ class VetoGate:
         """Run the transforming rules, then the conditions and schemas, then the remaining code."""
         rules = pending.rules
         await self._run(pending, verdict.keys.link_earlier_changes(verdict.items))
-        await self._own.call_rules(rules, verdict, transforms=True)
+        await self.own.call_rules(rules, verdict, transforms=True)
         if verdict.refusal is None:
             await self._run(pending, rules.evaluate(verdict))
         if verdict.refusal is None:
-            await self._own.call_rules(rules, verdict)
+            await self.own.call_rules(rules, verdict)
         if verdict.refusal is None:
             verdict.keys.accept_changes()
 

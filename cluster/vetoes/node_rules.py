@@ -7,9 +7,8 @@ applies from the first write on.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-import msgpack
 import trio
 
 from cluster.findings import Finding
@@ -24,8 +23,7 @@ from cluster.vetoes.rule_calls import RuleCaller
 from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
 from hooks.attempts.runner import Runner
 from hooks.conditions import condition
-from hooks.conditions.evaluator import Evaluator, find_schema_problem
-from hooks.configuration.vetoes import KEYS, parse_veto
+from hooks.conditions.evaluator import Evaluator
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
@@ -35,7 +33,6 @@ from tremula.handlers.delivery import JSON_TYPE
 from tremula.values import exact_json
 from tremula.values.rejection import Rejection
 
-RULE_REQUEST_BYTES_MAX: Final = 32 << 10  # checked before parsing; above every valid rule
 BACKOFF_S: Final = 0.5
 EXPIRY_MARGIN_MS: Final = 1_000  # extra time for the cluster to expire the request
 UPGRADE_PAUSE_S: Final = 5.0
@@ -51,6 +48,7 @@ class NodeVetoRules(OwnRules):
         runtime: HookRuntime,
         evaluator: Evaluator,
         client: LocalClient,
+        gate: VetoGate,
         log: NodeLog,
     ) -> None:
         self.evaluator = evaluator
@@ -58,22 +56,15 @@ class NodeVetoRules(OwnRules):
         self._runtime = runtime
         self._client = client
         self._log = log
-        self._gate: VetoGate | None = None  # set by `run`
+        self._gate = gate
         self._requested = trio.Event()
         self._rule_caller: RuleCaller | None = None
         self._problem = ""  # why the cluster does not have these rules
         self._warnings: dict[str | None, str | None] = {}  # by condition
         self._rules_changed = trio.Event()
 
-    async def run(
-        self,
-        gate: VetoGate,
-        replies: ReplyWaiters,
-        *,
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:
+    async def run(self, replies: ReplyWaiters) -> None:
         """Keep the rules declared until cancelled."""
-        self._gate = gate
         async with trio.open_nursery() as nursery:
             self._rule_caller = RuleCaller(
                 self._runtime,
@@ -84,10 +75,9 @@ class NodeVetoRules(OwnRules):
             )
             self.has_undeclared = self._is_missing()
             nursery.start_soon(self._warn_about_conditions)
-            task_status.started()
             while True:
                 pause_s = await self._declare()
-                self._refresh_gate()
+                self._gate.refresh()
                 with trio.move_on_after(pause_s):
                     await self._requested.wait()
                 self._requested = trio.Event()
@@ -95,7 +85,7 @@ class NodeVetoRules(OwnRules):
     def recheck(self) -> None:
         """Check the configuration again, because it may have changed."""
         self.has_undeclared = self._is_missing()
-        self._refresh_gate()
+        self._gate.refresh()
         self._requested.set()
 
     def note_rules_changed(self) -> None:
@@ -191,10 +181,6 @@ class NodeVetoRules(OwnRules):
         self.has_undeclared, self._problem = False, verdict.detail
         return pause_s
 
-    def _refresh_gate(self) -> None:
-        if self._gate is not None:
-            self._gate.refresh()
-
 
 class RequestReplyRunner(Runner):
     """Sends a rule's event as a request to a topic.
@@ -224,28 +210,3 @@ class RequestReplyRunner(Runner):
         await self._client.propose("reply.forget", [request_id], actor=principal)
         reason = bytes(reply[0]).decode(errors="replace").strip()
         return Failed(FailureKind.ERROR, reason, final=True) if reason else Succeeded()
-
-
-class _RuleHost(Protocol):
-    """The parts of a node that `veto.set` uses."""
-
-    client: LocalClient
-    vetoes: NodeVetoRules
-
-
-async def set_rule(node: _RuleHost, principal: str, table: dict[str, Any]) -> object:
-    """`veto.set [rule]`, with the keys of a `[[hooks.veto]]` table -> whether it changed."""
-    if len(table) > len(KEYS):
-        raise Malformed(f"a veto rule has at most {len(KEYS)} keys, got {len(table)}")
-    if (size := len(msgpack.packb(table))) > RULE_REQUEST_BYTES_MAX:
-        raise Malformed(f"the rule has {size:,} bytes; at most {RULE_REQUEST_BYTES_MAX:,}")
-    declared, problems = parse_veto(table)
-    if declared is None:
-        raise Malformed("; ".join(map(str, problems)))
-    if declared.code is not None:
-        raise Malformed("code comes from the file of a node: a request can set a condition only")
-    node.vetoes.check_condition(declared.rule)
-    schema = declared.rule.schema
-    if schema and (problem := await find_schema_problem(node.vetoes.evaluator, schema)):
-        raise Malformed(f"schema: {problem}")
-    return await node.client.submit_as(principal, "veto.define", [declared.rule.as_map()])

@@ -6,7 +6,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.node.metrics.registry import SAMPLED, Counts, NodeMetrics
+from cluster.node.metrics.registry import Counts, NodeMetrics, sampled_metrics
 from docs.tools.tables import code_list, escape, table
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events.catalogue import CATALOGUE
@@ -73,7 +73,7 @@ def metrics() -> dict[str, tuple[str, str, str]]:
     # A family's label names are visible only in its samples, so give each family one.
     node.refused_connections.labels("", "").inc()
     node.handler_attempt_seconds.source = lambda: {"": Counts((), (0,), 0)}
-    for name, sampled in SAMPLED.items():
+    for name, sampled in sampled_metrics().items():
         values = {("",) * len(sampled.labels): 0.0}
         node.sample(name, values.copy)
     found = {}

@@ -8,7 +8,7 @@ A disabled handler keeps its position, and its events wait in the log. Operation
 and never raise on bad input.
 """
 
-from typing import Any
+from typing import Any, Final
 
 from hooks.limits import REASON_BYTES_MAX
 from hooks.replicated import abandoned, handler_groups
@@ -17,6 +17,12 @@ from pubsub import groups
 from pubsub.apply import Apply
 from tremula.events.event import HOOK_DISABLED, HOOK_ENABLED
 from tremula.values.rejection import Rejection
+
+FAILED_FOR_LONG: Final = "its receiver has failed for long: "
+"""The start of the stored reason for disabling a handler. The last error follows it.
+
+Do not reword it: redaction recognises stored reasons by it.
+"""
 
 
 def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:

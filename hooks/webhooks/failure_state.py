@@ -33,11 +33,6 @@ CREATE TABLE IF NOT EXISTS failing_handlers(
 ) STRICT, WITHOUT ROWID;
 """
 WARNING_SHARE: Final = 5
-FAILED_FOR_LONG: Final = "its receiver has failed for long: "
-"""The start of the stored reason for disabling a handler. The last error follows it.
-
-Do not reword it: redaction recognises stored reasons by it.
-"""
 
 
 def apply_report(
@@ -59,7 +54,7 @@ def apply_report(
     since_ms, warned_ms = row or (now_ms, None)
     step = _step(since_ms, warned_ms, now_ms, limit_ms)
     if step is _Step.DISABLE:
-        return switches.disable(apply, handler, FAILED_FOR_LONG + error)
+        return switches.disable(apply, handler, switches.FAILED_FOR_LONG + error)
     if step is _Step.WARN:
         warned_ms = now_ms
         since, until = apply.wall_ms - (now_ms - since_ms), apply.wall_ms + _notice_ms(limit_ms)

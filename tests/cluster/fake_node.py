@@ -17,6 +17,7 @@ import trio
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, REGULAR, seal
 from cluster.machine.state import open_state
+from cluster.server.extensions import WriteGate
 from cluster.storage.indexing import IndexView
 from pubsub import retention
 from pubsub.log import Compacted, Tail, read_events
@@ -42,6 +43,7 @@ class FakeNode:
         self.cluster_id: str | None = "test-cluster"
         self.leader: str | None = name
         self.machine = machine or Machine(open_state(":memory:"))
+        self.gate = WriteGate()
         self.on_applied: list[Callable[[], None]] = []
         self.on_flush: list[Callable[[], None]] = []
         self.tail = Tail()
@@ -145,9 +147,6 @@ class FakeNode:
     def report_fault(self, request: str, error: Exception) -> None:
         """See `ServedNode`."""
         self.reported.append(("fault", request, str(error)))
-
-    async def evaluate_vetoes(self, items: object, principal: str) -> None:
-        """Accept everything. Tests that need vetoes supply their own gate."""
 
     async def administer(
         self, request: str, name: str | None, address: str = "", seen: list[str] | None = None

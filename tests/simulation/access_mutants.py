@@ -84,7 +84,7 @@ def a_verdict_ignores_the_keys_of_a_lease(patch: pytest.MonkeyPatch) -> None:
 
 def a_revocation_has_no_precondition(patch: pytest.MonkeyPatch) -> None:
     """The grants for a lease's keys are checked only on arrival."""
-    patch.delitem(targets.TARGETED, "lease.revoke")
+    patch.delitem(targets.targeted(), "lease.revoke")
 
 
 def apply_does_not_see_that_a_job_moved(patch: pytest.MonkeyPatch) -> None:

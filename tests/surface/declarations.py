@@ -22,7 +22,8 @@ def collect(surface: Surface) -> None:
     _add_requests(surface)
     _add_errors(surface)
     _add_configuration(surface)
-    for name, metric in _find("SAMPLED").items():
+    has_plugins = _search(r"def sampled_metrics\(")  # up to 0.3, one table has all metrics
+    for name, metric in (_find("sampled_metrics")() if has_plugins else _find("SAMPLED")).items():
         surface.add(f"metric {name}", (f"{label}!" for label in metric.labels))
     surface.add("environment in source", _search(r"[\"'](TREMULA_[A-Z_]*[A-Z])[\"'=]"))
 

@@ -7,6 +7,7 @@ on the node may have two plugins: `machine_plugin.py` for its tables and its par
 
 from __future__ import annotations
 
+from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
@@ -63,9 +64,12 @@ FEATURES: Final = (
     Feature("Backups", backups, "cluster.backup"),
     Feature("Nodes and sessions", nodes),
 )
+_WITHOUT_REQUESTS: Final = ("cluster.forwarding",)
 
 
+@cache
 def load_plugins(module: Literal["machine_plugin", "node_plugin"]) -> list[Any]:
     """Return `PLUGIN` from this module of each feature that has it, in the order of the list."""
-    names = (f"{feature.package}.{module}" for feature in FEATURES if feature.package)
+    packages = *(feature.package for feature in FEATURES), *_WITHOUT_REQUESTS
+    names = (f"{package}.{module}" for package in packages if package)
     return [import_module(name).PLUGIN for name in names if find_spec(name)]

@@ -134,7 +134,7 @@ def job_due(steady_ms: Count) -> int:
 @Request(
     "job.show",
     PAGE,
-    "cluster.server.listings:job",
+    "cluster.jobs.queries:job",
     "jobs.read queue",
     BOUNDED,
     also="moved job",
@@ -147,7 +147,7 @@ def job_show(queue: str, id: Count) -> t.JobDetails:
 @Request(
     "job.list",
     SEARCH,
-    "cluster.server.listings:jobs",
+    "cluster.jobs.queries:jobs",
     "jobs.read queue",
     BOUNDED,
     also="job filter",
@@ -165,7 +165,7 @@ def job_list(
 @Request(
     "job.find",
     SEARCH,
-    "cluster.server.listings:job_ids",
+    "cluster.jobs.queries:job_ids",
     "jobs.read queue",
     BOUNDED,
     also="job filter",
@@ -210,12 +210,12 @@ def queue_remove(queue: str) -> int:
     number of jobs left."""
 
 
-@Request("queue.show", READ, "cluster.server.listings:queue", "jobs.read queue", BOUNDED)
+@Request("queue.show", READ, "cluster.jobs.queries:queue", "jobs.read queue", BOUNDED)
 def queue_show(queue: str) -> t.Queue:
     """Describe a queue."""
 
 
-@Request("queue.list", PAGE, "cluster.server.listings:queues", "observe", BOUNDED, paged_by="queue")
+@Request("queue.list", PAGE, "cluster.jobs.queries:queues", "observe", BOUNDED, paged_by="queue")
 def queue_list(
     after: AfterName | None = None,
     level: Level | None = None,

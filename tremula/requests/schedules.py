@@ -102,7 +102,7 @@ def schedule_run(name: str, from_ms: Count | None = None, to_ms: Count | None = 
 @Request(
     "schedule.list",
     PAGE,
-    "cluster.server.listings:schedules_",
+    "cluster.schedules.admin:page",
     "schedules()",
     BOUNDED,
     redact="schedules",
@@ -121,7 +121,7 @@ def schedule_list(
 @Request(
     "schedule.show",
     READ,
-    "cluster.server.listings:schedule",
+    "cluster.schedules.admin:show",
     "schedules.read name",
     BOUNDED,
     redact="schedule",

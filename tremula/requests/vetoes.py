@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @Request(
-    "veto.set", ACTION, "cluster.vetoes.node_rules:set_rule", "vetoes.write", GROWS, also="new rule"
+    "veto.set", ACTION, "cluster.vetoes.admin:set_rule", "vetoes.write", GROWS, also="new rule"
 )
 def veto_set(rule: t.VetoRuleDefinition) -> Changed:
     """Create or replace a veto rule."""
@@ -70,9 +70,7 @@ def veto_override(reason: str, name: str, args: list[Any]) -> Any:
     `publish_later`, `emit`, `job.submit`, `lease.revoke`, `lock.acquire` and `lock.release`."""
 
 
-@Request(
-    "veto.list", PAGE, "cluster.server.listings:veto_rules", "observe", BOUNDED, redact="[rule]"
-)
+@Request("veto.list", PAGE, "cluster.vetoes.admin:veto_rules", "observe", BOUNDED, redact="[rule]")
 def veto_list() -> list[t.VetoRule]:
     """List the veto rules."""
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import ChainMap
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 import apsw
 import trio
@@ -12,7 +13,6 @@ import trio
 from cluster.blocking import Blocking
 from cluster.config import NodeConfig
 from cluster.findings import Finding, QuotingDetail
-from cluster.jobs.node_worker import LocalJobStream, LocalRequests
 from cluster.logs import NodeLog
 from cluster.machine import kv
 from cluster.net.network import Network
@@ -21,31 +21,26 @@ from cluster.node.hooks.reload import HookReload
 from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from cluster.node.reporting import NodeReporter
-from cluster.server.fetching import Fetches
-from hooks.conditions.condition import load_warning, problem
+from hooks.conditions.condition import load_warning
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.config import HooksConfig
-from hooks.configuration.definition import HandlerType
 from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
-from hooks.ports import ClientFactory, Spawn
+from hooks.ports import JobStream, Spawn
 from hooks.registry import Registry
-from hooks.replicated import attempt_log
-from hooks.webhooks import state as webhook_state
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.events.event import Event
 from tremula.handlers.context import Clients
 from tremula.protocol import prefix_range
+from tremula.requests.features import load_plugins
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
+DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts
 FILE_NOTES_SINCE = 4  # the newest entry version when handlers began to write file notes
 PAGE_ROWS = 256  # rows read before Raft gets a chance to run
-
-
-_FORWARDING: Final = "cluster.forwarding.handler:open_forwards"
 
 
 class Host(Protocol):
@@ -75,13 +70,14 @@ class HookPort:
     ) -> None:
         self.log = log
         self.on_replaced: list[Callable[[], None]] = []  # called by `replace`
+        self.before_serving: list[Callable[[], Awaitable[None]]] = []
+        self.open_jobs: Callable[[str, int, trio.Nursery], JobStream]  # set by a plugin
         self._config = config
         self._host = host
         self._replica = replica
         self._client = local_client
         self._token = token
         self._reporting: NodeReporter | None = None  # set by `serve`
-        self._fetches: Fetches | None = None  # set by `serve`
         self._nursery: trio.Nursery | None = None
         self.is_loaded = False
         self.is_upgraded = False
@@ -100,7 +96,7 @@ class HookPort:
             spawn=host.spawn,
             client=client.factory(config, token),
             clients=self._inline_clients,
-            built_in={"forward": ClientFactory(_FORWARDING, {})},
+            built_in=dict(ChainMap(*(each.handler_types for each in load_plugins("node_plugin")))),
             run_blocking=host.blocking,
         )
         boot_id = f"{host.random.getrandbits(48):012x}"
@@ -112,7 +108,6 @@ class HookPort:
             self.runtime,
             environment=host.environment,
             blocking=host.blocking,
-            evaluator=self.evaluator,
             log=log,
             started_ms=host.wall_ms(),
         )
@@ -131,37 +126,25 @@ class HookPort:
         finally:
             self._nursery = None
 
-    async def serve(self, reporting: NodeReporter, fetches: Fetches) -> None:
+    async def serve(self, reporting: NodeReporter) -> None:
         """Start running handlers and serving requests about them. The node must have a state."""
-        self._reporting, self._fetches = reporting, fetches
+        self._reporting = reporting
         nursery = self._nursery
         assert nursery is not None, "the handlers are loaded first"
         # Read this before the first await: the cluster may switch to a newer entry version at once.
         machine = self._replica.machine
         self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
-        await self._compile_filters()
+        for prepare in self.before_serving:
+            await prepare()
         await self.runtime.serve()
         nursery.start_soon(self.evaluator.run)
         nursery.start_soon(self.reload.run, reporting)
         nursery.start_soon(self.waiters.run)
 
-    async def _compile_filters(self) -> None:
-        """Check the filters of the resident webhooks one by one. The service would compile all
-        of them at once, which can take seconds."""
-        for endpoint in webhook_state.load_resident(self.connection):
-            if isinstance(text := endpoint.definition.get("filter"), str):
-                problem(text)
-                await trio.lowlevel.checkpoint()
-
     @property
     def is_running(self) -> bool:
         """Whether the service has started and not stopped."""
         return self.runtime.service is not None and self._nursery is not None
-
-    def file_webhooks(self) -> list[str]:
-        """Return the names of the webhooks among the service's resident handlers."""
-        handlers = () if self.runtime.service is None else self.runtime.service.handlers
-        return [each.name for each in handlers if each.type is HandlerType.WEBHOOK]
 
     def findings(self) -> Iterator[Finding]:
         """Yield a `cluster doctor` warning for each handler that keeps failing or will fail."""
@@ -222,7 +205,7 @@ class HookPort:
 
     @property
     def has_deliveries(self) -> bool:
-        return self._replica.machine.entry_version >= attempt_log.SINCE
+        return self._replica.machine.entry_version >= DELIVERIES_SINCE
 
     @property
     def advances_floors(self) -> bool:
@@ -306,13 +289,9 @@ class HookPort:
     def labels(self) -> Mapping[str, str]:
         return self._config.node.labels
 
-    def jobs(self, queue: str, places: int) -> LocalJobStream:
+    def jobs(self, queue: str, places: int) -> JobStream:
         assert self._nursery is not None, "it runs"
-        assert self._fetches is not None, "it serves"
-        requests = LocalRequests(
-            self._replica, self._client, self._fetches, self._host.random, self._nursery
-        )
-        return LocalJobStream(requests, self.node, queue, places)
+        return self.open_jobs(queue, places, self._nursery)
 
     def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
         self._replica.on_applied.append(callback)

@@ -8,7 +8,7 @@ published as an event.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,10 +19,8 @@ from cluster.blocking import Blocking
 from cluster.config import ConfigError, NodeConfig, load, located
 from cluster.logs import NodeLog
 from cluster.node.reporting import NodeReporter
-from hooks.conditions.evaluator import Evaluator, find_schema_problem
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import FileSettings
-from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.terms import Problem
 from hooks.execution import file_watch
 from hooks.execution.file_watch import Stamp
@@ -50,15 +48,18 @@ class HookReload:
         *,
         environment: Mapping[str, str],
         blocking: Blocking,
-        evaluator: Evaluator,
         log: NodeLog,
         started_ms: int,
     ) -> None:
         self.on_reloaded: list[Callable[[], None]] = []
+        self.validators: list[Callable[[NodeConfig], Awaitable[list[Problem]]]] = []
+        # What the files define, by kind and name. A reload reports the differences.
+        self.definitions: dict[str, Callable[[], Mapping[str, object]]] = {
+            "handler": partial(_definitions, runtime)
+        }
         self._config = config
         self._environment = environment
         self._blocking = blocking
-        self._evaluator = evaluator
         self._log = log
         self._runtime = runtime
         self._requested = trio.Event()
@@ -148,7 +149,7 @@ class HookReload:
         log.info("reloading", files=files)
         path = self._config.file
         assert path is not None, "there is nothing to reload otherwise"
-        before, schedules_before = _definitions(runtime), _schedules(runtime)
+        before = {noun: read() for noun, read in self.definitions.items()}
         is_loaded = False
         try:
             config = await self._load(path)
@@ -166,8 +167,8 @@ class HookReload:
             problems = [str(error)]
         changes: list[str] = []
         if is_loaded:
-            changes = _changed("handler", before, _definitions(runtime))
-            changes += _changed("schedule", schedules_before, _schedules(runtime))
+            for noun, read in self.definitions.items():
+                changes += _changed(noun, before[noun], read())
         for problem in problems:
             log.error("not reloaded", reason=problem)
         if is_loaded:
@@ -184,14 +185,9 @@ class HookReload:
         """Load the configuration without holding the event loop, or raise ConfigError."""
         read = partial(load, path, self._environment, compiles_slow_schemas=False)
         config = await self._blocking(read)
-        problems = [
-            Problem(("hooks", "veto", index, "schema"), problem)
-            for index, veto in enumerate(config.hooks.vetoes)
-            if veto.rule.schema
-            and (problem := await find_schema_problem(self._evaluator, veto.rule.schema))
-        ]
-        if problems:
-            raise located(path, problems)
+        for validate in self.validators:
+            if problems := await validate(config):
+                raise located(path, problems)
         return config
 
     def _restart_warnings(self, config: NodeConfig) -> list[str]:
@@ -208,12 +204,8 @@ def _definitions(runtime: HookRuntime) -> dict[str, HandlerDefinition]:
     return {} if service is None else {each.name: each for each in service.handlers}
 
 
-def _schedules(runtime: HookRuntime) -> dict[str, DeclaredSchedule]:
-    return {each.name: each for each in runtime.schedules}
-
-
 def _changed(noun: str, before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
-    """Describe each handler or schedule that a reload added, changed or removed."""
+    """Describe each definition that a reload added, changed or removed."""
     names = sorted({*before, *after})
     return [
         f"{noun} {name} {_change(before.get(name), after.get(name))}"

@@ -1,10 +1,11 @@
-"""The metrics whose cost grows with the state: groups, jobs, and the lag of handlers.
+"""The metrics whose cost grows with the state: groups, lag, and those that features collect.
 
 They are computed in a thread before each scrape.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from heapq import nsmallest
@@ -13,7 +14,7 @@ from typing import Final
 
 import apsw
 
-from cluster.node.metrics import groups, jobs
+from cluster.node.metrics import groups
 from cluster.node.metrics.groups import Values
 from cluster.node.metrics.handlers import shown_handlers
 from cluster.node.metrics.registry import NodeMetrics
@@ -23,15 +24,21 @@ from cluster.storage.backlogs import backlog_counter
 from hooks.execution.runtime import HookRuntime
 from hooks.limits import HOOKS_MAX
 from tremula.errors import Overloaded
+from tremula.requests.features import load_plugins
 
 HANDLER_LAG: Final = "tremula_handler_lag_events"
 Position = tuple[str, str, int]
 """A handler's group, its pattern, and the lowest floor of its partitions on this node."""
+Sample = tuple[str, tuple[str, ...], float]
+"""A metric, its labels and its value."""
+Collect = Callable[[apsw.Connection, int, int], Iterable[Sample]]
+"""Returns a feature's samples, given the wall clock and the elapsed clock."""
 
 
 def publish_backlog_metrics(metrics: NodeMetrics, node: ServedNode, hooks: HookRuntime) -> None:
     """Register the source of each metric, and the refresh that computes them all."""
-    latest: dict[str, Values] = {metric: {} for metric in (HANDLER_LAG, *groups.NAMES, *jobs.NAMES)}
+    collected = (name for p in load_plugins("node_plugin") if p.collect for name in p.metrics)
+    latest: dict[str, Values] = {metric: {} for metric in (HANDLER_LAG, *groups.NAMES, *collected)}
 
     async def refresh() -> None:
         # The state's clocks stand still between entries, but ages must keep growing.
@@ -78,5 +85,17 @@ def _collect(
         return {
             HANDLER_LAG: lags,
             **groups.collect(reader, node.name, count_backlog, now_ms),
-            **jobs.collect(reader, now_ms, elapsed_ms),
+            **collect_features(reader, now_ms, elapsed_ms),
         }
+
+
+def collect_features(reader: apsw.Connection, wall_ms: int, elapsed_ms: int) -> dict[str, Values]:
+    """Return the metrics of all plugins that have `collect`."""
+    found: dict[str, Values] = {}
+    for plugin in load_plugins("node_plugin"):
+        if plugin.collect is not None:
+            found |= {metric: {} for metric in plugin.metrics}
+            for metric, labels, value in plugin.collect(reader, wall_ms, elapsed_ms):
+                combine = sum if plugin.metrics[metric].is_summed else max
+                found[metric][labels] = combine((found[metric].get(labels, 0), value))
+    return found

@@ -16,13 +16,13 @@ import apsw
 
 from cluster.storage.backlogs import CountBacklog, group_backlog
 from hooks.configuration.definition import group_name, handler_of
-from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.group_settings import is_stopped_sql
 from pubsub.group_state.group_tables import ASLEEP, load_group
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.requests.features import load_plugins
 
 GROUPS_SHOWN_MAX: Final = 200
 WORST_SHOWN_MAX: Final = 100
@@ -92,7 +92,7 @@ def collect(
 
 def _shown(connection: apsw.Connection, resident: list[str]) -> dict[str, None]:
     """Return the groups that have series of their own."""
-    webhooks = map(group_name, webhook_state.ids(connection, GROUPS_SHOWN_MAX))
+    webhooks = map(group_name, stored_handlers(connection, GROUPS_SHOWN_MAX))
     existing = (name for name in webhooks if load_group(connection, name))
     return dict.fromkeys([*dict.fromkeys((*resident, *existing))][:GROUPS_SHOWN_MAX])
 
@@ -184,3 +184,14 @@ def age_s(connection: apsw.Connection, revision: int | None, now_ms: int) -> flo
         (revision,),
     ).get
     return 0.0 if wall_ms is None else max(0, now_ms - int(wall_ms)) / 1000
+
+
+def label_at(position: int, name: str) -> str:
+    """Return the label of the object at a position of its list."""
+    return name if position < GROUPS_SHOWN_MAX else OTHERS
+
+
+def stored_handlers(connection: apsw.Connection, limit: int) -> list[str]:
+    """Return the first names of the handlers that features define in the state."""
+    plugins = load_plugins("node_plugin")
+    return [name for plugin in plugins for name in plugin.stored_handlers(connection, limit)]

@@ -12,14 +12,11 @@ from typing import Final
 
 import trio
 
-from cluster.node.metrics.groups import OTHERS
+from cluster.node.metrics.groups import OTHERS, stored_handlers
 from cluster.node.metrics.registry import Counts, NodeMetrics
-from cluster.node.replica import Replica
 from hooks.attempts.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
 from hooks.execution.service import HookService
-from hooks.vetoes import state as veto_state
-from hooks.webhooks import state as webhook_state
 
 Values = dict[tuple[str, ...], float]
 Number = Callable[[HandlerMetrics], float]
@@ -82,7 +79,7 @@ class _Series:
 def shown_handlers(service: HookService) -> dict[str, None]:
     """Return the handlers with a label of their own: those from files first, then by name."""
     names = [handler.name for handler in service.handlers]
-    stored = webhook_state.ids(service.port.connection, HANDLERS_SHOWN_MAX)
+    stored = stored_handlers(service.port.connection, HANDLERS_SHOWN_MAX)
     names += filter(service.webhooks.may_run, stored)
     return dict.fromkeys(list(dict.fromkeys(names))[:HANDLERS_SHOWN_MAX])
 
@@ -105,7 +102,7 @@ async def _collect(service: HookService) -> dict[str, _Series]:
     return found
 
 
-def publish_handler_metrics(registry: NodeMetrics, replica: Replica, hooks: HookRuntime) -> None:
+def publish_handler_metrics(registry: NodeMetrics, hooks: HookRuntime) -> None:
     """Register the source of each handler metric."""
     sample = registry.sample
     latest: dict[str, _Series] = {}
@@ -135,16 +132,7 @@ def publish_handler_metrics(registry: NodeMetrics, replica: Replica, hooks: Hook
         "tremula_handler_host_restarts_total",
         lambda: {(): hooks.host.restarts if hooks.host is not None else 0},
     )
-    sample("tremula_veto_objections_total", lambda: _objections(replica))
     registry.handler_attempt_seconds.source = lambda: {
         name: Counts(BOUNDS_S, each.counts.durations, each.counts.duration_ms_total / 1000)
         for name, each in latest.items()
-    }
-
-
-def _objections(replica: Replica) -> Values:
-    return {
-        (status.rule.name, outcome): count
-        for status in veto_state.listing(replica.machine.connection)
-        for outcome, count in (("refused", status.refused), ("passed", status.passed))
     }

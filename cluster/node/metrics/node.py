@@ -7,7 +7,6 @@ from functools import partial
 
 import apsw
 
-from cluster.leases import table as lease_table
 from cluster.net.network import Listener
 from cluster.node.gateway import GatewaySupervisor
 from cluster.node.metrics.registry import NodeMetrics
@@ -70,9 +69,6 @@ def publish_state(metrics: NodeMetrics, replica: Replica, disk_space: DiskSpace)
     sample("tremula_operations_total", lambda: _operations(replica))
     sample("tremula_duplicates_total", lambda: {(): replica.machine.duplicates})
     sample("tremula_sessions", lambda: {(): replica.machine.sessions_count})
-    sample("tremula_leases", query(lambda state: lease_table.totals(state).stored))
-    sample("tremula_leases_total", lambda: _lease_events(replica))
-    sample("tremula_leases_overdue_seconds", lambda: {(): _leases_overdue_s(replica)})
     sample("tremula_revision", lambda: {(): replica.machine.revision})
     sample("tremula_requests_waiting", query(lambda state: replies.totals(state)[0]))
     sample("tremula_replies_bytes", query(lambda state: replies.totals(state)[1]))
@@ -107,16 +103,15 @@ def publish_client_port(metrics: NodeMetrics, server: Server) -> None:
     )
 
 
-def publish_gateways(metrics: NodeMetrics, *gateways: GatewaySupervisor) -> None:
+def publish_gateway(metrics: NodeMetrics, gateway: GatewaySupervisor) -> None:
     """The metrics of a gateway that is not configured have no samples."""
 
-    def sample(gateway: GatewaySupervisor, attribute: str) -> dict[tuple[str, ...], float]:
+    def sample(attribute: str) -> dict[tuple[str, ...], float]:
         return {(): getattr(gateway, attribute)} if gateway.status() else {}
 
     attributes = {"up": "is_up", "restarts_total": "restarts", "faults_total": "faults"}
-    for gateway in gateways:
-        for name, attribute in attributes.items():
-            metrics.sample(f"tremula_{gateway.section}_{name}", partial(sample, gateway, attribute))
+    for name, attribute in attributes.items():
+        metrics.sample(f"tremula_{gateway.section}_{name}", partial(sample, attribute))
 
 
 def publish_identity(metrics: NodeMetrics, credentials: Credentials) -> None:
@@ -147,17 +142,6 @@ def _refused(listener: Listener) -> dict[str, int]:
 def _peers_connected(replica: Replica, transport: Transport) -> Values:
     names = [row[0] for row in replica.machine.members if row[0] != replica.name]
     return {(name,): transport.is_up(name) for name in names}
-
-
-def _lease_events(replica: Replica) -> Values:
-    granted, revoked, expired, _ = lease_table.totals(replica.machine.connection)
-    return {("granted",): granted, ("revoked",): revoked, ("expired",): expired}
-
-
-def _leases_overdue_s(replica: Replica) -> float:
-    machine = replica.machine
-    deadline_ms = lease_table.next_deadline(machine.connection)
-    return 0 if deadline_ms is None else max(0, machine.elapsed_ms - deadline_ms) / 1000
 
 
 def _operations(replica: Replica) -> Values:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -22,6 +23,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
+
+from tremula.requests.features import load_plugins
 
 Values = Mapping[tuple[str, ...], float]
 
@@ -47,9 +50,10 @@ class Sampled(NamedTuple):
 
     help: str
     labels: tuple[str, ...] = ()
+    is_summed: bool = False  # collected samples with the same labels; otherwise the maximum
 
 
-SAMPLED: Mapping[str, Sampled] = {
+_SAMPLED: Mapping[str, Sampled] = {
     "tremula_build_info": Sampled("Always 1; the version is in the label.", ("version",)),
     # Raft
     "tremula_raft_term": Sampled("Current term."),
@@ -75,13 +79,6 @@ SAMPLED: Mapping[str, Sampled] = {
         "Retried operations answered from the retry window instead of applied again."
     ),
     "tremula_sessions": Sampled("Client sessions in the retry window."),
-    "tremula_leases": Sampled("Leases that have not been revoked or deleted after their expiry."),
-    "tremula_leases_total": Sampled(
-        "Leases since the cluster was created, by event: granted, revoked or expired.", ("event",)
-    ),
-    "tremula_leases_overdue_seconds": Sampled(
-        "How long the oldest expired lease has been waiting for its deletion."
-    ),
     "tremula_revision": Sampled("Revision of the newest event."),
     "tremula_requests_waiting": Sampled(
         "Requests that wait for a reply, or whose reply has not been fetched."
@@ -139,34 +136,6 @@ SAMPLED: Mapping[str, Sampled] = {
     "tremula_group_paused": Sampled("1 while the group is paused, or held.", ("group",)),
     "tremula_group_asleep": Sampled(
         "1 while the group of an idle webhook sleeps, and so needs no members.", ("group",)
-    ),
-    # Queues, schedules and webhooks
-    "tremula_queue_jobs": Sampled(
-        "Jobs by state: scheduled, ready, held, running or dead.", ("queue", "state")
-    ),
-    "tremula_queue_oldest_seconds": Sampled(
-        "Longest wait of a ready or held job, without its delay or backoff; 0 if there is none.",
-        ("queue",),
-    ),
-    "tremula_queue_workers": Sampled("Workers of the queue.", ("queue",)),
-    "tremula_queue_paused": Sampled("1 while the queue is paused.", ("queue",)),
-    "tremula_schedule_fired_total": Sampled(
-        "Runs since the schedule was defined or changed.", ("schedule",)
-    ),
-    "tremula_schedule_skipped_total": Sampled(
-        "Missed runs that were not caught up.", ("schedule",)
-    ),
-    "tremula_schedule_failures": Sampled(
-        "Consecutive runs that were rejected or whose job is dead.", ("schedule",)
-    ),
-    "tremula_schedule_paused": Sampled("1 while the schedule is paused.", ("schedule",)),
-    "tremula_schedule_overdue_seconds": Sampled(
-        "How long the next run has been due; normally 0.", ("schedule",)
-    ),
-    "tremula_webhook_disabled": Sampled("1 while the webhook is disabled.", ("webhook", "group")),
-    "tremula_webhook_failing_seconds": Sampled(
-        "How long all attempts have failed; always 0 if `disable_after` is off.",
-        ("webhook", "group"),
     ),
     # Handlers
     "tremula_handler_attempts_total": Sampled(
@@ -232,9 +201,6 @@ SAMPLED: Mapping[str, Sampled] = {
     ),
     "tremula_gateway_restarts_total": Sampled("Times the gateway was restarted."),
     "tremula_gateway_faults_total": Sampled("HTTP requests that failed because of a gateway bug."),
-    "tremula_etcd_up": Sampled("1 while this node's etcd port is serving. Absent without [etcd]."),
-    "tremula_etcd_restarts_total": Sampled("Times the etcd port's process was restarted."),
-    "tremula_etcd_faults_total": Sampled("Calls to the etcd port that failed because of a bug."),
     "tremula_log_lines_lost_total": Sampled(
         "Lines of the node's log that could not be written: no reader, or a full disk."
     ),
@@ -244,19 +210,6 @@ SAMPLED: Mapping[str, Sampled] = {
     "tremula_digest_peer_mismatches_total": Sampled(
         "State mismatches by peer. The peer that most nodes report has the wrong state.", ("peer",)
     ),
-    "tremula_veto_objections_total": Sampled(
-        "Objections of a veto rule in the whole cluster: `refused`, or `passed` if the rule is not "
-        "enforced.",
-        ("rule", "outcome"),
-    ),
-    # Backups
-    "tremula_backup_age_seconds": Sampled(
-        "Age of the newest backup through this node, scheduled or not. Absent before the first."
-    ),
-    "tremula_backup_interval_seconds": Sampled(
-        "Time between scheduled backups. Absent without [backup]."
-    ),
-    "tremula_backup_failures_total": Sampled("Backups that failed, or that a client abandoned."),
     # Ports
     "tremula_certificate_ends_seconds": Sampled(
         "Unix time at which the node's certificate expires. Absent without TLS."
@@ -276,6 +229,13 @@ SAMPLED: Mapping[str, Sampled] = {
         ("limit",),
     ),
 }
+
+
+@cache
+def sampled_metrics() -> Mapping[str, Sampled]:
+    """Return the sampled metrics of the core and of the features, by name."""
+    tables = _SAMPLED, *(plugin.metrics for plugin in load_plugins("node_plugin"))
+    return {name: sampled for table in tables for name, sampled in table.items()}
 
 
 class NodeMetrics:
@@ -325,8 +285,8 @@ class NodeMetrics:
 
     def sample(self, name: str, values: Callable[[], Values]) -> None:
         """Call `values` at each scrape to get the metric `name`, as label values -> number."""
-        if name not in SAMPLED:
-            raise KeyError(f"{name} is not in the table of cluster/node/metrics/registry.py")
+        if name not in sampled_metrics():
+            raise KeyError(f"{name} is declared neither by the registry nor by a node plugin")
         self._sampler.sources[name] = values
 
     async def render(self) -> bytes:
@@ -416,7 +376,7 @@ class _Sampler(Collector):
 
     def collect(self) -> Iterator[Metric]:
         for name, values in list(self.sources.items()):
-            sampled = SAMPLED[name]
+            sampled = sampled_metrics()[name]
             kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
             family = kind(name, sampled.help, labels=sampled.labels)
             for labels, value in values().items():

@@ -17,7 +17,7 @@ import apsw
 
 from cluster.machine import state
 from cluster.machine.machine import Machine
-from cluster.node.timers import TIMERS
+from cluster.node.timers import all_timers
 from simulation.node.archive import Archive
 from simulation.node.cursors import as_settle
 from simulation.violation import Violation
@@ -72,7 +72,7 @@ def expect(what: str, found: object, expected: object) -> None:
 
 def expect_timer(connection: apsw.Connection, operation: str, due_ms: int | None) -> None:
     """Raise Violation if the leader would not propose `operation` by `due_ms`."""
-    (timer,) = (each for each in TIMERS if each.operation == operation)
+    (timer,) = (each for each in all_timers() if each.operation == operation)
     next_ms = timer.next_ms(connection)
     if due_ms is not None and (next_ms is None or next_ms > due_ms):
         raise Violation(f"the timer of {operation} is set to {next_ms}, expected {due_ms}")

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.access import preconditions
 from cluster.access.permissions import needs_of
-from cluster.access.targets import TARGETED
+from cluster.access.targets import targeted
 from cluster.machine.operations import pack, unpack, unwrapped
 from tests.cluster.access.generator import RequestGenerator
 from tests.cluster.access.tenants import (
@@ -62,7 +62,7 @@ async def test_every_check_that_reads_the_state_has_a_precondition(tmp_path: Pat
                     needs_of(row, args, connection)
             connection.exec_trace = None
     assert len(reading) > 30
-    assert reading - NEED_NO_PRECONDITION.keys() - TARGETED.keys() == set()
+    assert reading - NEED_NO_PRECONDITION.keys() - targeted().keys() == set()
 
 
 @contextmanager

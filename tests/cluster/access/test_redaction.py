@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
-from cluster.access.event_permissions import QUOTES, needs_for_pattern
+from cluster.access.event_permissions import all_quotes, needs_for_pattern
 from cluster.access.grants import Grant
-from cluster.access.redaction import EFFECTS_CHECKED_BYTES_MAX, REDACTED, redact, redact_events
+from cluster.access.redaction import REDACTED, redact, redact_events
 from cluster.findings import Finding, QuotingDetail
-from hooks.webhooks.failure_state import FAILED_FOR_LONG
+from cluster.schedules.permissions import EFFECTS_CHECKED_BYTES_MAX
+from hooks.replicated.switches import FAILED_FOR_LONG
 from tests.cluster.entries import Driver
 from tremula.events.catalogue import CATALOGUE
 from tremula.events.event import Event
@@ -23,11 +24,11 @@ DATA_FIELDS = {"key", "value", "payload", "data", "error", "about", "grant"}
 
 @pytest.mark.parametrize("topic", CATALOGUE)
 def test_an_event_type_with_data_is_protected(topic: str) -> None:
-    """Every event type with a data field requires an additional grant or is listed in `QUOTES`."""
+    """Every event type with a data field requires an additional grant or is listed in `quotes`."""
     is_setting = topic == "hooks.system.settings_changed"
     if DATA_FIELDS.intersection(CATALOGUE[topic].fields) and not is_setting:
         assert len(needs_for_pattern(topic)) > 1
-    assert QUOTES.keys() <= CATALOGUE.keys()
+    assert all_quotes().keys() <= CATALOGUE.keys()
 
 
 @pytest.mark.parametrize(("reason", "is_shown"), [("moving", True), (f"{FAILED_FOR_LONG}x", False)])

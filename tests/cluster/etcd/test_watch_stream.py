@@ -11,6 +11,7 @@ import trio
 
 from cluster.access import secrets
 from cluster.etcd import history, watches
+from cluster.etcd.watch_stream import ServedWatches
 from cluster.machine.operations import pack
 from tests.cluster.served_node import ERROR, Port, served
 from tests.waiting import until
@@ -101,8 +102,8 @@ async def test_a_write_reads_the_history_only_for_its_watches(
         async with client.subscribe("hooks.kv.>", "earliest") as events:
             assert (await anext(events)).key == "0007/a"
         watcher.stream.close()
-        await until(lambda: not port.server.streams.watches.held)
-        assert not port.server.streams.watches.index
+        await until(lambda: not port.server.components[ServedWatches].held)
+        assert not port.server.components[ServedWatches].index
 
 
 async def test_a_watcher_that_does_not_read_holds_one_window_and_loses_nothing() -> None:
@@ -139,7 +140,7 @@ async def test_an_operation_of_several_megabytes_arrives_in_one_piece() -> None:
             await watcher.sync()
         commit(port, ["batch", [["delete", key] for key in keys]])
         assert port.server.streams.events_delivered == len(keys)
-        assert port.server.streams.watches.unsent
+        assert port.server.components[ServedWatches].unsent
         closed.stream.close()
         for watcher in others:
             assert await watcher.sync() == [[key.encode() for key in keys]]

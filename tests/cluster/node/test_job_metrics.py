@@ -8,7 +8,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from cluster.node.metrics import jobs
+from cluster.node.metrics.backlogs import collect_features
 from tests.cluster.cli_node import running_node
 from tests.cluster.entries import Driver
 from tests.hooks.receiver import responding, running_receiver
@@ -25,7 +25,7 @@ def test_the_age_of_a_job_excludes_its_delay() -> None:
         driver.wall_ms += after_ms
         driver.elapsed_ms += after_ms
         driver.do("job.due", driver.wall_ms)
-        found = jobs.collect(driver.connection, driver.wall_ms, driver.elapsed_ms)
+        found = collect_features(driver.connection, driver.wall_ms, driver.elapsed_ms)
         return found["tremula_queue_oldest_seconds"]["q",]
 
     driver.do("job.submit", "q", "send", b"", None, None, {"delay_ms": 60_000})

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.node.metrics.registry import SAMPLED, NodeMetrics
+from cluster.node.metrics.registry import NodeMetrics, sampled_metrics
 
 ROOT = Path(__file__).parents[3]
 
@@ -55,7 +55,7 @@ def test_every_metric_has_a_source() -> None:
         for path in (ROOT / folder).rglob("*.py")
         if path.name != "metrics.py"
     )
-    silent = [name for name in SAMPLED if f'"{name}"' not in code]
+    silent = [name for name in sampled_metrics() if f'"{name}"' not in code]
     own = ("raft_fsync_seconds", "raft_tick_seconds", "apply_seconds", "entry_operations")
     silent += [name for name in (*own, "add_refusal_source") if f".{name}" not in code]
     assert silent == []

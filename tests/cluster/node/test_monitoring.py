@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from cluster import manual
-from cluster.node.metrics.registry import SAMPLED
+from cluster.node.metrics.registry import sampled_metrics
 from tests.cluster.cli_node import running_node
 
 FOLDER = Path(__file__).parents[3] / "configs" / "monitoring"
@@ -95,7 +95,7 @@ def test_every_queried_label_exists(where: str, expression: str) -> None:
     """In a selector or in `by`, a label that the metric does not have matches nothing."""
     known = set(SCRAPED_LABELS)
     for name, _ in _metrics(expression):
-        known |= set(SAMPLED[name].labels) if name in SAMPLED else set()
+        known |= set(sampled_metrics()[name].labels) if name in sampled_metrics() else set()
         known |= {"le", "handler"} if name.endswith("_bucket") else set()
     queried = set(re.findall(r"[{,]\s*(\w+)\s*(?:=~|!~|!=|=)", expression))
     for names in re.findall(r"by \(([^)]*)\)", expression):

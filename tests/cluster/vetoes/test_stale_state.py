@@ -109,7 +109,7 @@ async def test_schedules_and_members_are_not_refused_by_an_outdated_rule(change:
 async def test_an_action_does_not_pass_a_rule_that_the_node_has_not_applied() -> None:
     """This also holds for the cluster's first rule."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        cluster.node.evaluate_vetoes = cluster.servers[0].gate.evaluate_action
+        cluster.node.gate = cluster.servers[0].gate
         cluster.node.held = True
         commit_elsewhere(cluster, "veto.define", {**NEVER, "require": "false"})
 

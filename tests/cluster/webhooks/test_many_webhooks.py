@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cluster.node.metrics import groups as group_metrics
-from cluster.node.metrics import jobs as job_metrics
 from cluster.server import caller as server_caller
+from cluster.webhooks import node_plugin
 from tests.cluster.access.tenants import SECRET, Tenants, two_tenants
 from tremula.client import requesting
 from tremula.errors import Malformed
@@ -25,7 +25,7 @@ async def small_limits(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator
     """Run a node with pages, steps and labels for only two objects."""
     patch.setattr(requesting, "READ_ROWS_MAX", 2)
     patch.setattr(server_caller, "ROWS_PER_STEP", 2)
-    for module in (group_metrics, job_metrics):
+    for module in (group_metrics, node_plugin):
         patch.setattr(module, "GROUPS_SHOWN_MAX", 2)
     async with two_tenants(folder) as tenants:
         yield tenants

@@ -10,6 +10,7 @@ from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from cluster.node.etcd_port import EtcdSupervisor
 from cluster.node.node import Node
 from tests.cluster.cli_node import running_node
 from tests.real.ports import free_port_numbers
@@ -71,7 +72,11 @@ def live_port(folder: Path, configuration: str = "") -> Iterator[LivePort]:
     with running_node(folder, settings, nodes.append) as at, open_client(at) as client:
         until_sync(JsonClient(port).is_healthy)
         yield LivePort(JsonClient(port), client, nodes[0])
-        assert nodes[0].etcd_port.restarts == nodes[0].etcd_port.faults == 0
+        assert (
+            nodes[0].components[EtcdSupervisor].restarts
+            == nodes[0].components[EtcdSupervisor].faults
+            == 0
+        )
 
 
 def add_etcd_ports(cluster: RealCluster, configuration: str = "") -> dict[str, int]:

@@ -14,6 +14,7 @@ from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 
 from cluster.gateway.connections import REFUSED_MAX
 from cluster.gateway.etcd import messages as pb
+from cluster.node.etcd_port import EtcdSupervisor
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
 from tests.peers.grpc_wire import (
@@ -230,7 +231,7 @@ def test_goaway_comes_before_the_last_responses(tmp_path: Path) -> None:
         connect(port.etcd.port, call_of("Cluster/MemberList")) as wire,
     ):
         wire.ping()
-        port.node.replica.on_flush.append(port.node.etcd_port.stop)
+        port.node.replica.on_flush.append(port.node.components[EtcdSupervisor].stop)
         port.client.put("k", b"v")
         assert wire.until(GOAWAY).body == (1).to_bytes(4) + bytes(4)
         wire.send(headers(stream=3))

@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from cluster.etcd.watch_stream import ServedWatches
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch import FRAGMENT_BYTES
 from tests.gateway.etcd.ports import LivePort
@@ -109,4 +110,4 @@ def test_a_json_watch_outlives_its_input_but_not_its_connection(port: LivePort) 
             revision = port.client.put("json", b"")
             (event,) = json.loads(response.readline())["result"]["events"]
             assert event["kv"]["mod_revision"] == str(revision)
-    until_sync(lambda: not port.node.server.streams.watches.held)
+    until_sync(lambda: not port.node.server.components[ServedWatches].held)

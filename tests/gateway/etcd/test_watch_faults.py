@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from cluster.etcd.watch_stream import ServedWatches
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch_backlog import WATCH_BACKLOG_BYTES_MAX
 from tests.gateway.etcd.ports import HOST, JsonClient, add_etcd_ports, live_port
@@ -84,7 +85,7 @@ def test_watchers_that_read_all_get_a_change_that_overflows_the_backlog(tmp_path
             watchers.open_stream(b"/etcdserverpb.Watch/Watch", request) for _ in range(count)
         }
         watchers.flush()
-        until_sync(lambda: len(port.node.server.streams.watches.index.all()) == count)
+        until_sync(lambda: len(port.node.server.components[ServedWatches].index.all()) == count)
         port.client.put("large", bytes(VALUE_BYTES_MAX))
         while waiting:
             for stream, data in watchers.receive():
@@ -107,7 +108,7 @@ def test_many_stalled_watchers_are_closed_before_they_exhaust_memory(tmp_path: P
         for _ in range(count):
             stalled.open_stream(b"/etcdserverpb.Watch/Watch", request)
         stalled.flush()
-        until_sync(lambda: len(port.node.server.streams.watches.index.all()) == count + 1)
+        until_sync(lambda: len(port.node.server.components[ServedWatches].index.all()) == count + 1)
         for _ in range(20):
             revision = port.client.put("large", bytes(VALUE_BYTES_MAX))
             assert [each.kv.mod_revision for each in reader.receive().events] == [revision]

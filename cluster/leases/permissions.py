@@ -8,21 +8,24 @@ same, because it uses up the lease's capacity and changes who may renew it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
 import apsw
 
-from cluster.access.grants import Grant, Need, first_missing
+from cluster.access.grants import Grant, Need
+from cluster.access.permissions import as_list
+from cluster.access.preconditions import Target
+from cluster.access.redaction import Row
+from cluster.access.rules import AccessRules, Args, Needs, Redacting
 from cluster.leases import table
+from tremula.errors import LimitExceeded
+from tremula.limits.keys import LEASE_RENEW_IDS_MAX
+from tremula.values.arguments import is_count
 
 USE: Final = "leases.use"
 READ: Final = "leases.read"
 MANAGE: Final = "leases.manage"
-
-
-def is_limited_to_own(grants: Iterable[Grant] | None) -> bool:
-    """Check whether these grants allow using leases, but not those of other owners."""
-    return grants is not None and first_missing(grants, [Need(USE), Need(MANAGE)]) == Need(MANAGE)
 
 
 def resolve(
@@ -57,3 +60,43 @@ def resolve(
 def writable_prefixes(grants: Iterable[Grant]) -> list[str]:
     """Return the scopes of the `keys.write` grants, sorted."""
     return sorted(grant.scope for grant in grants if grant.action == "keys.write")
+
+
+def needs_for_lease(lease_id: Any, action: str = USE) -> Needs:
+    if not is_count(lease_id):
+        raise TypeError
+    return (Need(action, lease=lease_id),)
+
+
+def _renew(args: Args, connection: apsw.Connection) -> Needs:
+    if len(as_list(args[0])) > LEASE_RENEW_IDS_MAX:
+        raise LimitExceeded("lease_renew_ids", len(args[0]), LEASE_RENEW_IDS_MAX)
+    return chain((Need(USE),), *map(needs_for_lease, args[0]))
+
+
+def _attach(args: Args, connection: apsw.Connection) -> Needs:
+    return () if len(args) < 5 or args[4] is None else needs_for_lease(args[4])
+
+
+def _targets(args: Args, grants: Iterable[Grant]) -> list[Target]:
+    prefixes = writable_prefixes(grants)
+    return [] if "" in prefixes else [("lease", [args[0], prefixes])]
+
+
+def _redact(lease: Row, request: Redacting) -> Row:
+    readable = [key for key in lease["keys"] if request.allows([Need("keys.read", key)])]
+    return {**lease, "keys": readable}
+
+
+RULES: Final = AccessRules(
+    needs={
+        "lease()": lambda args, connection: needs_for_lease(args[0]),
+        "leases()": _renew,
+        "lease.read()": lambda args, connection: needs_for_lease(args[0], READ),
+        "lease": _attach,
+    },
+    targets={"lease()": _targets},
+    redactions={"lease": _redact},
+    resolvers={USE: resolve, READ: resolve},
+    own_only={USE: MANAGE},
+)
