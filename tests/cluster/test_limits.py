@@ -65,7 +65,7 @@ DEFINED_ELSEWHERE = (
     "cluster.gateway.bodies:JSON_VALUES_MAX",
     "cluster.vetoes.gate:VETO_EVALUATION_MS_MAX",
     "cluster.vetoes.gate:VETO_DELAYED_MAX",
-    "cluster.vetoes.node_rules:RULE_REQUEST_BYTES_MAX",
+    "cluster.vetoes.admin:RULE_REQUEST_BYTES_MAX",
     "hooks.conditions.evaluator:EVALUATION_CPU_S_MAX",
     "hooks.conditions.worker_main:WORKER_MEMORY_BYTES_MAX",
     "hooks.conditions.schema:PATTERN_BYTES_MAX",
