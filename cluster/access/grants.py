@@ -40,7 +40,7 @@ class Need(NamedTuple):
     end: str | None = None  # exclusive end of a key range; "" for unbounded, None for one key
     is_concealed: bool = False  # the scope comes from the state, and the caller must not learn it
     alternative: str = ""  # another action that also satisfies it
-    lease: int = 0  # a lease whose owner and keys decide the required grants (lease_permissions.py)
+    resource: int = 0  # the id of what decides the required grants (`AccessRules.resolvers`)
 
     def __str__(self) -> str:
         """Return the grant that would satisfy this need."""

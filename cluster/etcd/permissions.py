@@ -46,7 +46,7 @@ def needs_for_txn(args: list[Any]) -> Iterator[Need]:
             if part[-1]:
                 yield need_for_range("keys.read", part[1], end)
             if kind == items.PUT and 0 < (part[3] or 0) <= INTEGER_MAX:
-                yield Need(lease_permissions.USE, lease=part[3])
+                yield Need(lease_permissions.USE, resource=part[3])
 
 
 def needs_for_stored_data(args: list[Any]) -> Iterator[Need]:

@@ -1,7 +1,7 @@
 """The operations that grant, renew, revoke and expire leases.
 
 Only the deletion of keys emits events. Permissions are checked at the client port
-(cluster/access/lease_permissions.py), and the owner again here.
+(permissions.py), and the owner again here.
 """
 
 from __future__ import annotations

@@ -42,10 +42,10 @@ def resolve(
     """
     prefixes = writable_prefixes(grants)
     for need in dict.fromkeys(needs):
-        if not need.lease:
+        if not need.resource:
             yield need
             continue
-        lease = table.find(connection, need.lease)
+        lease = table.find(connection, need.resource)
         is_own = is_current if lease is None else lease.owner == principal
         if need.action == READ:
             yield Need(READ, alternative=USE if is_own else MANAGE)
@@ -65,7 +65,7 @@ def writable_prefixes(grants: Iterable[Grant]) -> list[str]:
 def needs_for_lease(lease_id: Any, action: str = USE) -> Needs:
     if not is_count(lease_id):
         raise TypeError
-    return (Need(action, lease=lease_id),)
+    return (Need(action, resource=lease_id),)
 
 
 def _renew(args: Args, connection: apsw.Connection) -> Needs:

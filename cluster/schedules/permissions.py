@@ -11,9 +11,8 @@ from cluster.access.event_permissions import ALL_DATA
 from cluster.access.grants import ALL_NAMES, Need
 from cluster.access.permissions import SHAPE_ERRORS, as_text, by_first_argument, needs_for_effects
 from cluster.access.redaction import Row, blank, without
-from cluster.access.rules import AccessRules, Args, Needs, Redacting
+from cluster.access.rules import AccessRules, Args, Needs, Redacting, feature_rules
 from cluster.access.targets import named_target
-from cluster.leases import permissions as lease_permissions
 from hooks.schedules import state as schedule_state
 from tremula.errors import DefiniteError
 
@@ -44,8 +43,8 @@ def _deferred_effects(effects: Any, connection: apsw.Connection) -> Needs:
     """Yield the needs of a schedule's effects. When they run, anyone may own a lease they name, and
     a job they name may be in any queue."""
     for need in needs_for_effects(effects, connection):
-        if need.lease:
-            yield Need(lease_permissions.MANAGE)
+        if need.resource:
+            yield Need(feature_rules().own_only[need.action])
         elif need.action == "jobs.manage":
             yield Need("jobs.manage", ALL_NAMES)
         yield need

@@ -254,7 +254,7 @@ class Admission:
         connection, grants = self._node.machine.connection, rights.grants
         needs = needs_of(row, args, connection)
         for need in needs:
-            if need.lease:
+            if need.resource:
                 resolve = feature_rules().resolvers[need.action]
                 resolved = resolve(needs, rights.principal, grants, connection, is_current)
                 return first_missing(grants, resolved)
