@@ -34,6 +34,7 @@ def _extend_server(server: Server) -> None:
 def _install(node: Node) -> None:
     port = node.components.add(EtcdSupervisor(node))
     node.supervise(port)
+    node.checks.append(node.components[ServedWatches].findings)
     node.replica.on_leader.append(port.update_soon)  # a Put's header has its term
     node.tasks[Stage.HOOKS].append(partial(declare_port, node.config, node.replica, node.client))
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 from cluster.etcd import history
 from cluster.etcd.range_index import Range, RangeIndex
+from cluster.findings import Finding
 from cluster.machine.machine import Machine
 from tremula.errors import Compacted, HistoryChanged, LimitExceeded, Rejected
 from tremula.events.ancestry import lost_with
@@ -96,6 +97,17 @@ class Watches:
             raise LimitExceeded("etcd_node_watches_max", self._total + 1, ETCD_NODE_WATCHES_MAX)
         self.held[connection] += 1
         self._total += 1
+
+    def findings(self) -> Iterator[Finding]:
+        """Report the limits at which new watches are refused."""
+        for holder, count, maximum in (
+            ("this node", self._total, ETCD_NODE_WATCHES_MAX),
+            ("a connection", max(self.held.values(), default=0), ETCD_WATCHES_MAX),
+        ):
+            if count >= maximum:
+                text = f"new etcd watches are refused: {holder} has the maximum of {maximum}"
+                remedy = "Cancel unused watches, or spread the clients over more nodes."
+                yield Finding("connections", "warning", text, remedy)
 
     def release(self, connection: Hashable) -> None:
         self._total -= 1

@@ -211,6 +211,16 @@ def publish_with_id(name: str, args: list[Any]) -> tuple[str, str, Any, dict[str
     return None
 
 
+def count_full_callers(connection: apsw.Connection, bytes_max: int) -> int:
+    """Count the callers that have used their share, so that their new keys are refused."""
+    query = "SELECT size_bytes FROM idempotency_usage WHERE caller = ?"
+    total = connection.execute(query, (_ALL_CALLERS,)).get or 0
+    if total < bytes_max - total:
+        return 0  # without reading all callers
+    query = "SELECT count(*) FROM idempotency_usage WHERE caller != ? AND size_bytes >= ?"
+    return int(connection.execute(query, (_ALL_CALLERS, bytes_max - total)).get)
+
+
 def _space_refusal(connection: apsw.Connection, key: Key) -> Rejection | None:
     """Let a caller use as much space as is still free, so that it cannot use up all of it."""
     query = "SELECT size_bytes FROM idempotency_usage WHERE caller = ?"

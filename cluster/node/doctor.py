@@ -13,6 +13,7 @@ from cluster.access.token_findings import certificate_role_finding
 from cluster.findings import PAUSED, Finding
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY_ADVICE, CorruptState, translate_errors
+from cluster.machine.idempotency import count_full_callers
 from cluster.private_files import permission_findings
 from cluster.raft.log import StorageFailed
 from cluster.server.reads import read_in_thread
@@ -32,10 +33,19 @@ async def findings(node: Node) -> list[dict[str, Any]]:
         await trio.lowlevel.checkpoint()
     if history.is_paused(node.machine.connection):
         found.append(PAUSED)
+    found += _idempotency_findings(node)
     found += permission_findings(_private_paths(node))
     if node.config.tls.enabled:
         found.append(certificate_role_finding(node.machine))
     return [asdict(finding) for finding in found]
+
+
+def _idempotency_findings(node: Node) -> Iterator[Finding]:
+    bytes_max = node.config.limits.client.idempotency_bytes_max
+    if count := count_full_callers(node.machine.connection, bytes_max):
+        text = f"new idempotency keys are refused for callers that have used their share ({count})"
+        remedy = "Raise limits.client.idempotency_bytes_max, or lower idempotency_window_ms."
+        yield Finding("state", "warning", text, remedy)
 
 
 def _private_paths(node: Node) -> Iterator[Path | None]:

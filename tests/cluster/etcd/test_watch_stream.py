@@ -227,11 +227,14 @@ async def test_a_watch_above_the_limit_is_refused_until_another_ends(
     monkeypatch.setattr(watches, "ETCD_WATCHES_MAX", 3)
     async with connected() as (port, client):
         watcher = Watcher(client)
+        findings = port.server.components[ServedWatches].findings
+        assert not list(findings())
         first, *_ = [watcher.add(b"k", id=number) for number in range(3)]
         await watcher.sync()
         watcher.stream.cancel(first)
         watcher.add(b"k", id=3)
         await watcher.sync()
         assert {at: type(error) for at, error in watcher.ended.items()} == {2: LimitExceeded}
+        assert ["a connection has" in each.detail for each in findings()] == [True]
         status, error = await (await port.open()).request(1, "etcd.watch", b"k", b"", 0, 7)
         assert (status, error[1]) == (ERROR, "malformed")

@@ -45,7 +45,8 @@ def test_a_key_holds_for_its_window_and_then_leaves_nothing() -> None:
 def test_a_caller_at_its_bound_keeps_its_keys_and_leaves_space_for_others() -> None:
     """Each caller gets half of what the earlier ones have left."""
     driver, bytes_max = Driver(), 64 * (IDEMPOTENCY_RECORD_BYTES + 1)
-    for actor, share in ("ann", 32), ("bob", 16), ("cy", 8):
+    for full, (actor, share) in enumerate([("ann", 32), ("bob", 16), ("cy", 8)]):
+        assert idempotency.count_full_callers(driver.connection, bytes_max) == full
         results = [
             do(driver, str(number), "put", "k", b"", actor=actor, bytes_max=bytes_max)
             for number in range(40)
