@@ -60,6 +60,7 @@ async def served(
     server = Server(
         node, limits=limits, certificate_required=certificate_required, provider=provider
     )
+    node.gate = server.gate
     async with trio.open_nursery() as nursery:
         network = TcpNetwork(nursery)
         listener = await nursery.start(server.run, network, "127.0.0.1", 0, tls)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from cluster.blocking import in_thread
 from cluster.config import ConfigError, load
 from cluster.node.hooks.reload import HookReload
+from cluster.vetoes.node_plugin import _schema_problems
 from hooks.capture import Rule
 from hooks.conditions import schema
 from hooks.conditions.evaluation import Evaluation
@@ -30,7 +32,6 @@ def _reloader(config: Any, runtime: Any) -> HookReload:
         runtime,
         environment={},
         blocking=in_thread,
-        evaluator=Evaluator(),
         log=log,
         started_ms=BEGAN_MS,
     )
@@ -69,7 +70,7 @@ async def test_a_reload_seeds_capture_rules_unless_it_is_refused(tmp_path: Path)
     reporting: Any = SimpleNamespace(seed_capture=seeded.append, config_reloaded=lambda *_: None)
     problems: list[tuple[str, str]] = []
     service = SimpleNamespace(handlers=[], report_problem=lambda *what: problems.append(what))
-    runtime = SimpleNamespace(service=service, reload=reload_hooks, schedules=())
+    runtime = SimpleNamespace(service=service, reload=reload_hooks)
     reload = _reloader(config, runtime)
     file.write_text(NODE + RULE)
     await reload._reload([], reporting)
@@ -90,6 +91,7 @@ async def test_a_reload_leaves_a_slow_schema_to_the_evaluator(
     file = tmp_path / "node.toml"
     file.write_text(NODE)
     reload = _reloader(load(file, {}), None)
+    reload.validators.append(partial(_schema_problems, Evaluator()))
     monkeypatch.setattr(schema, "INLINE_NS_MAX", -1)  # every schema is slow
     evaluated: list[Evaluation] = []
 

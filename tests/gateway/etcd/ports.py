@@ -72,11 +72,8 @@ def live_port(folder: Path, configuration: str = "") -> Iterator[LivePort]:
     with running_node(folder, settings, nodes.append) as at, open_client(at) as client:
         until_sync(JsonClient(port).is_healthy)
         yield LivePort(JsonClient(port), client, nodes[0])
-        assert (
-            nodes[0].components[EtcdSupervisor].restarts
-            == nodes[0].components[EtcdSupervisor].faults
-            == 0
-        )
+        supervisor = nodes[0].components[EtcdSupervisor]
+        assert supervisor.restarts == supervisor.faults == 0
 
 
 def add_etcd_ports(cluster: RealCluster, configuration: str = "") -> dict[str, int]:
