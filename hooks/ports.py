@@ -35,7 +35,7 @@ class ClientFactory(NamedTuple):
     The function is `open_clients(nursery, arguments) -> Clients`, and its tasks run in the nursery.
     """
 
-    name: str  # like "cluster.node.hooks.client:open_clients"
+    name: str  # like "cluster.core.node.hooks.client:open_clients"
     arguments: dict[str, object]  # plain values that msgpack can encode
 
 

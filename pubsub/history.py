@@ -5,8 +5,8 @@ the revisions. The ancestor may have used revisions of the gap for events that a
 event's id names the cluster in which it happened, so restored events keep their ids, and no later
 event gets the id of a lost one.
 
-`cluster/storage/recovery.py` adds an ancestor, while the node is stopped. A cluster whose revision
-was raised for an import is its own ancestor: it has a gap too, but has lost nothing.
+`cluster/core/storage/recovery.py` adds an ancestor, while the node is stopped. A cluster whose
+revision was raised for an import is its own ancestor: it has a gap too, but has lost nothing.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from cluster.raft.core import Core
-from cluster.raft.log import Entry
-from cluster.raft.stock import Message
+from cluster.core.raft.core import Core
+from cluster.core.raft.log import Entry
+from cluster.core.raft.stock import Message
 from simulation.true_time import TrueTime
 from simulation.violation import Violation
 

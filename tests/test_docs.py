@@ -27,7 +27,7 @@ PACKAGES = ("pubsub", "hooks", "cluster", "simulation", "tremula")
 PACKAGE_READMES = tuple(
     sorted(page for name in PACKAGES for page in (ROOT / name).rglob("README.md"))
 )
-HARDENING = ROOT / "cluster" / "raft" / "README.md"
+HARDENING = ROOT / "cluster" / "core" / "raft" / "README.md"
 DOCUMENTS = (
     *sorted(ROOT.glob("*.md")), *sorted((ROOT / "tests").rglob("README.md")),
     *PACKAGE_READMES, *sorted((ROOT / "docs").rglob("*.md")),

@@ -10,92 +10,112 @@ from pathlib import Path
 
 import pytest
 
-from cluster.requests import REQUESTS
+from tremula.requests import REQUESTS
 
 ROOT = Path(__file__).parents[1]
-PACKAGES = ("tremula", "simulation", "cluster", "hooks", "pubsub")  # from top to bottom
+PACKAGES = ("simulation", "cluster", "hooks", "pubsub", "tremula")  # from top to bottom
+INTERNAL = PACKAGES[:-1]
+# From top to bottom, as ARCHITECTURE.md draws them.
+LAYERS = {
+    "cluster": "cli bench gateway features core",
+    "cluster.core": "node server access members storage machine raft security config api"
+    " metrics net system",
+}
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 
-# Every module of pubsub, hooks and cluster is pure, except these and those in IO_FOLDERS.
+# Every module outside the simulator is pure, except these and those in IO_FOLDERS.
 IO_MODULES = {
-    "hooks": "callables connecting ports registry system_ports worker_process",
+    "cluster/cli/deployment": "files systemd",
+    "cluster/cli/import_export": "importer progress",
+    "cluster/cli/import_export/etcd": "channel writer",
+    "cluster/core/access": "identity_provider jwt_keys",
+    "cluster/core/config": "startup_errors validate",
+    "cluster/core/members": "peering",
+    "cluster/core/metrics": "registry",
+    "cluster/core/raft": "dialer engine transport wal_tail",
+    "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
+    " request_reply server streams",
+    "cluster/core/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
+    "cluster/core/system": "blocking private_files",
+    "cluster/features/backup": "archive atomic_file capture download schedule service throttle",
+    "cluster/features/erasure": "purge",
+    "cluster/features/etcd": "declaration supervisor",
+    "cluster/features/forwarding": "handler",
+    "cluster/features/handlers": "requests",
+    "cluster/features/jobs": "findings node_plugin node_worker waiting",
+    "cluster/features/locks": "waiting",
+    "cluster/features/schedules": "file_sync slot_refresh",
+    "cluster/features/space": "defrag scans",
+    "cluster/features/support": "report",
+    "cluster/features/tracing": "sdk sockets",
+    "cluster/features/vetoes": "gate node_rules ordering rule_calls",
+    "cluster/features/webhooks": "admin node_plugin",
+    "hooks": "ports system_ports worker_process",
+    "hooks/attempts": "runner",
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
-    " runner runtime service session",
-    "hooks/handlers": "cancellation command file_runner file_updater host host_main host_process"
-    " inprocess keeper_main lazy_host managed_file orphans output_capture process_tree shell"
-    " threads",
+    " runtime service session",
+    "hooks/handlers": "cancellation file_runner file_updater host host_main host_process"
+    " inprocess lazy_host managed_file orphans output_capture shell threads",
     "hooks/jobs": "attempts pool progress_reports workers",
+    "hooks/outgoing": "http_client http_connection",
+    "hooks/processes": "command keeper_main process_tree watchdog",
     "hooks/templates": "renderer worker_main",
-    "hooks/webhooks": "failure_reports http_client http_connection sending verification",
-    "cluster": "blocking callback_result private_files",
-    "cluster/access": "identity_provider jwt_keys",
-    "cluster/backup": "archive atomic_file capture download schedule service throttle",
-    "cluster/config": "validate",
-    "cluster/erasure": "purge",
-    "cluster/etcd": "declaration",
-    "cluster/deployment": "files systemd",
-    "cluster/forwarding": "handler",
-    "cluster/jobs": "findings node_worker waiting",
-    "cluster/locks": "waiting",
-    "cluster/members": "peering",
-    "cluster/raft": "dialer engine transport wal_tail",
-    "cluster/schedules": "file_sync",
-    "cluster/server": (
-        "caller connection fetching handshake idle_groups membership reads replies server streams"
-    ),
-    "cluster/space": "defrag scans",
-    "cluster/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
-    "cluster/support": "report",
-    "cluster/tracing": "sdk sockets",
-    "cluster/transfer": "importer progress",
-    "cluster/transfer/etcd": "channel writer",
-    "cluster/vetoes": "gate node_rules ordering rule_calls",
-    "cluster/webhooks": "admin",
+    "hooks/webhooks": "failure_reports sending verification",
+    "tremula": "pytest_plugin",
+    "tremula/handlers": "context",
+    "tremula/tasks": "callables callback_result",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
-IO_FOLDERS = tuple(
-    f"cluster/{name}/" for name in ("bench", "cli", "client", "gateway", "net", "node", "security")
+IO_FOLDERS = (
+    "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
+    "cluster/core/security/", "tremula/client/", "tremula/net/",
+)  # fmt: skip
+PURE_IN_IO_FOLDERS = (
+    "tremula/client/call.py",
+    "tremula/client/window.py",
+    "cluster/cli/deployment/",
+    "cluster/cli/import_export/",
 )
-PURE_IN_IO_FOLDERS = ("cluster/client/call.py", "cluster/client/window.py")
 IO_LIBRARIES = frozenset(
     (
         "asyncio", "logging", "multiprocessing", "os", "random", "secrets", "selectors", "signal",
         "socket", "ssl", "subprocess", "tempfile", "threading", "time", "trio", "uuid",
     )
 )  # fmt: skip
-TYPE_ONLY_IMPORTS = {"cluster/raft/consensus.py": {"random"}}  # the generator is an argument
+TYPE_ONLY_IMPORTS = {"cluster/core/raft/consensus.py": {"random"}}  # the generator is an argument
 
 # Imports of I/O modules by modules that apply also uses. Apply calls nothing through them.
 NOT_USED_BY_APPLY = {
-    ("cluster.machine.state", "cluster.private_files"),  # creates the database file
-    ("cluster.protocol", "cluster.security.tls"),  # two constants
+    # creates the database file
+    ("cluster.core.machine.state", "cluster.core.system.private_files"),
+    ("tremula.protocol", "tremula.net.tls"),  # two constants
 }
 
 # All that the Raft package may import from the rest: no state machine, server or node.
 RAFT_DEPENDENCIES = (
-    "cluster.errors",
-    "cluster.net.network",
-    "cluster.machine.operations",
-    "cluster.security.tls",
-    "cluster.net.keepalive",
-    "cluster.private_files",
+    "tremula.errors",
+    "cluster.core.net.network",
+    "tremula.net.dialer",
+    "tremula.net.tls",
+    "tremula.net.keepalive",
+    "cluster.core.system.private_files",
 )
 
 # The entry points, which read the environment and pass it on.
 READS_ENVIRONMENT = (
     "cluster/cli/",
-    "cluster/client/environment.py",
-    "cluster/node/daemon.py",
+    "tremula/client/environment.py",
+    "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
-    "hooks/handlers/keeper_main.py",
+    "hooks/processes/keeper_main.py",
 )
 
 
-# These keep an old import path working, so they may import from a package above.
-COMPATIBILITY_MODULES = ("simulation/pytest_plugin.py",)
+# The public name of the simulator, which `tremula-client` leaves out.
+UPWARD_IMPORTS = ("tremula/testing.py",)
 
 
 def _sources(*packages: str) -> list[Path]:
@@ -186,7 +206,7 @@ def test_top_level_packages_export_only_modules() -> None:
         f"{_name(path)} imports {module}"
         for path in _sources(*PACKAGES)
         for module in _imports(path)
-        if module.count(".") == 1 and module.partition(".")[0] in PACKAGES[1:]
+        if module.count(".") == 1 and module.partition(".")[0] in INTERNAL
         and not (ROOT / module.replace(".", "/")).is_dir()
         and not (ROOT / f"{module.replace('.', '/')}.py").is_file()
     ]  # fmt: skip
@@ -201,8 +221,7 @@ def test_imports_go_one_way(package: str) -> None:
         f"{_name(path)} imports {module}"
         for path in _sources(package)
         for module in _imports(path)
-        if module.partition(".")[0] in above and _name(path) not in COMPATIBILITY_MODULES
-        if not module.startswith("tremula.shadowing")  # it imports none of our packages
+        if module.partition(".")[0] in above and _name(path) not in UPWARD_IMPORTS
     ]
     assert wrong == []
 
@@ -213,19 +232,19 @@ def test_examples_import_only_the_public_api() -> None:
         f"{_name(path)} imports {module}"
         for path in _sources("examples")
         for module in _imports(path)
-        if module.partition(".")[0] in PACKAGES[1:]
+        if module.partition(".")[0] in INTERNAL
     ]
     assert wrong == []
 
 
 def test_raft_does_not_import_the_state_machine() -> None:
-    """cluster/raft declares what it needs from the state, and the node connects the two."""
+    """cluster/core/raft declares what it needs from the state, and the node connects the two."""
     wrong = [
         f"{_name(path)} imports {module}"
-        for path in _sources("cluster/raft")
+        for path in _sources("cluster/core/raft")
         for module in _imports(path)
         if module.partition(".")[0] in PACKAGES
-        and not module.startswith(("cluster.raft", *RAFT_DEPENDENCIES))
+        and not module.startswith(("cluster.core.raft", *RAFT_DEPENDENCIES))
     ]
     assert wrong == []
 
@@ -235,13 +254,58 @@ def test_there_are_no_import_cycles() -> None:
     TopologicalSorter({module: _dependencies(module) for module in _modules()}).prepare()
 
 
+def _imports_within(package: str) -> dict[str, set[str]]:
+    """Return the imports between the direct children of a package: folders and modules."""
+    child_of = {
+        module: module.removeprefix(f"{package}.").partition(".")[0]
+        for module in _modules()
+        if module.startswith(f"{package}.")
+    }
+    graph: dict[str, set[str]] = {child: set() for child in child_of.values()}
+    for module, child in child_of.items():
+        graph[child] |= {child_of.get(each, child) for each in _dependencies(module)} - {child}
+    return graph
+
+
+def test_there_are_no_cycles_between_folders() -> None:
+    """In the packages that hold the layers, a cycle through a loose module counts too. Deeper
+    down, a subfolder is a part of its parent, and only sibling folders are compared."""
+    packages = {name for name, path in _modules().items() if path.name == "__init__.py"}
+    for package in sorted(packages):
+        graph = _imports_within(package)
+        if package not in (*PACKAGES, "cluster.core", "cluster.features"):
+            graph = {name: graph[name] for name in graph if f"{package}.{name}" in packages}
+        TopologicalSorter(graph).prepare()
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_layers_import_only_lower_layers(package: str) -> None:
+    """In particular, the core imports no feature, and no feature imports an interface."""
+    layers, graph = LAYERS[package].split(), _imports_within(package)
+    assert graph.keys() - {"client", "errors"} == set(layers)  # those two are former names
+    upward = {name: graph[name] - set(layers[at:]) for at, name in enumerate(layers)}
+    assert {name: found for name, found in upward.items() if found} == {}
+
+
+def test_the_core_names_no_feature() -> None:
+    """Not in a string either. Only the configuration uses the features' folders of `hooks`."""
+    of_features = ("hooks.jobs", "hooks.schedules", "hooks.vetoes", "hooks.webhooks")
+    wrong = [
+        _name(path)
+        for path in _sources("cluster/core")
+        if "cluster.features" in path.read_text()
+        or (path.parent.name != "config" and any(m.startswith(of_features) for m in _imports(path)))
+    ]
+    assert wrong == []
+
+
 def test_modules_are_pure_unless_listed() -> None:
     """Pure code imports no clock, randomness, sockets or tasks. A new file is pure by default."""
     listed = {f"{folder}/{name}.py" for folder in IO_MODULES for name in IO_MODULES[folder].split()}
     impure = {
         _name(path)
-        for path in _sources("pubsub", "hooks", "cluster")
-        if _name(path) in PURE_IN_IO_FOLDERS or not _name(path).startswith(IO_FOLDERS)
+        for path in _sources(*PACKAGES[1:])
+        if _name(path).startswith(PURE_IN_IO_FOLDERS) or not _name(path).startswith(IO_FOLDERS)
         if _io_imports(path)
     }
     assert impure == listed
@@ -250,13 +314,16 @@ def test_modules_are_pure_unless_listed() -> None:
 def test_everything_that_apply_imports_is_pure() -> None:
     """The check starts at the machine and at each operation's function, and is transitive."""
     waiting = [row.function.partition(":")[0] for row in REQUESTS.values() if row.is_operation]
+    waiting += [
+        name for name in _modules() if name.endswith((".machine.machine", ".machine_plugin"))
+    ]
     reached: set[str] = set()
     while waiting:
         module = waiting.pop()
         if module not in reached:
             reached.add(module)
             waiting += (m for m in _dependencies(module) if (module, m) not in NOT_USED_BY_APPLY)
-    assert "cluster.machine.machine" in reached
+    assert "cluster.core.machine.machine" in reached
     assert sorted(module for module in reached if _io_imports(_modules()[module])) == []
 
 
@@ -268,7 +335,7 @@ def test_only_one_module_uses_pysyncobj() -> None:
         if "_SyncObj__" in path.read_text()
         or "pysyncobj" in {module.partition(".")[0] for module in _imports(path)}
     ]
-    assert users == ["cluster/raft/consensus.py"]
+    assert users == ["cluster/core/raft/consensus.py"]
 
 
 def test_only_one_module_uses_private_names_of_trio() -> None:
@@ -280,8 +347,8 @@ def test_only_one_module_uses_private_names_of_trio() -> None:
 
 
 def test_outgoing_requests_use_one_send_path() -> None:
-    """Outgoing requests pass the address guard of hooks/webhooks/http_client.py, and connections
-    are opened by hooks/connecting.py. Trace export adapts its library to the latter."""
+    """Outgoing requests pass the address guard of hooks/outgoing/http_client.py, and connections
+    are opened by tremula/net/connecting.py. Trace export adapts its library to the latter."""
     clients = {
         "aiohttp", "ftplib", "http.client", "httpcore", "httpcore2", "httpx", "httpx2", "requests",
         "smtplib", "urllib.request", "urllib3", "xmlrpc.client",
@@ -293,10 +360,10 @@ def test_outgoing_requests_use_one_send_path() -> None:
         for path in _sources(*PACKAGES)
         if not clients.isdisjoint(name.partition(".util")[0] for name in _imports(path))
         or connects.search(text := path.read_text())
-        or (_name(path).startswith("hooks/") and resolves.search(text))
+        or (_name(path).startswith(("hooks/", "tremula/")) and resolves.search(text))
     ]
-    expected = ["hooks/connecting.py", "hooks/webhooks/http_client.py"]
-    assert sending == ["cluster/tracing/sockets.py", *expected]
+    expected = ["hooks/outgoing/http_client.py", "tremula/net/connecting.py"]
+    assert sending == ["cluster/features/tracing/sockets.py", *expected]
 
 
 def test_data_is_never_executed() -> None:

@@ -14,7 +14,7 @@ from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import with_units
-from cluster.terminal import protect_streams
+from cluster.core.system.terminal import protect_streams
 
 
 class _Commands(LazyGroup):

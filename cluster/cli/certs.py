@@ -10,15 +10,15 @@ from typing import Annotated, Any
 
 import typer
 
+from cluster.cli.deployment.files import read_certificate_role
 from cluster.cli.members import PROBE_TIMEOUT_S, request_all
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, client_command, run_command
 from cluster.cli.times import show_time
-from cluster.deployment.files import read_certificate_role
-from cluster.security import rotation
-from cluster.security.ca_directory import CaDirectory, CertificateFile, find_ca
-from cluster.security.certs import (
+from cluster.core.security import rotation
+from cluster.core.security.ca_directory import CaDirectory, CertificateFile, find_ca
+from cluster.core.security.certs import (
     CA_DAYS,
     LEAF_DAYS_DEFAULT,
     IssuedCertificate,

@@ -7,14 +7,14 @@ from typing import Annotated
 
 import typer
 
-from cluster.backup.archive import read_passphrase
 from cluster.cli.outcome import Exit
 from cluster.cli.output import Output
-from cluster.cli.quantities import count_of
 from cluster.cli.session import AsJson, run_command
-from cluster.config import ConfigError, NodeConfig, load
-from cluster.config.validate import validate_hooks
-from cluster.security.credentials import credential_problems
+from cluster.core.config import ConfigError, NodeConfig, load
+from cluster.core.config.validate import validate_hooks
+from cluster.core.security.credentials import credential_problems
+from cluster.core.system.findings import count_of
+from cluster.features.backup.archive import read_passphrase
 from hooks.configuration.discovery import read_directory
 from hooks.handlers.requirements import missing_requirement
 from tremula.net.identity import CertificateError

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.access.group_permissions import need_for_name
 from cluster.cli.events import cluster_id_of, event_line
 from cluster.cli.files import OutputFile, Payload, PayloadFile, open_output, value_bytes
 from cluster.cli.jobs import print_attempts
@@ -19,6 +18,7 @@ from cluster.cli.own_grants import has_action, has_grant
 from cluster.cli.publish import parse_headers
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import show_time
+from cluster.core.access.group_permissions import need_for_name
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from tremula.client import Client

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.private_files import make_private_directory, write_private
+from cluster.core.system.private_files import make_private_directory, write_private
 
 
 class DevCluster(NamedTuple):
@@ -27,7 +27,7 @@ class DevCluster(NamedTuple):
     @property
     def token(self) -> str | None:
         """The operator token, which all nodes of the cluster share."""
-        from cluster.access.operator_token import read_token
+        from cluster.core.access.operator_token import read_token
 
         return next(filter(None, map(read_token, Path(self.data).glob("*/"))), None)
 

@@ -17,13 +17,14 @@ from typing import Final
 
 import trio
 
-from cluster.access import operator_token, secrets
 from cluster.cli.outcome import Exit, Failure
-from cluster.config import NodeConfig, load
-from cluster.config.etcd import LISTEN as ETCD_LISTEN
-from cluster.config.etcd import missing_packages
-from cluster.private_files import make_private_directory, open_private, write_private
-from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
+from cluster.core.access import operator_token
+from cluster.core.config import NodeConfig, load
+from cluster.core.config.etcd import LISTEN as ETCD_LISTEN
+from cluster.core.config.etcd import missing_packages
+from cluster.core.machine.access import secrets
+from cluster.core.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
+from cluster.core.system.private_files import make_private_directory, open_private, write_private
 from tremula.net.address import Address
 from tremula.net.connecting import open_stream
 from tremula.net.identity import Kind

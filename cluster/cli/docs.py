@@ -4,10 +4,10 @@ from typing import Annotated
 
 import typer
 
-from cluster import manual
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
+from cluster.core.system import manual
 from tremula.events.topics import did_you_mean
 
 

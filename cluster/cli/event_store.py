@@ -10,14 +10,14 @@ import typer
 
 from cluster.cli.events import cluster_id_of, event_line, show_event
 from cluster.cli.files import OutputFile, open_output, progress_bar
+from cluster.cli.import_export.events import EventImporter, Imported, Trace, read_events
 from cluster.cli.importing import IMPORT_TIMEOUT_S, Encoding, Import, ImportContext, Restart
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Failure
 from cluster.cli.patterns import check_pattern
-from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.times import parse_time, show_time
-from cluster.transfer.events import EventImporter, Imported, Trace, read_events
+from cluster.core.system.findings import count_of
 from pubsub.index import trace
 from tremula.client import Client, EventFilter
 from tremula.events.ancestry import event_id

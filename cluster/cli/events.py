@@ -3,7 +3,7 @@
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.session import Cli
 from cluster.cli.times import show_time
-from cluster.terminal import escape_line
+from cluster.core.system.terminal import escape_line
 from hooks.capture import FULL
 from tremula.client import Client
 from tremula.events.event import Event

@@ -14,7 +14,7 @@ import typer
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output, progress_console
 from cluster.cli.session import Cli
-from cluster.private_files import open_private
+from cluster.core.system.private_files import open_private
 from tremula.errors import LimitExceeded
 from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.values.encoding import TooLarge, read_whole

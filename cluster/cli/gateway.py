@@ -16,14 +16,14 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
-from cluster.tracing.export import exporting
+from cluster.features.tracing.export import exporting
 from hooks.configuration.durations import translate, without_unit
 from tremula.events.topics import did_you_mean
 from tremula.net.address import check_host, parse_address
 
 if TYPE_CHECKING:
-    from cluster.config.gateway import Settings
-    from cluster.gateway.limits import GatewayLimits
+    from cluster.core.config.gateway import Settings
+    from cluster.core.config.gateway_limits import GatewayLimits
 
 
 _OPTIONS: Final = {
@@ -88,10 +88,10 @@ async def _gateway(
     ] = False,
 ) -> None:
     """Serve the HTTP API and the dashboard in front of the cluster, until Ctrl-C."""
-    from cluster.config.gateway import Settings, origin_warnings, problems
+    from cluster.core.config.gateway import Settings, origin_warnings, problems
+    from cluster.core.node.standard_input import stop_at_eof
     from cluster.gateway import server as gateway_server
     from cluster.gateway.nodes import Nodes
-    from cluster.node.standard_input import stop_at_eof
 
     try:
         for host in hosts or ():
@@ -130,8 +130,8 @@ async def _gateway(
 
 def _limits(given: Sequence[str]) -> GatewayLimits:
     """Parse `NAME=VALUE` limits as in [limits.gateway]. Raises ValueError."""
-    from cluster.config.bounds import violated_assertion
-    from cluster.gateway.limits import GatewayLimits
+    from cluster.core.config.bounds import violated_assertion
+    from cluster.core.config.gateway_limits import GatewayLimits
 
     keys = [each.name for each in fields(GatewayLimits)]
     durations = without_unit(keys)

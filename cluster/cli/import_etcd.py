@@ -12,13 +12,13 @@ import typer
 
 from cluster.cli.bulk import write_all
 from cluster.cli.files import read_file, show_progress
+from cluster.cli.import_export.exports import EXAMPLES_MAX, quoted
 from cluster.cli.importing import IMPORT_TIMEOUT_S
 from cluster.cli.outcome import Exit, Failure, failure_of
-from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, client_command, unwrap_error
 from cluster.cli.transfer import entries
-from cluster.config.etcd import missing_packages
-from cluster.transfer.exports import EXAMPLES_MAX, quoted
+from cluster.core.config.etcd import missing_packages
+from cluster.core.system.findings import count_of
 from tremula.client import Client
 from tremula.limits.keys import LEASES_MAX
 from tremula.net.address import Address, parse_address
@@ -26,8 +26,8 @@ from tremula.net.tls import load_files
 from tremula.values.encoding import NotText, decode_secret
 
 if TYPE_CHECKING:  # they need the extra
-    from cluster.transfer.etcd.snapshot import Snapshot
-    from cluster.transfer.etcd.source import Source
+    from cluster.cli.import_export.etcd.snapshot import Snapshot
+    from cluster.cli.import_export.etcd.source import Source
 
 PASSWORD_VARIABLE: Final = "TREMULA_ETCD_PASSWORD"
 CREDENTIAL_BYTES_MAX: Final = 4_096
@@ -91,9 +91,9 @@ async def _import_etcd(
     if missing_packages():
         hint = "Install the extra `etcd`: pip install '.[etcd]' in a checkout"
         raise Failure("the libraries for etcd's API are missing", hint=hint, code=Exit.USAGE)
-    from cluster.transfer.etcd.channel import CallFailed, Channel, NoResponse
-    from cluster.transfer.etcd.snapshot import Snapshot
-    from cluster.transfer.etcd.source import Credentials, Source
+    from cluster.cli.import_export.etcd.channel import CallFailed, Channel, NoResponse
+    from cluster.cli.import_export.etcd.snapshot import Snapshot
+    from cluster.cli.import_export.etcd.source import Credentials, Source
 
     address, tls = _connection(url, from_ca, from_certificate, from_key)
     password = _password(user, password_file)
@@ -209,7 +209,7 @@ async def _compare(client: Client, snapshot: "Snapshot", overwrite: bool) -> Non
 
 
 async def _write(cli: Cli, client: Client, snapshot: "Snapshot") -> int:
-    from cluster.transfer.etcd.writer import raise_revision, write_snapshot
+    from cluster.cli.import_export.etcd.writer import raise_revision, write_snapshot
 
     await raise_revision(client, snapshot)
     try:

@@ -14,11 +14,11 @@ import typer
 
 from cluster.cli.events import cluster_id_of
 from cluster.cli.files import STDIN, open_input, progress_bar
+from cluster.cli.import_export import progress as state
+from cluster.cli.import_export.lines import BadRecord, RefusedFile, decode_chunks
+from cluster.cli.import_export.records import Record
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of
 from cluster.cli.session import Cli, unwrap_error
-from cluster.transfer import progress as state
-from cluster.transfer.lines import BadRecord, RefusedFile, decode_chunks
-from cluster.transfer.records import Record
 from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.values.encoding import Source

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
+from cluster.cli.deployment import files
+from cluster.cli.deployment.layout import ADMIN, CA, NodeAddress, is_one_machine, parse_nodes
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
-from cluster.config.initial import TOKEN_NAME
-from cluster.deployment import files
-from cluster.deployment.layout import ADMIN, CA, NodeAddress, is_one_machine, parse_nodes
+from cluster.core.config.initial import TOKEN_NAME
 from tremula.net.address import check_host
 
 _NODES = "NAME=HOST[:PORT],..."

@@ -10,9 +10,10 @@ from cluster.cli.files import value_bytes
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import value_fields
-from cluster.cli.quantities import count_of, duration_option
+from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
+from cluster.core.system.findings import count_of
 from tremula.client import Client, Entry
 from tremula.client.effects import delete, put
 from tremula.effects import Effect, compare

@@ -9,7 +9,7 @@ import typer
 from cluster.cli.joining import Joining, request_health
 from cluster.cli.quantities import seconds_option
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.findings import PAUSED
+from cluster.core.system.findings import PAUSED
 from tremula.client import Endpoint
 from tremula.errors import Malformed, Overloaded, TremulaError
 from tremula.net.address import Address, parse_address

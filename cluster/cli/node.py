@@ -18,16 +18,16 @@ from cluster.cli.node_health import health
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command, unwrap_error
-from cluster.config import NodeConfig, load, located
-from cluster.machine.corruption import CorruptState, UnsupportedState
-from cluster.machine.operations import UnsupportedEntry
-from cluster.node.installation import conflicts
-from cluster.node.nonblocking_output import NonBlockingStreams
-from cluster.node.startup_errors import UnusableResource
-from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
-from cluster.storage.datadir import IDENTITY, LOCK, DataDirError, WrongDirectory
-from cluster.storage.divergence import Diverged
-from cluster.storage.scan import scan_stopped
+from cluster.core.config import NodeConfig, load, located
+from cluster.core.config.startup_errors import UnusableResource
+from cluster.core.machine.corruption import CorruptState, UnsupportedState
+from cluster.core.machine.operations import UnsupportedEntry
+from cluster.core.node.installation import conflicts
+from cluster.core.node.nonblocking_output import NonBlockingStreams
+from cluster.core.raft.log import CorruptLog, ForgottenEntries, StorageFailed
+from cluster.core.storage.datadir import IDENTITY, LOCK, DataDirError, WrongDirectory
+from cluster.core.storage.divergence import Diverged
+from cluster.core.storage.scan import scan_stopped
 from hooks.configuration.terms import Problem
 from hooks.execution.runtime import HooksRefused
 from hooks.handlers.host import HostNotStarted
@@ -66,7 +66,7 @@ def _start(
     """Run a node in the foreground. SIGTERM or Ctrl-C stops it gracefully."""
 
     def run() -> None:
-        from cluster.node.daemon import run as run_node  # only this command needs the whole node
+        from cluster.cli.daemon import run as run_node  # only this command needs the whole node
 
         for conflict in conflicts(distributions()):
             raise Failure(str(conflict), code=Exit.USAGE)

@@ -12,7 +12,7 @@ from cluster.cli.health_checks import ALL_NETWORKS
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
-from cluster.config import NodeConfig, load
+from cluster.core.config import NodeConfig, load
 from tremula.net.tls import client_context
 
 TIMEOUT_S: Final = 5.0

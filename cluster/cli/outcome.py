@@ -8,7 +8,7 @@ import errno
 from enum import IntEnum
 
 from cluster.cli.output import Output
-from cluster.config import ConfigError
+from cluster.core.config import ConfigError
 from tremula.errors import (
     DiskFull,
     Forbidden,

@@ -3,8 +3,8 @@
 Results go to standard output, and everything else to standard error. With `--json`, a result is one
 JSON value, and a stream is one value per line. A piped table is tab-separated and never truncated.
 
-cluster/terminal.py escapes everything that goes to a terminal. Only this module bypasses that
-filter, to add colours and progress displays.
+cluster/core/system/terminal.py escapes everything that goes to a terminal. Only this module
+bypasses that filter, to add colours and progress displays.
 """
 
 import base64
@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 import typer
 
 from cluster.cli.table import aligned, columns_that_fit
-from cluster.terminal import escape, escape_line, unfiltered
+from cluster.core.system.terminal import escape, escape_line, unfiltered
 from tremula.values import exact_json
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.access.grants import ADMIN, Grant, Need
+from cluster.core.machine.access.grants import ADMIN, Grant, Need
 from tremula.client import Client
 
 OBSERVE = Need("observe")

@@ -27,11 +27,6 @@ _BYTES: Final = {
 }
 
 
-def count_of(number: int, noun: str) -> str:
-    """Format a count with its noun: "1 key", "2 keys"."""
-    return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
 def duration_option(*names: str, help: str, **more: Any) -> Any:
     """Declare an option that parses a duration such as `10m` to milliseconds."""
     return typer.Option(*names, parser=_duration, metavar="DURATION", help=help, **more)

@@ -18,14 +18,13 @@ from cluster.cli.doctor import check_handlers, check_installation
 from cluster.cli.files import output_path
 from cluster.cli.members import PROBE_TIMEOUT_S
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.quantities import count_of
 from cluster.cli.session import Cli, client_command
-from cluster.config import ConfigError, load
-from cluster.diagnosis import cluster_findings, find_lost_quorum
-from cluster.findings import Finding
-from cluster.private_files import open_private
-from cluster.runbooks import describe_finding
-from cluster.support.allow_list import safe_finding, safe_setting
+from cluster.core.config import ConfigError, load
+from cluster.core.node.diagnosis import cluster_findings, find_lost_quorum
+from cluster.core.system.findings import Finding, count_of
+from cluster.core.system.private_files import open_private
+from cluster.core.system.runbooks import describe_finding
+from cluster.features.support.allow_list import safe_finding, safe_setting
 from tremula.errors import TremulaError
 from tremula.net.address import Address, parse_address
 from tremula.version import VERSION

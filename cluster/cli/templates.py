@@ -17,7 +17,7 @@ from cluster.cli.output import value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, client_command
 from cluster.cli.template_store import ClusterStore, ReadForbidden
-from cluster.config.validate import read_handlers
+from cluster.core.config.validate import read_handlers
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.handlers import parse_handler

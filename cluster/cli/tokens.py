@@ -11,11 +11,11 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.access.grants import parse
 from cluster.cli.output import Brief
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.quantities import duration_option, parse_size
 from cluster.cli.session import Cli, Wide, client_command
+from cluster.core.machine.access.grants import parse
 from tremula.client import Client
 from tremula.client.tokens import NEVER
 from tremula.errors import Malformed, UnknownRequest

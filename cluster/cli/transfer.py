@@ -14,13 +14,19 @@ import typer
 
 from cluster.cli.bulk import write_all
 from cluster.cli.files import OutputFile, open_output
+from cluster.cli.import_export.exports import CONSUL, ETCD, ExportReader, detect
+from cluster.cli.import_export.importer import Imported, Importer
+from cluster.cli.import_export.records import (
+    EVERY_COLUMN,
+    Record,
+    read_json,
+    read_json_or_table,
+    read_table,
+)
 from cluster.cli.importing import Encoding, Import, ImportContext, Restart, spooled
 from cluster.cli.output import value_fields
-from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.transfer.exports import CONSUL, ETCD, ExportReader, detect
-from cluster.transfer.importer import Imported, Importer
-from cluster.transfer.records import EVERY_COLUMN, Record, read_json, read_json_or_table, read_table
+from cluster.core.system.findings import count_of
 from tremula.client import Client, Entry
 from tremula.protocol import LINEARIZABLE, prefix_range
 from tremula.values.lease_ids import format_lease_id

@@ -27,13 +27,13 @@ from typing import Any, Final
 
 import trio
 
-from cluster.config.etcd import EtcdSettings, missing_packages
-from cluster.config.gateway import Incoming, Settings
-from cluster.findings import Finding
-from cluster.gateway.etcd.view import ClusterView, Report
-from cluster.gateway.limits import GatewayLimits
+from cluster.core.config.etcd import EtcdSettings, missing_packages
+from cluster.core.config.gateway import Incoming, Settings
+from cluster.core.config.gateway_limits import GatewayLimits
+from cluster.core.system.findings import Finding
+from cluster.features.etcd.view import ClusterView, Report
+from cluster.features.tracing.export import exporting
 from cluster.gateway.nodes import Names, Nodes
-from cluster.tracing.export import exporting
 from tremula.net.address import Address, parse_address
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext
@@ -48,7 +48,7 @@ async def _run(config: dict[str, Any]) -> None:
     settings = _settings(config["settings"], EtcdSettings if _is_etcd(config) else Settings)
     tls = node_files = None
     if config["tls"]:
-        from cluster.security.node_files import watch_node_files  # slow to import
+        from cluster.core.security.node_files import watch_node_files  # slow to import
 
         files = watch_node_files(config["node"], *map(Path, config["tls"]))
         tls = ReloadingContext.following(lambda: files.current().client)

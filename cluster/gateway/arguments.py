@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Annotated, Any, Final, get_args, get_origin
 
-from cluster.api.validation import check_names, without_null
+from cluster.core.api.validation import check_names, without_null
 from cluster.gateway import schemas
 from cluster.gateway.bodies import bytes_of, dumps_field
 from tremula.client.effects import lease_id

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 from starlette.requests import HTTPConnection
 
-from cluster.access.secrets import PREFIXES, TICKET_PREFIX
+from cluster.core.machine.access.secrets import PREFIXES, TICKET_PREFIX
 from cluster.gateway.fetching import FetchSessions
 from cluster.gateway.headers import header, parse_query
 from tremula.client.asyncio import AsyncioClient

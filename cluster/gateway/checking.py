@@ -9,7 +9,7 @@ from typing import Any, Final
 from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
-from cluster.api.validation import Validator, check_names
+from cluster.core.api.validation import Validator, check_names
 from cluster.gateway.arguments import parse_text, scalar_type
 from cluster.gateway.bodies import loads
 from cluster.gateway.content import json_text

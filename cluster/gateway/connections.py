@@ -11,11 +11,11 @@ from typing import Any, Final, cast
 import uvloop
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
+from cluster.core.net import descriptors
+from cluster.core.net.network import HANDSHAKE_TIMEOUT_S
+from cluster.core.node.refusals import Limit
 from cluster.gateway.framing import FramedProtocol, closing_response
 from cluster.gateway.service import Service
-from cluster.net import descriptors
-from cluster.net.network import HANDSHAKE_TIMEOUT_S
-from cluster.node.refusals import Limit
 
 TOO_MANY: Final = "there are too many connections"
 RETRY_AFTER_S: Final = 1

@@ -22,9 +22,9 @@ from uvicorn.protocols.http.httptools_impl import (
     RequestResponseCycle,
 )
 
+from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.gateway.call import STREAM_PATH
 from cluster.gateway.headers import BODY_HEADERS, COMPLETE, ENDS_AT_EOF, TRAILERS
-from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.problems import problem
 
 PARSE_BYTES_MAX: Final = 16 * 1024

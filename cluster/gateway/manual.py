@@ -8,7 +8,7 @@ from itertools import pairwise
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-from cluster import manual
+from cluster.core.system import manual
 from cluster.gateway.html_head import html_head
 
 

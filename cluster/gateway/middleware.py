@@ -22,7 +22,7 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import Message, Receive, Scope, Send
 
-from cluster.config.gateway import browser_origin
+from cluster.core.config.gateway import browser_origin
 from cluster.gateway import problems
 from cluster.gateway.call import STREAM_PATH
 from cluster.gateway.callers import known_caller

@@ -14,17 +14,17 @@ from typing import Any, Final
 import trio
 from starlette.responses import Response
 
-from cluster.diagnosis import (
+from cluster.core.net.network import TcpNetwork
+from cluster.core.node.diagnosis import (
     cluster_findings,
     find_lost_quorum,
     handler_findings,
     handler_list_arguments,
 )
-from cluster.findings import Finding
+from cluster.core.system.findings import Finding
+from cluster.core.system.runbooks import describe_finding
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
-from cluster.net.network import TcpNetwork
-from cluster.runbooks import describe_finding
 from hooks.control.stage import merge
 from tremula.client import ClientOptions, Endpoint, open_client
 from tremula.client.asyncio import AsyncioClient

@@ -7,8 +7,8 @@ from functools import cache
 from http import HTTPStatus
 from typing import Any, Final, get_type_hints
 
-from cluster.api.schema import REFERENCE, NativeSchema, Schema, schemas_of
-from cluster.api.validation import without_null
+from cluster.core.api.schema import REFERENCE, NativeSchema, Schema, schemas_of
+from cluster.core.api.validation import without_null
 from cluster.gateway import schemas
 from cluster.gateway.arguments import EFFECTS, json_fields
 from cluster.gateway.bodies import JSON, PROBLEM

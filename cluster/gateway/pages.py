@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from cluster import manual
+from cluster.core.system import manual
 from cluster.gateway.preconditions import conditional
 
 DASHBOARD_PATH: Final = "/ui/"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from cluster.gateway.limits import GatewayLimits
+from cluster.core.config.gateway_limits import GatewayLimits
 from tremula.errors import Overloaded
 
 BUCKETS_MAX: Final = 10_000

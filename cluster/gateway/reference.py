@@ -18,8 +18,8 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.api import reference
-from cluster.api.schema import REFERENCE, Schema, description_of, type_name
+from cluster.core.api import reference
+from cluster.core.api.schema import REFERENCE, Schema, description_of, type_name
 from cluster.gateway import openapi, pages
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX

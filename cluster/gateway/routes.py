@@ -14,7 +14,7 @@ from typing import Any, Final, get_args, get_origin
 
 from starlette.responses import Response
 
-from cluster.api.validation import fields_of
+from cluster.core.api.validation import fields_of
 from cluster.gateway import (
     definitions,
     events,

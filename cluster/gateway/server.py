@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from cluster.config.gateway import Settings
+from cluster.core.config.gateway import Settings
 from cluster.gateway.app import make_app
 from cluster.gateway.callers import Callers
 from cluster.gateway.certificate import ReloadingCertificate

@@ -12,7 +12,9 @@ from typing import Final
 from starlette.requests import HTTPConnection
 from starlette.types import Scope
 
-from cluster.config.gateway import Settings
+from cluster.core.config.gateway import Settings
+from cluster.core.metrics.counters import RateLimitedCounters
+from cluster.core.node.refusals import Limit, Refusals
 from cluster.gateway.callers import (
     ANONYMOUS,
     TOKEN_CHARACTERS_MAX,
@@ -22,8 +24,6 @@ from cluster.gateway.callers import (
     token_of,
 )
 from cluster.gateway.rate_limiter import RateLimiter
-from cluster.node.counters import RateLimitedCounters
-from cluster.node.refusals import Limit, Refusals
 from tremula.errors import Overloaded, TremulaError, Unauthorized
 
 log: Final = logging.getLogger("tremula.http")

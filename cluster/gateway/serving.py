@@ -14,15 +14,15 @@ import trio
 import uvicorn
 from starlette.types import ASGIApp
 
-from cluster.findings import Finding
+from cluster.core.net import descriptors
+from cluster.core.net.network import listen
+from cluster.core.node.refusals import Limit
+from cluster.core.system.findings import Finding
 from cluster.gateway.certificate import ReloadingCertificate
 from cluster.gateway.connections import Loop
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.trio_guest import guest
-from cluster.net import descriptors
-from cluster.net.network import listen
-from cluster.node.refusals import Limit
 
 Heartbeat: TypeAlias = Callable[[int, list[Finding]], None]
 """Takes the number of new faults, and the limits that were reached recently."""

@@ -6,7 +6,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.node.metrics.registry import Counts, NodeMetrics, sampled_metrics
+from cluster.core.metrics.registry import Counts, NodeMetrics, sampled_metrics
 from docs.tools.tables import code_list, escape, table
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events.catalogue import CATALOGUE

@@ -77,7 +77,8 @@ class DeclaredVeto:
 
 @parser("path or table")
 def _schema(value: object, reader: TableReader) -> str:
-    """Return the schema as compact JSON. `cluster.config.file` has already read a schema file."""
+    """Return the schema as compact JSON. `cluster.core.config.file` has already read a schema
+    file."""
     if not isinstance(value, Mapping):
         raise ValueError("expected the JSON Schema itself, as a table")
     try:

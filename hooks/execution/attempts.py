@@ -10,6 +10,7 @@ import trio
 from hooks.attempts import spans
 from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
 from hooks.attempts.history import History
+from hooks.attempts.job_submission import submission
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
@@ -17,7 +18,6 @@ from hooks.execution.partition import Item, State
 from hooks.execution.slots import Slots
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
-from hooks.jobs.submission import submission
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated.attempt_log import NEXT_RETRY

@@ -18,10 +18,10 @@ import trio
 from hooks.attempts import spans
 from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
 from hooks.attempts.history import History
+from hooks.attempts.job_submission import delivery_of
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.jobs.progress_reports import ProgressReporter
-from hooks.jobs.submission import delivery_of
 from hooks.limits import HookLimits
 from hooks.ports import ClaimedJob, ClusterPort, JobLost, JobRefused
 

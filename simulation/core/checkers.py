@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgpack
 
-from cluster.raft.log import Entry
+from cluster.core.raft.log import Entry
 from simulation.violation import Violation
 
 

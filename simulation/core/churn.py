@@ -6,7 +6,7 @@ added again. The number of voters drifts down to one and up again.
 
 from __future__ import annotations
 
-from cluster.raft.membership import Change, Membership
+from cluster.core.raft.membership import Change, Membership
 from simulation.core.hosts import Hosts
 from simulation.core.process import Process
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cluster.raft.log import Entry, LogStore
+from cluster.core.raft.log import Entry, LogStore
 
 FIRST_ENTRY = Entry(b"\x01", 1, 0)
 

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from cluster.machine import operations
-from cluster.raft import peers
-from cluster.raft.clock import ClusterClock
-from cluster.raft.consensus import Timing
-from cluster.raft.core import CLOCK_NOTE, Core
-from cluster.raft.driver import Driver
-from cluster.raft.membership import Member, Membership
+from cluster.core.machine import operations
+from cluster.core.raft import peers
+from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.consensus import Timing
+from cluster.core.raft.core import CLOCK_NOTE, Core
+from cluster.core.raft.driver import Driver
+from cluster.core.raft.membership import Member, Membership
 from simulation.core.checkers import Checker
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.network import Network

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
-from cluster.raft.clock import ClusterClock
-from cluster.raft.consensus import Timing
-from cluster.raft.core import Core
-from cluster.raft.driver import Driver
-from cluster.raft.membership import Membership
-from cluster.raft.peers import Hello
-from cluster.raft.snapshot import SnapshotSink
-from cluster.raft.stock import Message
+from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.consensus import Timing
+from cluster.core.raft.core import Core
+from cluster.core.raft.driver import Driver
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.peers import Hello
+from cluster.core.raft.snapshot import SnapshotSink
+from cluster.core.raft.stock import Message
 from simulation.core.checkers import Checker
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.network import Network

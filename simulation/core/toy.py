@@ -12,9 +12,9 @@ from typing import Any
 
 import msgpack
 
-from cluster.machine.operations import VERSION_MIN
-from cluster.raft.membership import Membership
-from cluster.raft.snapshot import SnapshotSink, SnapshotSource
+from cluster.core.machine.operations import VERSION_MIN
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
 
 
 class Registers:

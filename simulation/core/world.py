@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from random import Random
 
-from cluster.raft.core import Core
-from cluster.raft.driver import Driver
+from cluster.core.raft.core import Core
+from cluster.core.raft.driver import Driver
 from simulation import linearizability
 from simulation.core.churn import Churn
 from simulation.core.clients import Client

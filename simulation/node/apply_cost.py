@@ -14,7 +14,7 @@ from typing import Final
 
 import apsw
 
-from cluster.storage.storage import Storage
+from cluster.core.storage.storage import Storage
 from simulation.violation import Violation
 
 STEPS: Final = 1_000  # between two progress callbacks

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from cluster.machine import operations
-from cluster.machine.operations import MEMBERSHIP
-from cluster.raft.log import Entry
+from cluster.core.machine import operations
+from cluster.core.machine.operations import MEMBERSHIP
+from cluster.core.raft.log import Entry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.group_tables import ACTIVE

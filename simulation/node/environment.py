@@ -7,7 +7,7 @@ from random import Random
 
 import trio
 
-from cluster.node.node import Node
+from cluster.core.node.node import Node
 from simulation.node.archive import Archive
 from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine

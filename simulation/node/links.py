@@ -1,6 +1,6 @@
 """The simulated network: FIFO byte sessions that break instead of losing data.
 
-Implements `cluster.net.network.Network` for each host on trio's clock, with latencies from one
+Implements `cluster.core.net.network.Network` for each host on trio's clock, with latencies from one
 seed. A cut direction drops what is sent. As in TCP, the sender retransmits with exponential
 backoff, so the data arrives some time after the cut heals unless either end gives up first. A host
 that dies breaks its sessions immediately or, after a power loss, silently.
@@ -17,8 +17,8 @@ from random import Random
 
 import trio
 
-from cluster.net import descriptors
-from cluster.net.network import CONNECTIONS_MAX, Handler, Listener
+from cluster.core.net import descriptors
+from cluster.core.net.network import CONNECTIONS_MAX, Handler, Listener
 from simulation.node.determinism import Scheduler
 from tremula.net.byte_session import PeerIdentity
 from tremula.net.connecting import ATTEMPT_EVERY_S
@@ -28,7 +28,7 @@ from tremula.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT
 from tremula.net.tls import Subject
 
 SILENCE_S = 30.0
-"""How long TCP waits for a silent peer before it closes a session (`cluster.net.network`)."""
+"""How long TCP waits for a silent peer before it closes a session (`cluster.core.net.network`)."""
 KEEPALIVE_S = 15.0
 """The keepalive interval of an idle session. A restarted host responds with a reset."""
 
@@ -289,7 +289,8 @@ class _Listening:
 
 
 class HostNetwork:
-    """`cluster.net.network.Network` of one host. Addresses are (host, port), whatever was bound."""
+    """`cluster.core.net.network.Network` of one host. Addresses are (host, port), whatever was
+    bound."""
 
     def __init__(self, links: Links, host: str) -> None:
         self._links = links

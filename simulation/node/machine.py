@@ -18,13 +18,13 @@ from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 import apsw
 import trio
 
-from cluster.config import NodeConfig, load
-from cluster.logs import NodeLog
-from cluster.net.network import Network
-from cluster.node.node import Node, Ports
-from cluster.raft.core import Core
-from cluster.raft.log import StorageFailed
-from cluster.storage.disk_space import Disk
+from cluster.core.config import NodeConfig, load
+from cluster.core.net.network import Network
+from cluster.core.node.node import Node, Ports
+from cluster.core.raft.core import Core
+from cluster.core.raft.log import StorageFailed
+from cluster.core.storage.disk_space import Disk
+from cluster.core.system.logs import NodeLog
 from hooks.ports import Spawn
 from hooks.registry import Registry
 from simulation.node.determinism import Scheduler
@@ -54,7 +54,7 @@ class ProcessKilled(BaseException):
 
 
 class SimulatedPorts:
-    """Implements `cluster.node.node.Ports` for one machine."""
+    """Implements `cluster.core.node.node.Ports` for one machine."""
 
     def __init__(self, machine: Machine, site: Infrastructure, random: Random) -> None:
         self.network: Network = site.links.at(machine.name)

@@ -17,11 +17,11 @@ from typing import NamedTuple
 import apsw
 import trio
 
-from cluster.node.node import Node
-from cluster.raft.core import Core
-from cluster.raft.log import Entry
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.raft.stock import Message
+from cluster.core.node.node import Node
+from cluster.core.raft.core import Core
+from cluster.core.raft.log import Entry
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.raft.stock import Message
 from pubsub.log import Batch
 from simulation.invariants import Invariants
 from simulation.node import apply_cost

@@ -28,7 +28,7 @@ from typing import ClassVar, Final, Literal, NamedTuple
 
 import apsw
 
-from cluster.machine.state import CHECKSUMS, register_checksums
+from cluster.core.machine.state import CHECKSUMS, register_checksums
 
 NAME: Final = "simulated"
 SECTOR_BYTES: Final = 512

@@ -16,10 +16,10 @@ from random import Random
 
 import trio
 
-from cluster.erasure.events import erased_data
-from cluster.machine.corruption import CorruptState
-from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
-from cluster.storage.datadir import DataDirError
+from cluster.core.machine.corruption import CorruptState
+from cluster.core.raft.log import CorruptLog, ForgottenEntries, StorageFailed
+from cluster.core.storage.datadir import DataDirError
+from cluster.features.erasure.events import erased_data
 from hooks.registry import Registry
 from simulation.faults import draw_fault_schedule
 from simulation.history import History, Kind

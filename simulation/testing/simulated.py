@@ -12,7 +12,7 @@ from typing import TypeVar
 import apsw
 import trio
 
-from cluster.machine.state import CHECKSUMS
+from cluster.core.machine.state import CHECKSUMS
 from simulation.testing.cluster import Cluster
 from simulation.testing.handlers import HookModules, HookSource
 from simulation.testing.run import Run

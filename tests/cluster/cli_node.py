@@ -17,11 +17,11 @@ from typer.core import TyperCommand, TyperGroup
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
+from cluster.cli.daemon import RealPorts
 from cluster.cli.lazy_commands import LazyCommand
-from cluster.config import NodeConfig, load
-from cluster.logs import NodeLog
-from cluster.node.daemon import RealPorts
-from cluster.node.node import Node
+from cluster.core.config import NodeConfig, load
+from cluster.core.node.node import Node
+from cluster.core.system.logs import NodeLog
 from tests.real.ports import free_ports
 from tests.waiting import until
 

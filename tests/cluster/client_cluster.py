@@ -10,9 +10,9 @@ from typing import Any
 
 import trio
 
-from cluster.machine.operations import pack
-from cluster.net.network import Listener, TcpNetwork
-from cluster.server import Server, ServerLimits
+from cluster.core.machine.operations import pack
+from cluster.core.net.network import Listener, TcpNetwork
+from cluster.core.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode
 from tests.waiting import TIMEOUT_S, until
 from tremula.client import Client, ClientOptions, open_client

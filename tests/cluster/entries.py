@@ -8,10 +8,10 @@ from typing import Any
 import apsw
 import msgpack
 
-from cluster.machine import operations, state
-from cluster.machine.machine import Machine
-from cluster.machine.operations import MEMBERSHIP, NO_OP, REGULAR
-from cluster.machine.results import Applied
+from cluster.core.machine import operations, state
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import MEMBERSHIP, NO_OP, REGULAR
+from cluster.core.machine.results import Applied
 from pubsub import log
 from tremula.events.event import Event
 

@@ -14,11 +14,11 @@ import apsw
 import msgpack
 import trio
 
-from cluster.machine.machine import Machine
-from cluster.machine.operations import EACH, REGULAR, seal
-from cluster.machine.state import open_state
-from cluster.server.extensions import WriteGate
-from cluster.storage.indexing import IndexView
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import EACH, REGULAR, seal
+from cluster.core.machine.state import open_state
+from cluster.core.server.extensions import WriteGate
+from cluster.core.storage.indexing import IndexView
 from pubsub import retention
 from pubsub.log import Compacted, Tail, read_events
 from tremula.errors import LeaderChanged, NoLeader, TremulaError

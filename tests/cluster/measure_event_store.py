@@ -19,8 +19,8 @@ from typing import Any
 
 import msgpack
 
-from cluster.machine import state
-from cluster.storage import indexing
+from cluster.core.machine import state
+from cluster.core.storage import indexing
 from pubsub import log
 from pubsub.index import event_index, event_query
 from pubsub.index.event_merge import Merger

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from cluster.access.identity_provider import IdentityProvider
-from cluster.net.network import TcpNetwork
-from cluster.server import Server, ServerLimits
+from cluster.core.access.identity_provider import IdentityProvider
+from cluster.core.net.network import TcpNetwork
+from cluster.core.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode
 from tests.cluster.raw_client import RawClient
 

@@ -7,7 +7,7 @@ import threading
 import trio
 import trio.testing
 
-from cluster.blocking import in_thread
+from cluster.core.system.blocking import in_thread
 
 
 async def test_hung_dns_lookups_do_not_block_other_threads() -> None:

@@ -3,7 +3,7 @@
 import io
 import json
 
-from cluster.logs import FIELD_CHARACTERS_MAX, NodeLog
+from cluster.core.system.logs import FIELD_CHARACTERS_MAX, NodeLog
 
 
 def _log(stream: io.StringIO, level: str = "info", format: str = "text") -> NodeLog:

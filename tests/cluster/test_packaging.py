@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import tomli
 
-from cluster.node.installation import DISTRIBUTION, PACKAGES
+from cluster.core.node.installation import DISTRIBUTION, PACKAGES
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text())

@@ -14,8 +14,8 @@ import pytest
 
 from cluster.cli.dev_file import DevCluster, write_dev_file
 from cluster.cli.dev_nodes import prepare
-from cluster.machine import state
-from cluster.storage.datadir import DataDir
+from cluster.core.machine import state
+from cluster.core.storage.datadir import DataDir
 from tests.cluster.cli_node import run, running_node
 from tests.cluster.storage.test_storage import MemberStorage, add_free_pages
 from tests.test_layers import ROOT
@@ -117,7 +117,7 @@ def test_doctor_reports_exposed_files_with_working_fixes(tmp_path: Path) -> None
 
 
 def test_no_code_creates_files_with_the_default_mode() -> None:
-    """Code in `cluster/` creates files only through `cluster/private_files.py`."""
+    """Code in `cluster/` creates files only through `cluster/core/system/private_files.py`."""
     creates = re.compile(
         r"""\.(mkdir|touch|write_text|write_bytes)\(|makedirs\(|umask\("""
         r"""|\bopen\((?![^\n]*opener=)([^\n]*, )?"[wxa]b?\""""
@@ -128,4 +128,4 @@ def test_no_code_creates_files_with_the_default_mode() -> None:
         if creates.search(path.read_text())
     }
     special_files = {"cluster/gateway/__main__.py", "cluster/cli/__init__.py"}  # /proc, /dev/null
-    assert found == {"cluster/private_files.py", *special_files}
+    assert found == {"cluster/core/system/private_files.py", *special_files}

@@ -12,11 +12,11 @@ import msgpack
 import pytest
 import trio
 
-from cluster.machine.machine import Machine
-from cluster.machine.state import open_state
-from cluster.net.network import TcpNetwork
-from cluster.server import Server, ServerLimits
-from cluster.server import dispatch as server_dispatch
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.state import open_state
+from cluster.core.net.network import TcpNetwork
+from cluster.core.server import Server, ServerLimits
+from cluster.core.server import dispatch as server_dispatch
 from tests.cluster.fake_node import FakeNode
 from tests.waiting import TIMEOUT_S
 from tremula import protocol

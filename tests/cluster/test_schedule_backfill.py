@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.schedules import admin
+from cluster.features.schedules import admin
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX
 from hooks.schedules.timing import parse
 from tests.cluster.entries import Driver

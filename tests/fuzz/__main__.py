@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from cluster.node.process import COLLECTOR_THRESHOLDS
+from cluster.core.node.process import COLLECTOR_THRESHOLDS
 from tests.fuzz.session import Report, run
 
 SHOWN = 25

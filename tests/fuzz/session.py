@@ -15,13 +15,13 @@ from typing import Any
 import msgpack
 import trio
 
-from cluster.config import load
-from cluster.logs import NodeLog
-from cluster.machine import operations
-from cluster.machine.machine import Machine
-from cluster.net.network import TcpNetwork
-from cluster.node.daemon import RealPorts
-from cluster.node.node import Node
+from cluster.cli.daemon import RealPorts
+from cluster.core.config import load
+from cluster.core.machine import operations
+from cluster.core.machine.machine import Machine
+from cluster.core.net.network import TcpNetwork
+from cluster.core.node.node import Node
+from cluster.core.system.logs import NodeLog
 from tests.cluster.raw_client import RawClient
 from tests.fuzz.examples import FOLLOW_UPS, RULE, prepare
 from tests.fuzz.values import damage, encode

@@ -18,7 +18,7 @@ from typing import Any
 import msgpack
 import trio
 
-from cluster.node import process
+from cluster.core.node import process
 from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS, TXN, prepare
 from tests.fuzz.session import CALLERS, WAITS, Session, open_session
 from tests.fuzz.values import Packed

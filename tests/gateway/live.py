@@ -11,8 +11,8 @@ from http.client import parse_headers
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from cluster.core.node.node import Node
 from cluster.gateway.call import PREFIX
-from cluster.node.node import Node
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import TIMEOUT_S
 from tests.gateway.test_api import Api, HttpResponse

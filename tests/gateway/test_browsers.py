@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 from websockets.sync.client import connect
 
-from cluster.config.gateway import browser_origin
+from cluster.core.config.gateway import browser_origin
 from cluster.gateway.call import PREFIX
 from tests.cluster.access.providers import ISSUER, PUBLIC, signed_token
 from tests.cluster.cli_node import running_node

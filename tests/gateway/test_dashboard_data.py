@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from hooks.jobs.submission import EVENT_TYPE
+from hooks.attempts.job_submission import EVENT_TYPE
 from tests.gateway.live import live_gateway
 from tests.gateway.test_api import Api
 from tests.hooks.receiver import responding, running_receiver

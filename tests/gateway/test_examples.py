@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from trio.to_thread import run_sync as in_thread
 
+from cluster.core.security.certs import issue
 from cluster.gateway.call import PREFIX
 from cluster.gateway.routes import ROUTES
-from cluster.security.certs import issue
 from tests.gateway.examples import ExampleRunner
 from tests.gateway.gateways import gateway_process
 from tests.real.ports import free_port_numbers

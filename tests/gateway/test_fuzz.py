@@ -26,7 +26,7 @@ from typing_extensions import is_typeddict
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from cluster.api.validation import without_null
+from cluster.core.api.validation import without_null
 from cluster.gateway.call import PREFIX, STREAM_PATH
 from cluster.gateway.routes import ROUTES, Route
 from hooks.configuration import keys

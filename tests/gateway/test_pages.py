@@ -11,7 +11,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster import manual
+from cluster.core.system import manual
 from cluster.gateway import openapi, pages, reference
 from cluster.gateway.routes import ROUTES
 

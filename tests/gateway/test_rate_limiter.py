@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.gateway import rate_limiter
-from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.rate_limiter import RateLimiter, TokenBuckets
 from tremula.errors import Overloaded
 

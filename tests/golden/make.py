@@ -31,9 +31,9 @@ from pathlib import Path
 
 import trio
 
-from cluster.access.secrets import generate_token, parse_token
-from cluster.deployment.initial_settings import format_token_hash
-from cluster.storage.datadir import LOCK
+from cluster.core.machine.access.secrets import generate_token, parse_token
+from cluster.core.machine.initial_settings import format_token_hash
+from cluster.core.storage.datadir import LOCK
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
-from cluster.machine import kv, state
+from cluster.core.machine import kv, state
 from tests.golden.make_backup import PASSPHRASE
 
 BACKUPS = sorted(Path(__file__).parent.glob("backup-*/*.backup"))

@@ -8,15 +8,15 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from cluster.access import preconditions
-from cluster.access import state as access_state
-from cluster.access.secrets import parse_token
-from cluster.machine import idempotency, kv
-from cluster.machine.machine import Machine
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage.datadir import DataDir
-from cluster.storage.storage import Storage
-from cluster.vetoes.operations import RuleCache
+from cluster.core.machine import idempotency, kv
+from cluster.core.machine.access import preconditions
+from cluster.core.machine.access import state as access_state
+from cluster.core.machine.access.secrets import parse_token
+from cluster.core.machine.machine import Machine
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.datadir import DataDir
+from cluster.core.storage.storage import Storage
+from cluster.features.vetoes.operations import RuleCache
 from hooks.replicated import attempt_log, registrations, settings
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state

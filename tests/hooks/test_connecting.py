@@ -203,7 +203,7 @@ async def test_requests_and_health_checks_pass_a_silent_address() -> None:
 EXPORT_ONE_SPAN = """
 import os, socket
 from opentelemetry import trace
-from cluster.tracing.export import exporting
+from cluster.features.tracing.export import exporting
 
 socket.getaddrinfo = lambda *_, **__: [(2, 1, 6, "", each) for each in {addresses}]
 with exporting(os.environ, {{}}, print):

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.registry import OPERATIONS
+from cluster.core.machine.registry import OPERATIONS
 from hooks.handlers.inprocess import check_effects
 from hooks.limits import HookLimits
 from tremula import effects

@@ -12,13 +12,13 @@ from typing import Any
 
 import msgpack
 
-from cluster.machine import operations
-from cluster.raft.clock import ClusterClock
-from cluster.raft.consensus import Timing
-from cluster.raft.core import Core
-from cluster.raft.driver import Driver
-from cluster.raft.membership import Member, Membership
-from cluster.raft.snapshot import SnapshotSource
+from cluster.core.machine import operations
+from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.consensus import Timing
+from cluster.core.raft.core import Core
+from cluster.core.raft.driver import Driver
+from cluster.core.raft.membership import Member, Membership
+from cluster.core.raft.snapshot import SnapshotSource
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.toy import ToyState
 from tests.paper.laboratory import Crashed, Entry, Laboratory, Outcome, Request

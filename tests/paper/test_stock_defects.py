@@ -1,6 +1,6 @@
 """One deterministic reproduction of each of the defects A to I in stock PySyncObj 0.3.17.
 
-These defects are the reason for the rules in `cluster/raft/consensus.py`. If a test here fails
+These defects are the reason for the rules in `cluster/core/raft/consensus.py`. If a test here fails
 after an upgrade, the defect is fixed and its rule can be removed. `test_hardened.py` runs the same
 schedules against our core and finds no violation.
 """

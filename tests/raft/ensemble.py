@@ -13,15 +13,15 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from cluster.machine import operations
-from cluster.raft import messages
-from cluster.raft.clock import ClusterClock
-from cluster.raft.consensus import Timing
-from cluster.raft.core import Bounds, Core
-from cluster.raft.driver import Driver
-from cluster.raft.membership import Member, Membership
-from cluster.raft.peers import GROUP
-from cluster.raft.stock import Message
+from cluster.core.machine import operations
+from cluster.core.raft import messages
+from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.consensus import Timing
+from cluster.core.raft.core import Bounds, Core
+from cluster.core.raft.driver import Driver
+from cluster.core.raft.membership import Member, Membership
+from cluster.core.raft.peers import GROUP
+from cluster.core.raft.stock import Message
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.toy import ToyState
 

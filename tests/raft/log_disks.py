@@ -6,8 +6,8 @@ import shutil
 from abc import ABC, abstractmethod
 from pathlib import Path
 
-from cluster.raft.log import Entry
-from cluster.raft.sqlite_log import SqliteLog
+from cluster.core.raft.log import Entry
+from cluster.core.raft.sqlite_log import SqliteLog
 from simulation.core.disk import DurableLog, SimulatedLog
 
 Log = SqliteLog | SimulatedLog

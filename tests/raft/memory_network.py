@@ -7,8 +7,8 @@ from collections import deque
 
 import trio
 
-from cluster.net import descriptors
-from cluster.net.network import CONNECTIONS_MAX, Handler, Listener
+from cluster.core.net import descriptors
+from cluster.core.net.network import CONNECTIONS_MAX, Handler, Listener
 from tremula.net.byte_session import PeerIdentity
 from tremula.net.dialer import Session
 
@@ -87,7 +87,7 @@ class _MemoryListener:
 
 
 class MemoryNetwork:
-    """An in-memory `cluster.net.network.Network`.
+    """An in-memory `cluster.core.net.network.Network`.
 
     Data from the addresses in `responses_held`, and to those in `requests_held`, is held back.
     """

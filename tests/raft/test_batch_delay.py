@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.raft.batch_delay import MAX_DELAY_S, MIN_DELAY_S, SKIPS_MAX, BatchDelay
+from cluster.core.raft.batch_delay import MAX_DELAY_S, MIN_DELAY_S, SKIPS_MAX, BatchDelay
 
 BACK_SHARE = 0.4
 

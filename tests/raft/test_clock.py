@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.raft.clock import (
+from cluster.core.raft.clock import (
     AGREED_S,
     REMEMBERED_MS,
     SETTLE_S,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.machine import operations
-from cluster.raft.batch_delay import MAX_DELAY_S, MIN_DELAY_S
-from cluster.raft.core import UNAPPLIED_ENTRIES_MAX, Bounds
-from cluster.raft.leader import COMMIT_NOTICE_S
-from cluster.raft.log import ForgottenEntries
+from cluster.core.machine import operations
+from cluster.core.raft.batch_delay import MAX_DELAY_S, MIN_DELAY_S
+from cluster.core.raft.core import UNAPPLIED_ENTRIES_MAX, Bounds
+from cluster.core.raft.leader import COMMIT_NOTICE_S
+from cluster.core.raft.log import ForgottenEntries
 from tests.raft.ensemble import TIMING, Ensemble, ensemble_with_leader
 from tremula.errors import LeaderChanged, NoLeader, NotLeader
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from cluster.machine import operations
-from cluster.raft.leader import DEFER_INTERVALS, DEFER_S, STREAM_ENTRY_S, STREAM_S
+from cluster.core.machine import operations
+from cluster.core.raft.leader import DEFER_INTERVALS, DEFER_S, STREAM_ENTRY_S, STREAM_S
 from tests.raft.ensemble import Ensemble, ensemble_with_leader
 
 INTERVAL_S = STREAM_S / 3

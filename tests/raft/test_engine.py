@@ -10,10 +10,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.raft.engine import MARK_EVERY_S, Engine
-from cluster.raft.log import StorageFailed
-from cluster.raft.proposals import Proposals
-from cluster.raft.stock import Message
+from cluster.core.raft.engine import MARK_EVERY_S, Engine
+from cluster.core.raft.log import StorageFailed
+from cluster.core.raft.proposals import Proposals
+from cluster.core.raft.stock import Message
 
 HEARTBEAT_S = 0.05
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.raft.log import Entry
+from cluster.core.raft.log import Entry
 from simulation.core.disk import FIRST_ENTRY
 from tests.raft.log_disks import LogDisk, SimulatedDisk, SqliteDisk, content, fill
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import apsw
 import pytest
 
-from cluster.machine import state
-from cluster.raft import sqlite_log
-from cluster.raft.log import CorruptLog, Entry, StorageFailed
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage.datadir import DataDir, DataDirError
+from cluster.core.machine import state
+from cluster.core.raft import sqlite_log
+from cluster.core.raft.log import CorruptLog, Entry, StorageFailed
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.datadir import DataDir, DataDirError
 from tests.raft.log_disks import Content, SqliteDisk, content, fill
 
 ENTRIES = 120

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.raft.core import CATCH_UP_ENTRIES_MAX
+from cluster.core.raft.core import CATCH_UP_ENTRIES_MAX
 from tests.raft.ensemble import TIMING, Ensemble, hold
 from tremula.errors import NoLeader, NotLeader, Rejected
 

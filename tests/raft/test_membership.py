@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.raft.membership import Member, Membership, cluster_id
+from cluster.core.raft.membership import Member, Membership, cluster_id
 from tests.raft.ensemble import member
 
 ABC = Membership(member(name) for name in "abc")

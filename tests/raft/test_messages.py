@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.raft.messages import NUMBER_MAX, check
-from cluster.raft.peers import GROUP
+from cluster.core.raft.messages import NUMBER_MAX, check
+from cluster.core.raft.peers import GROUP
 from tests.raft.ensemble import Ensemble, member
 
 ROWS = [list(member("a"))]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.raft.leader import COMMIT_NOTICE_S, STREAM_S
+from cluster.core.raft.leader import COMMIT_NOTICE_S, STREAM_S
 from tests.raft.ensemble import Ensemble, ensemble_with_leader
 
 

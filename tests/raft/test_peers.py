@@ -10,8 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.raft.membership import Membership
-from cluster.raft.peers import MAGIC, VERSION, Hello, Refusal, check_peer, decode, is_replacement
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.peers import (
+    MAGIC,
+    VERSION,
+    Hello,
+    Refusal,
+    check_peer,
+    decode,
+    is_replacement,
+)
 from tests.raft.ensemble import member
 from tremula.net.identity import Kind
 from tremula.net.tls import SPEAKS_TLS, Subject

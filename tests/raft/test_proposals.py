@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.idempotency import Key
-from cluster.machine.operations import pack
-from cluster.machine.weights import weigh
-from cluster.raft import proposals
-from cluster.raft.proposals import ROWS_WEIGHT, Forwarded, Proposals
+from cluster.core.machine.idempotency import Key
+from cluster.core.machine.operations import pack
+from cluster.core.machine.weights import weigh
+from cluster.core.raft import proposals
+from cluster.core.raft.proposals import ROWS_WEIGHT, Forwarded, Proposals
 from tremula.errors import LeaderChanged, NoLeader, NotLeader, Overloaded
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.raft.reads import ReadRounds
+from cluster.core.raft.reads import ReadRounds
 from tests.raft.ensemble import TIMING, Ensemble, hold
 from tremula.errors import NoLeader
 

@@ -1,6 +1,6 @@
 """The leader's `Progress` for one follower: probing, the in-flight window and commit notices."""
 
-from cluster.raft.replication import WINDOW_BYTES, Progress
+from cluster.core.raft.replication import WINDOW_BYTES, Progress
 
 
 def matched(match: int) -> Progress:

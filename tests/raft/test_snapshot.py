@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from cluster.raft.core import Bounds
-from cluster.raft.membership import Membership
-from cluster.raft.snapshot import RESEND_S, Snapshots, SnapshotSink, SnapshotSource
-from cluster.raft.stock import Message
+from cluster.core.raft.core import Bounds
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.snapshot import RESEND_S, Snapshots, SnapshotSink, SnapshotSource
+from cluster.core.raft.stock import Message
 from tests.raft.ensemble import Ensemble, Sent
 
 KEYS = 12

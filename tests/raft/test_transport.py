@@ -11,12 +11,12 @@ import msgpack
 import trio
 from trio.testing import MockClock
 
-from cluster.raft import peers
-from cluster.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
-from cluster.raft.membership import Membership
-from cluster.raft.peers import GROUP, Hello, Refusal
-from cluster.raft.stock import Message
-from cluster.raft.transport import GREETING_TIMEOUT_S, HELD_MAX, Transport
+from cluster.core.raft import peers
+from cluster.core.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.peers import GROUP, Hello, Refusal
+from cluster.core.raft.stock import Message
+from cluster.core.raft.transport import GREETING_TIMEOUT_S, HELD_MAX, Transport
 from tests.raft.memory_network import MemoryNetwork, MemorySession
 from tests.waiting import until
 from tremula.net.keepalive import POLL_INTERVAL_S

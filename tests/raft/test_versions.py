@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgpack
 
-from cluster.machine import operations
-from cluster.machine.operations import VERSION, VERSION_MIN
-from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP
-from cluster.raft.stock import Message
-from cluster.raft.versions import EntryVersions, Support
+from cluster.core.machine import operations
+from cluster.core.machine.operations import VERSION, VERSION_MIN
+from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP
+from cluster.core.raft.stock import Message
+from cluster.core.raft.versions import EntryVersions, Support
 from tests.raft.ensemble import Ensemble, Sent
 
 

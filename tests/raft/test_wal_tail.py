@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from cluster.raft.log import CorruptLog, Entry
-from cluster.raft.sqlite_log import SqliteLog
+from cluster.core.raft.log import CorruptLog, Entry
+from cluster.core.raft.sqlite_log import SqliteLog
 from tests.raft.log_disks import Content, SqliteDisk, content, fill
 
 HEADER, FRAME = 32, 24 + 4096

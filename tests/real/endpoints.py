@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from cluster.bench.receiver import RequestHandler, serve_connection
-from cluster.net.descriptors import raise_limit
+from cluster.core.net.descriptors import raise_limit
 
 SETTINGS: Final = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\n'
 _FIRST_ADDRESS: Final = IPv4Address("127.1.0.1")

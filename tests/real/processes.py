@@ -25,7 +25,7 @@ from typing import Any, Final
 import trio
 
 from cluster.cli.dev_nodes import is_ready
-from cluster.security.certs import create_ca, issue
+from cluster.core.security.certs import create_ca, issue
 from tests.cleanup import kill_at_exit
 from tests.real.ports import HOST, Ports, free_ports
 from tests.waiting import TIMEOUT_S, until

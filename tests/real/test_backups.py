@@ -17,8 +17,8 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from cluster.backup import archive
-from cluster.machine import state
+from cluster.core.machine import state
+from cluster.features.backup import archive
 from tests.real.processes import RealCluster, RealNode
 from tests.real.small_disk import small_disk
 from tests.waiting import until

@@ -12,7 +12,7 @@ from urllib.request import Request, urlopen
 import pytest
 from trio.to_thread import run_sync as in_thread
 
-from cluster.access.operator_token import read_token
+from cluster.core.access.operator_token import read_token
 from tests.cluster.cli_node import CommandResult, run
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import CLIENT, RealCluster

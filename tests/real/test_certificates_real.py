@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from trio.to_thread import run_sync as in_thread
 
-from cluster.security.certs import read_info
+from cluster.core.security.certs import read_info
 from tests.cluster.cli_node import run
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import CLIENT, RealCluster

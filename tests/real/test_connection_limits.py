@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from cluster.core.net import descriptors
+from cluster.core.net.network import CONNECTIONS_MAX
 from cluster.gateway.etcd import messages as pb
-from cluster.net import descriptors
-from cluster.net.network import CONNECTIONS_MAX
 from tests.gateway.etcd.grpc_client import GrpcClient
 from tests.gateway.etcd.ports import JsonClient, add_etcd_ports, live_port
 from tests.gateway.etcd.test_access import WATCH, eventually

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.net.network import TcpNetwork
+from cluster.core.net.network import TcpNetwork
 from tests.cluster.raw_client import RawClient
 from tests.real.ports import HOST
 from tests.real.processes import RealCluster

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.access.operator_token import read_token
+from cluster.core.access.operator_token import read_token
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula.client import Client, ClientOptions, Entry, open_client

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.forwarding.plan import CLOSED, POSITION_PREFIX
+from cluster.features.forwarding.plan import CLOSED, POSITION_PREFIX
 from tests.hooks.receiver import Receiver, running_receiver
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster

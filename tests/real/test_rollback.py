@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import state
-from cluster.machine.operations import VERSION
+from cluster.core.machine import state
+from cluster.core.machine.operations import VERSION
 from tests.fuzz.examples import prepare
 from tests.real.membership import add_learner, promote, remove
 from tests.real.ports import HOST, free_ports

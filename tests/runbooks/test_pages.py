@@ -9,8 +9,8 @@ from urllib.parse import urldefrag, urljoin
 
 import pytest
 
-from cluster import manual, runbooks
-from cluster.findings import Finding
+from cluster.core.system import manual, runbooks
+from cluster.core.system.findings import Finding
 from cluster.gateway.manual import render
 from tests.cluster.cli_node import run
 from tests.runbooks.runbook import RUNBOOKS, matches, read_steps

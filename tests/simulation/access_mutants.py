@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-import cluster.server.admission
-from cluster.access import fingerprints, preconditions, targets, tickets
-from cluster.access import state as access_state
-from cluster.server.admission import Admission
-from cluster.server.authorizer import Authorizer
-from cluster.vetoes import operations as veto_operations
+import cluster.core.server.admission
+from cluster.core.access import targets
+from cluster.core.machine.access import fingerprints, preconditions, tickets
+from cluster.core.machine.access import state as access_state
+from cluster.core.server.admission import Admission
+from cluster.core.server.authorizer import Authorizer
+from cluster.features.vetoes import operations as veto_operations
 from tests.simulation.mutant import Mutant, edit
 
 TOKENS = {"workloads": ("tokens",)}
@@ -40,7 +41,7 @@ def nodes_do_not_hear_of_changes(patch: pytest.MonkeyPatch) -> None:
         )
         changes = staticmethod(lambda connection: 0)
 
-    patch.setattr(cluster.server.admission, "access_state", Deaf)
+    patch.setattr(cluster.core.server.admission, "access_state", Deaf)
 
 
 def a_role_or_grant_is_not_looked_at(patch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.server.idle_groups import IdleGroups
+from cluster.core.server.idle_groups import IdleGroups
 from hooks.execution.reader import EventReader
 from pubsub import retention
 from pubsub.consumer_groups.losses import LossCounter

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from cluster.raft.clock import ClusterClock
-from cluster.raft.core import Core
-from cluster.raft.membership import Membership
-from cluster.raft.proposals import Proposals
-from cluster.raft.stock import Message
+from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.core import Core
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.proposals import Proposals
+from cluster.core.raft.stock import Message
 from simulation.core.disk import SimulatedLog
 from simulation.core.process import Process
 from simulation.core.world import World

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from cluster.erasure import operations
-from cluster.erasure.purge import Purger
-from cluster.erasure.scan import Slice
-from cluster.raft.sqlite_log import SqliteLog
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.features.erasure import operations
+from cluster.features.erasure.purge import Purger
+from cluster.features.erasure.scan import Slice
 from pubsub.apply import Apply
 from tests.simulation.lease_mutants import CALM
 from tests.simulation.mutant import Mutant, edit

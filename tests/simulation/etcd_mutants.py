@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from cluster.etcd import history, operations
-from cluster.etcd.range_index import RangeIndex
-from cluster.etcd.watch_stream import StreamedWatch, WatchStream
-from cluster.etcd.watches import Watch
+from cluster.core.machine.key_history import history
+from cluster.features.etcd import operations
+from cluster.features.etcd.range_index import RangeIndex
+from cluster.features.etcd.watch_stream import StreamedWatch, WatchStream
+from cluster.features.etcd.watches import Watch
 from tests.simulation.lease_mutants import CALM
 from tests.simulation.mutant import Mutant, edit
 from tremula.client import etcd_watch

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from cluster.forwarding import handler, plan
-from cluster.forwarding.plan import ForwardPosition
+from cluster.features.forwarding import handler, plan
+from cluster.features.forwarding.plan import ForwardPosition
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
 from tremula import effects

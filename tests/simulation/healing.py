@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from simulation.node.world import World
 
 RETRY_INTERVAL_S = 0.01

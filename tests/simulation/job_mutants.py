@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-import cluster.storage.storage
-from cluster.jobs import waiting
+import cluster.core.storage.storage
+from cluster.features.jobs import waiting
 from hooks.execution import roster
 from hooks.execution.checkpoints import Checkpoints
 from hooks.jobs.attempts import JobAttempts
@@ -60,13 +60,13 @@ def a_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
 
 def a_snapshot_forgets_leases(patch: pytest.MonkeyPatch) -> None:
     """A node that installs a snapshot loses all leases."""
-    adopt = cluster.storage.storage.Storage._install_snapshot
+    adopt = cluster.core.storage.storage.Storage._install_snapshot
 
-    def forgetful(self: cluster.storage.storage.Storage) -> None:
+    def forgetful(self: cluster.core.storage.storage.Storage) -> None:
         adopt(self)
         self.machine.connection.execute("DELETE FROM competing_leases")
 
-    patch.setattr(cluster.storage.storage.Storage, "_install_snapshot", forgetful)
+    patch.setattr(cluster.core.storage.storage.Storage, "_install_snapshot", forgetful)
 
 
 def jobs_leave_the_cursor_behind(patch: pytest.MonkeyPatch) -> None:

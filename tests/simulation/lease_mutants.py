@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cluster.leases import operations, table
-from cluster.locks import queue
-from cluster.machine.machine import Machine
-from cluster.raft.clock import ClusterClock
+from cluster.core.machine.machine import Machine
+from cluster.core.raft.clock import ClusterClock
+from cluster.features.leases import operations, table
+from cluster.features.locks import queue
 from tests.simulation.mutant import Mutant, edit
 from tremula.client.leases.lease import Lease
 from tremula.client.leases.renewer import Renewer

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-import cluster.machine.machine
-import cluster.machine.sessions
-import cluster.node.node
-import cluster.storage.storage
+import cluster.core.machine.machine
+import cluster.core.machine.sessions
+import cluster.core.node.node
+import cluster.core.storage.storage
 import hooks.execution.runtime
 import pubsub.consumer_groups.checkpoint
 import pubsub.consumer_groups.competing
@@ -25,13 +25,13 @@ import pubsub.consumer_groups.membership
 import pubsub.consumption
 import pubsub.group_state.group_tables
 import pubsub.retention
-from cluster.machine import kv, transactions
-from cluster.machine.idempotency import run_and_record
-from cluster.machine.registry import OPERATIONS
-from cluster.members.address_book import AddressBook
-from cluster.raft.clock import ClusterClock
-from cluster.raft.core import Core
-from cluster.raft.sqlite_log import SqliteLog
+from cluster.core.machine import kv, transactions
+from cluster.core.machine.idempotency import run_and_record
+from cluster.core.machine.registry import OPERATIONS
+from cluster.core.members.address_book import AddressBook
+from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.core import Core
+from cluster.core.raft.sqlite_log import SqliteLog
 from hooks.attempts.attempt import Failed, Succeeded
 from hooks.execution.partition import Item, PartitionWork
 from hooks.execution.progress import Checkpoint, Progress
@@ -57,7 +57,7 @@ def core(mutant: type[Core]) -> Plant:
     """Run whole nodes with a Raft core that lacks one of its rules."""
 
     def plant(patch: pytest.MonkeyPatch) -> None:
-        patch.setattr(cluster.node.node, "Core", mutant)
+        patch.setattr(cluster.core.node.node, "Core", mutant)
 
     plant.__name__ = mutant.__name__
     plant.__doc__ = mutant.__doc__
@@ -94,7 +94,7 @@ def a_sync_does_nothing(patch: pytest.MonkeyPatch) -> None:
 
 def reads_skip_the_quorum(patch: pytest.MonkeyPatch) -> None:
     """A node serves reads from its own state, without a ReadIndex round."""
-    patch.setattr(cluster.node.node.Node, "read_index", lambda self, done: done(None))
+    patch.setattr(cluster.core.node.node.Node, "read_index", lambda self, done: done(None))
 
 
 # --- the replicated state ---
@@ -102,27 +102,27 @@ def reads_skip_the_quorum(patch: pytest.MonkeyPatch) -> None:
 
 def retries_are_forgotten(patch: pytest.MonkeyPatch) -> None:
     """A retried request counts as a new one."""
-    recall = cluster.machine.sessions.Sessions.lookup
+    recall = cluster.core.machine.sessions.Sessions.lookup
 
     def forgetful(
-        self: cluster.machine.sessions.Sessions, client_id: int, seq: int, actor: str | None
+        self: cluster.core.machine.sessions.Sessions, client_id: int, seq: int, actor: str | None
     ) -> Any:
         known = recall(self, client_id, seq, actor)
         expired = isinstance(known, Rejection) and known.code == "session_expired"
-        return known if expired else cluster.machine.sessions.NEW
+        return known if expired else cluster.core.machine.sessions.NEW
 
-    patch.setattr(cluster.machine.sessions.Sessions, "lookup", forgetful)
+    patch.setattr(cluster.core.machine.sessions.Sessions, "lookup", forgetful)
 
 
 def a_snapshot_forgets_retries(patch: pytest.MonkeyPatch) -> None:
     """A node that installs a snapshot loses the stored results of requests."""
-    adopt = cluster.storage.storage.Storage._install_snapshot
+    adopt = cluster.core.storage.storage.Storage._install_snapshot
 
-    def forgetful(self: cluster.storage.storage.Storage) -> None:
+    def forgetful(self: cluster.core.storage.storage.Storage) -> None:
         adopt(self)
         self.machine.connection.execute("DELETE FROM session_results")
 
-    patch.setattr(cluster.storage.storage.Storage, "_install_snapshot", forgetful)
+    patch.setattr(cluster.core.storage.storage.Storage, "_install_snapshot", forgetful)
 
 
 def events_follow_the_change(patch: pytest.MonkeyPatch) -> None:
@@ -140,14 +140,14 @@ def events_follow_the_change(patch: pytest.MonkeyPatch) -> None:
 
 def an_entry_is_applied_again_after_a_restart(patch: pytest.MonkeyPatch) -> None:
     """The applied index on disk is one too low."""
-    begin = cluster.machine.machine.Machine.__init__
+    begin = cluster.core.machine.machine.Machine.__init__
 
-    def behind(self: cluster.machine.machine.Machine, connection: Any) -> None:
+    def behind(self: cluster.core.machine.machine.Machine, connection: Any) -> None:
         begin(self, connection)
         if self.applied_index > 2:
             self.applied_index -= 1
 
-    patch.setattr(cluster.machine.machine.Machine, "__init__", behind)
+    patch.setattr(cluster.core.machine.machine.Machine, "__init__", behind)
 
 
 def keys_expire_by_the_leaders_clock(patch: pytest.MonkeyPatch) -> None:
@@ -386,9 +386,9 @@ def the_newest_event_is_coalesced(patch: pytest.MonkeyPatch) -> None:
 
 def a_new_leader_hurries_delayed_events(patch: pytest.MonkeyPatch) -> None:
     """Due events are published with the first entry of a term, and again by the timer."""
-    elect = cluster.machine.machine.Machine._record_leader
+    elect = cluster.core.machine.machine.Machine._record_leader
 
-    def hurry(self: cluster.machine.machine.Machine, term: int, items: Any) -> Any:
+    def hurry(self: cluster.core.machine.machine.Machine, term: int, items: Any) -> Any:
         result = elect(self, term, items)
         execute = self.connection.execute
         execute("SAVEPOINT waiting")
@@ -397,7 +397,7 @@ def a_new_leader_hurries_delayed_events(patch: pytest.MonkeyPatch) -> None:
         execute("RELEASE waiting")
         return result
 
-    patch.setattr(cluster.machine.machine.Machine, "_record_leader", hurry)
+    patch.setattr(cluster.core.machine.machine.Machine, "_record_leader", hurry)
 
 
 def a_slot_fires_for_every_leader(patch: pytest.MonkeyPatch) -> None:
@@ -430,13 +430,13 @@ def a_cancelled_event_comes(patch: pytest.MonkeyPatch) -> None:
 
 def message_ids_end_with_their_leader(patch: pytest.MonkeyPatch) -> None:
     """A new leader forgets all message ids."""
-    elect = cluster.machine.machine.Machine._record_leader
+    elect = cluster.core.machine.machine.Machine._record_leader
 
-    def forgetful(self: cluster.machine.machine.Machine, term: int, items: Any) -> Any:
+    def forgetful(self: cluster.core.machine.machine.Machine, term: int, items: Any) -> Any:
         self.connection.execute("DELETE FROM message_ids")
         return elect(self, term, items)
 
-    patch.setattr(cluster.machine.machine.Machine, "_record_leader", forgetful)
+    patch.setattr(cluster.core.machine.machine.Machine, "_record_leader", forgetful)
 
 
 def retention_waits_for_nobody(patch: pytest.MonkeyPatch) -> None:
@@ -446,7 +446,9 @@ def retention_waits_for_nobody(patch: pytest.MonkeyPatch) -> None:
 
 def gaps_are_not_reported(patch: pytest.MonkeyPatch) -> None:
     """A reader behind retention continues without getting `Compacted`."""
-    patch.setattr(cluster.node.node.Node, "compacted", lambda self, pattern, from_revision: None)
+    patch.setattr(
+        cluster.core.node.node.Node, "compacted", lambda self, pattern, from_revision: None
+    )
 
 
 def a_replay_goes_to_all_groups(patch: pytest.MonkeyPatch) -> None:

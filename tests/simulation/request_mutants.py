@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.node import timers
-from cluster.server.replies import ReplyWaiters
+from cluster.core.node import timers
+from cluster.core.server.request_reply import ReplyWaiters
 from pubsub.publishing import replies
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET

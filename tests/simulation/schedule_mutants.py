@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.schedules import admin as node_schedules
+from cluster.features.schedules import admin as node_schedules
 from hooks.schedules import firing, timing
 from hooks.schedules import state as schedule_state
 from tests.simulation.mutant import Mutant, edit

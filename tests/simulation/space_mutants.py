@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from cluster import growth
-from cluster.access import quotas
-from cluster.machine import publishing
-from cluster.machine.entry import Entry
-from cluster.space import defrag
+from cluster.core.machine import growth, publishing
+from cluster.core.machine.access import quotas
+from cluster.core.machine.apply_context import Entry
+from cluster.features.space import defrag
 from tests.simulation.mutant import Mutant, edit
 
 QUOTAS = {"workloads": ("quotas",)}

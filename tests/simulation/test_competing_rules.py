@@ -5,8 +5,8 @@ from typing import Any
 import apsw
 import pytest
 
-from cluster.machine import operations
-from cluster.raft.log import Entry
+from cluster.core.machine import operations
+from cluster.core.raft.log import Entry
 from pubsub import groups
 from pubsub.consumer_groups import competing
 from simulation.node.cursors import CursorChecker, read_groups, step_of

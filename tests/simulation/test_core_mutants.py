@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from cluster.raft.log import ForgottenEntries
+from cluster.core.raft.log import ForgottenEntries
 from simulation.core.world import World
 from tests.simulation import core_mutants as mutants
 

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 import trio
 
-from cluster.deployment import initial_settings
-from cluster.node import initialization
+from cluster.core.machine import initial_settings
+from cluster.core.node import initialization
 from pubsub import log, retention
 from simulation.node.machine import Machine
 from simulation.node.world import World

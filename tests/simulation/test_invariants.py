@@ -11,10 +11,10 @@ import apsw
 import msgpack
 import pytest
 
-from cluster.machine import operations
-from cluster.raft.core import Core
-from cluster.raft.log import Entry, MemoryTail
-from cluster.raft.membership import Member, Membership
+from cluster.core.machine import operations
+from cluster.core.raft.core import Core
+from cluster.core.raft.log import Entry, MemoryTail
+from cluster.core.raft.membership import Member, Membership
 from pubsub import groups
 from simulation.invariants import Invariants
 from simulation.node.cursors import CursorChecker, Group, Partition, read_groups, step_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from cluster.node.readiness import SETTLES_S
+from cluster.core.node.readiness import SETTLES_S
 from simulation.node.world import World
 from tests.simulation.healing import seconds_to_first_write
 from tests.simulation.scripted import Scripted, until

@@ -9,7 +9,7 @@ from typing import Any, cast
 import apsw
 import pytest
 
-from cluster.node.node import Node
+from cluster.core.node.node import Node
 from pubsub import wall_clock
 from simulation.node.workloads.retention import FREE, HELD, Follower, Rule
 from simulation.violation import Violation

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 import trio
 
-from cluster.machine import transactions
-from cluster.storage.disk_space import DiskSpace
+from cluster.core.machine import transactions
+from cluster.core.storage.disk_space import DiskSpace
 from simulation.node.machine import RESERVE_BYTES
 from simulation.node.workloads.operator import Operator
 from simulation.node.world import World

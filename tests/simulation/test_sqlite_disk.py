@@ -10,12 +10,12 @@ from random import Random
 import apsw
 import pytest
 
-from cluster.machine import state
-from cluster.machine.corruption import CorruptState
-from cluster.raft.log import CorruptLog, StorageFailed
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage.datadir import DataDir, replace_database
-from cluster.storage.storage import Storage
+from cluster.core.machine import state
+from cluster.core.machine.corruption import CorruptState
+from cluster.core.raft.log import CorruptLog, StorageFailed
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.datadir import DataDir, replace_database
+from cluster.core.storage.storage import Storage
 from simulation.node.sqlite_disk import NodeDisk, SimulatedDisks, SyncFailure
 from tests.cluster.entries import Driver
 from tests.raft.log_disks import content, fill

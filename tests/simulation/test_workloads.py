@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-import cluster.machine.entry
-import cluster.machine.kv
-import cluster.machine.transactions
-from cluster.machine.registry import OPERATIONS
+import cluster.core.machine.apply_context
+import cluster.core.machine.kv
+import cluster.core.machine.transactions
+from cluster.core.machine.registry import OPERATIONS
 from simulation.history import Outcome
 from simulation.node import world as node_world
 from simulation.node.workloads.publishers import Publishers
@@ -60,39 +60,45 @@ def test_a_seed_is_clean(name: str, seed: int, monkeypatch: Patch) -> None:
 
 def refused_transactions_leave_traces(patch: Patch) -> None:
     """Plant a bug: a rejected transaction keeps its earlier writes."""
-    patch.setattr(cluster.machine.entry.Entry, "atomically", lambda self, steps: steps())
+    patch.setattr(
+        cluster.core.machine.apply_context.Entry, "atomically", lambda self, steps: steps()
+    )
 
 
 def values_are_not_compared(patch: Patch) -> None:
     """Plant a bug: every value comparison succeeds."""
-    holds = cluster.machine.transactions._evaluate_compare
+    holds = cluster.core.machine.transactions._evaluate_compare
 
-    def careless(apply: cluster.machine.entry.Entry, compare: list[Any], budget: Any) -> bool:
+    def careless(
+        apply: cluster.core.machine.apply_context.Entry, compare: list[Any], budget: Any
+    ) -> bool:
         return compare[1] == "value" or holds(apply, compare, budget)
 
-    patch.setattr(cluster.machine.transactions, "_evaluate_compare", careless)
+    patch.setattr(cluster.core.machine.transactions, "_evaluate_compare", careless)
 
 
 def keys_expire_early(patch: Patch) -> None:
     """Plant a bug: an overwritten key keeps its old deadline."""
-    store = cluster.machine.kv.store
+    store = cluster.core.machine.kv.store
 
-    def keep(apply: cluster.machine.entry.Entry, key: str, *rest: Any) -> int | Rejection:
-        before = cluster.machine.kv.get_cached(apply, key, 0)
+    def keep(
+        apply: cluster.core.machine.apply_context.Entry, key: str, *rest: Any
+    ) -> int | Rejection:
+        before = cluster.core.machine.kv.get_cached(apply, key, 0)
         result = store(apply, key, *rest)
         if before is not None and before.expires_ms is not None:
             apply.execute("UPDATE kv SET expires_ms = ? WHERE key = ?", (before.expires_ms, key))
             apply.rows.pop(key, None)
         return result
 
-    patch.setattr(cluster.machine.kv, "store", keep)
+    patch.setattr(cluster.core.machine.kv, "store", keep)
 
 
 def batch_revision_is_off_by_one(patch: Patch) -> None:
     """Plant a bug: a batch reports a first revision that is one too high."""
     operation = OPERATIONS["publish_batch"]
 
-    def tell(apply: cluster.machine.entry.Entry, items: Any) -> list[int] | Rejection:
+    def tell(apply: cluster.core.machine.apply_context.Entry, items: Any) -> list[int] | Rejection:
         result = operation.function(apply, items)
         return result if isinstance(result, Rejection) else [result[0] + 1, result[1]]
 

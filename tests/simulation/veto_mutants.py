@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.machine.machine import Machine
-from cluster.machine.operations import EACH
-from cluster.machine.registry import OPERATIONS
-from cluster.vetoes import evaluation as veto_evaluation
-from cluster.vetoes import gate, proposed_changes, rule_calls
-from cluster.vetoes import operations as veto_operations
-from cluster.vetoes.key_states import KeyStates
-from cluster.vetoes.node_rules import NodeVetoRules, RequestReplyRunner
-from cluster.vetoes.operations import REFUSE
-from cluster.vetoes.proposed_changes import Item
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import EACH
+from cluster.core.machine.registry import OPERATIONS
+from cluster.features.vetoes import evaluation as veto_evaluation
+from cluster.features.vetoes import gate, proposed_changes, rule_calls
+from cluster.features.vetoes import operations as veto_operations
+from cluster.features.vetoes.key_states import KeyStates
+from cluster.features.vetoes.node_rules import NodeVetoRules, RequestReplyRunner
+from cluster.features.vetoes.operations import REFUSE
+from cluster.features.vetoes.proposed_changes import Item
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
 from hooks.vetoes import rule as rule_module

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from cluster.features.webhooks import admin as webhook_admin
 from cluster.gateway.webhooks import incoming as incoming_webhooks
 from cluster.gateway.webhooks import incoming_events
 from cluster.gateway.webhooks.incoming_events import Published
-from cluster.webhooks import admin as webhook_admin
 from hooks.configuration import webhook_settings
 from hooks.execution.reader import EventReader
 from hooks.execution.shaping import Shaping

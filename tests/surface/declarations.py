@@ -3,7 +3,6 @@
 import functools
 import importlib.util
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -65,23 +64,9 @@ def _add_errors(surface: Surface) -> None:
 
 
 def _add_configuration(surface: Surface) -> None:
-    for path in _configuration_keys():
+    for path in _find("key_paths")():
         section, _, key = path.rpartition(".")
         surface.add(f"config [{section}]", [key])
-
-
-def _configuration_keys() -> Iterator[str]:
-    """Yield dotted keys. Version 0.2.0 lists them only in configs/production.toml."""
-    if importlib.util.find_spec("cluster.config.reference"):
-        yield from importlib.import_module("cluster.config.reference").key_paths()
-        return
-    section = ""
-    for line in (ROOT / "configs" / "production.toml").read_text().splitlines():
-        if header := re.fullmatch(r"(?:# )?\[+([\w.]+)\]+", line):
-            section = header[1]
-        elif key := re.match(r"(?:# )?(\w+) = ", line):
-            yield f"{section}.{key[1]}"
-    yield from (f"limits.{table}.{key}" for table, key, _ in _find("bound_keys")())
 
 
 @functools.cache
@@ -98,11 +83,11 @@ def _search(pattern: str) -> set[str]:
 
 
 def _find(name: str) -> Any:
-    """Import a top-level name from whichever module of `cluster` defines it."""
+    """Import a top-level name from whichever module of `cluster` or `tremula` defines it."""
     definition = re.compile(rf"^((class|def) {name}\(|{name}(:| =))", re.MULTILINE)
     (module,) = (
         module
         for module, text in _sources().items()
-        if module.startswith("cluster.") and definition.search(text)
+        if module.startswith(("cluster.", "tremula.")) and definition.search(text)
     )
     return getattr(importlib.import_module(module.removesuffix(".__init__")), name)

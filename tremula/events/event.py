@@ -152,8 +152,9 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     LOCK_LOST: "hooks.lock.lost",
 }
 
-# What erasure leaves (cluster/erasure/events.py). A key's write event has the capture mode ERASED,
-# a published event or a job has an empty payload of ERASED_TYPE, and an error becomes ERASED_TEXT.
+# What erasure leaves (cluster/features/erasure/events.py). A key's write event has the capture mode
+# ERASED, a published event or a job has an empty payload of ERASED_TYPE, and an error becomes
+# ERASED_TEXT.
 ERASED: Final = "erased"
 ERASED_TYPE: Final = "application/vnd.tremula.erased"
 ERASED_TEXT: Final = "[erased]"

@@ -2,8 +2,9 @@
 
 These limits determine what `apply` accepts, so they are constants that all nodes with the same
 entry version share. If a limit differed between two nodes, their states would diverge. A node can
-be configured with lower limits for its clients (cluster/server/limits.py). docs/reference/limits.md
-is generated from the comments: the first sentence above each group is its heading.
+be configured with lower limits for its clients (cluster/core/config/server_limits.py).
+docs/reference/limits.md is generated from the comments: the first sentence above each group is its
+heading.
 """
 
 from typing import Final

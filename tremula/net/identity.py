@@ -1,6 +1,7 @@
 """Certificate kinds, key ids, and the error for unusable certificate files.
 
-Separate from `cluster.security.certs`, which imports a large library that most clients do not need.
+Separate from `cluster.core.security.certs`, which imports a large library that most clients do not
+need.
 """
 
 from enum import StrEnum

@@ -3,7 +3,7 @@
 The client port, the state machine, the clients, the HTTP API and the reference all derive from this
 table (docs/adr/0034-typed-requests.md). Each feature declares its rows in one module:
 
-    @Request("delete", MUTATION, "cluster.machine.kv:delete", "keys.write key", BOUNDED)
+    @Request("delete", MUTATION, "cluster.core.machine.kv:delete", "keys.write key", BOUNDED)
     def delete(key: str, expected_revision: Count | None = None) -> int: ...
 
 Arguments are positional on the wire. One with a default may be null or omitted. One after `*` is

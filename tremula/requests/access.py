@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     )
 
 
-@Request("whoami", CALLER_INFO, "cluster.server.admission:whoami", "", BOUNDED)
+@Request("whoami", CALLER_INFO, "cluster.core.server.admission:whoami", "", BOUNDED)
 def whoami() -> t.Identity:
     """Return the caller's name and grants."""
 
 
-@Request("token.create", ACTION, "cluster.access.admin:create", "admin", BOUNDED)
+@Request("token.create", ACTION, "cluster.core.node.access_requests:create", "admin", BOUNDED)
 def token_create(
     name: str,
     grants: t.Grants | None = None,
@@ -54,7 +54,7 @@ def token_create(
     response is lost, rotate the token to get a secret."""
 
 
-@Request("token.change", ACTION, "cluster.access.admin:change", "admin", BOUNDED)
+@Request("token.change", ACTION, "cluster.core.node.access_requests:change", "admin", BOUNDED)
 def token_change(
     name: str,
     grants: t.Grants | None = None,
@@ -65,7 +65,7 @@ def token_change(
     """Change a token. Null leaves a value unchanged."""
 
 
-@Request("token.rotate", ACTION, "cluster.access.admin:rotate", "admin", BOUNDED)
+@Request("token.rotate", ACTION, "cluster.core.node.access_requests:rotate", "admin", BOUNDED)
 def token_rotate(
     name: str, overlap_ms: Count | None = None, lifetime_ms: t.Lifetime | None = None
 ) -> t.RotatedToken:
@@ -76,7 +76,7 @@ def token_rotate(
 @Request(
     "token.revoke",
     MUTATION,
-    "cluster.access.state:revoke",
+    "cluster.core.machine.access.state:revoke",
     "admin",
     BOUNDED,
     since=8,
@@ -89,7 +89,7 @@ def token_revoke(name: str) -> Changed:
 @Request(
     "token.list",
     SEARCH,
-    "cluster.server.listings:tokens",
+    "cluster.core.server.listings:tokens",
     "admin",
     BOUNDED,
     paged_by="name",
@@ -104,7 +104,7 @@ def token_list(
     """List the tokens. `search` also matches their grants and roles."""
 
 
-@Request("token.show", READ, "cluster.server.listings:token", "admin", BOUNDED)
+@Request("token.show", READ, "cluster.core.server.listings:token", "admin", BOUNDED)
 def token_show(name: str) -> t.Token:
     """Describe a token."""
 
@@ -112,7 +112,7 @@ def token_show(name: str) -> t.Token:
 @Request(
     "ticket.create",
     ACTION,
-    "cluster.access.admin:create_ticket",
+    "cluster.core.node.access_requests:create_ticket",
     "subscribe()",
     GROWS,
     gets_authorizer=True,
@@ -122,12 +122,12 @@ def ticket_create(pattern: Pattern, lifetime_ms: t.TicketLifetime | None = None)
     token, it allows only `ping`, `subscribe` and `events.kept`, until it expires."""
 
 
-@Request("role.set", ACTION, "cluster.access.admin:set_role", "admin", BOUNDED)
+@Request("role.set", ACTION, "cluster.core.node.access_requests:set_role", "admin", BOUNDED)
 def role_set(name: str, grants: t.Grants) -> IsNew:
     """Create or replace a role."""
 
 
-@Request("role.list", PAGE, "cluster.server.listings:roles", "admin", BOUNDED)
+@Request("role.list", PAGE, "cluster.core.server.listings:roles", "admin", BOUNDED)
 def role_list() -> list[t.Role]:
     """List the roles."""
 
@@ -135,7 +135,7 @@ def role_list() -> list[t.Role]:
 @Request(
     "role.remove",
     MUTATION,
-    "cluster.access.state:remove_role",
+    "cluster.core.machine.access.state:remove_role",
     "admin",
     BOUNDED,
     since=8,
@@ -148,7 +148,7 @@ def role_remove(name: str) -> Done:
 @Request(
     "certificate_role.set",
     MUTATION,
-    "cluster.access.state:set_certificate_role",
+    "cluster.core.machine.access.state:set_certificate_role",
     "admin",
     BOUNDED,
     since=10,
@@ -160,7 +160,11 @@ def certificate_role_set(role: str) -> Changed:
 
 
 @Request(
-    "certificate_role.show", READ, "cluster.server.admission:certificate_role", "admin", BOUNDED
+    "certificate_role.show",
+    READ,
+    "cluster.core.server.admission:certificate_role",
+    "admin",
+    BOUNDED,
 )
 def certificate_role_show() -> t.CertificateRole:
     """Return the role of certificates that have no entry of their own."""
@@ -169,7 +173,7 @@ def certificate_role_show() -> t.CertificateRole:
 @Request(
     "certificate.revoke",
     MUTATION,
-    "cluster.access.revocations:revoke",
+    "cluster.core.machine.access.revocations:revoke",
     "admin",
     BOUNDED,
     since=10,
@@ -180,14 +184,23 @@ def certificate_revoke(name: str, key_id: t.KeyId) -> Changed:
 
 
 @Request(
-    "certificate.revoked", PAGE, "cluster.server.admission:revoked_certificates", "admin", BOUNDED
+    "certificate.revoked",
+    PAGE,
+    "cluster.core.server.admission:revoked_certificates",
+    "admin",
+    BOUNDED,
 )
 def certificate_revoked(after: t.AfterKeyId | None = None) -> list[t.Revocation]:
     """List the revoked certificates."""
 
 
 @Request(
-    "certificate.status", QUERY, "cluster.node.certificates:status", "admin", BOUNDED, is_local=True
+    "certificate.status",
+    QUERY,
+    "cluster.core.node.certificate_status:status",
+    "admin",
+    BOUNDED,
+    is_local=True,
 )
 def certificate_status() -> t.CertificateStatus:
     """Describe the certificates that this node and its clients use."""
@@ -196,7 +209,7 @@ def certificate_status() -> t.CertificateStatus:
 @Request(
     "access.create",
     INTERNAL,
-    "cluster.access.quota_operations:create",
+    "cluster.core.machine.access.quota_operations:create",
     "",
     BOUNDED,
     since=8,
@@ -218,7 +231,7 @@ def access_create(
 @Request(
     "access.change",
     INTERNAL,
-    "cluster.access.quota_operations:change",
+    "cluster.core.machine.access.quota_operations:change",
     "",
     BOUNDED,
     since=8,
@@ -238,7 +251,7 @@ def access_change(
 @Request(
     "access.rotate",
     INTERNAL,
-    "cluster.access.state:rotate",
+    "cluster.core.machine.access.state:rotate",
     "",
     BOUNDED,
     since=8,
@@ -254,7 +267,7 @@ def access_rotate(
 @Request(
     "access.role",
     INTERNAL,
-    "cluster.access.state:set_role",
+    "cluster.core.machine.access.state:set_role",
     "",
     BOUNDED,
     since=8,
@@ -265,7 +278,9 @@ def access_role(name: str, grants: t.Grants) -> IsNew:
     """Store a role."""
 
 
-@Request("access.ticket", INTERNAL, "cluster.access.tickets:store", "", GROWS, since=10)
+@Request(
+    "access.ticket", INTERNAL, "cluster.core.machine.access.tickets:store", "", GROWS, since=10
+)
 def access_ticket(hash: bytes, requester: bytes, pattern: Pattern, expires_ms: Time) -> Revision:
     """Store the hash of a stream ticket, and return the current revision."""
 
@@ -273,7 +288,7 @@ def access_ticket(hash: bytes, requester: bytes, pattern: Pattern, expires_ms: T
 @Request(
     "access.expire",
     INTERNAL,
-    "cluster.access.state:expire",
+    "cluster.core.machine.access.state:expire",
     "",
     BOUNDED,
     since=8,

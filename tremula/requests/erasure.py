@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 @Request(
     "erasure.start",
     MUTATION,
-    "cluster.erasure.operations:start",
+    "cluster.features.erasure.operations:start",
     "admin",
     BOUNDED,
     since=10,
@@ -28,23 +28,30 @@ def erasure_start(
     nodes. Specify one of them. The erasure is complete only when its state is `done`."""
 
 
-@Request("erasure.get", READ, "cluster.erasure.queries:get", "admin", BOUNDED)
+@Request("erasure.get", READ, "cluster.features.erasure.queries:get", "admin", BOUNDED)
 def erasure_get(id: t.ErasureId) -> t.Erasure:
     """Read the progress of an erasure. It returns to `purging` while a new member purges."""
 
 
-@Request("erasure.list", PAGE, "cluster.erasure.queries:listing", "admin", BOUNDED)
+@Request("erasure.list", PAGE, "cluster.features.erasure.queries:listing", "admin", BOUNDED)
 def erasure_list(limit: Limit | None = None) -> list[t.Erasure]:
     """List the newest erasures, newest first."""
 
 
-@Request("erasure.step", INTERNAL, "cluster.erasure.operations:step", "", BOUNDED, since=10)
+@Request(
+    "erasure.step", INTERNAL, "cluster.features.erasure.operations:step", "", BOUNDED, since=10
+)
 def erasure_step(elapsed_ms: Count) -> int:
     """Scan a slice for the oldest unfinished erasure. Return how much it has erased so far."""
 
 
 @Request(
-    "erasure.purged", INTERNAL, "cluster.erasure.operations:record_purge", "", BOUNDED, since=10
+    "erasure.purged",
+    INTERNAL,
+    "cluster.features.erasure.operations:record_purge",
+    "",
+    BOUNDED,
+    since=10,
 )
 def erasure_purged(
     uid: str, erasure_id: Count, leftovers: list[str], problem: str | None = None

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 @Request(
     "etcd.txn",
     MUTATION,
-    "cluster.etcd.txn:txn",
+    "cluster.features.etcd.txn:txn",
     "etcd.txn()",
     BY_CONTENT,
     since=10,
@@ -39,7 +39,7 @@ def etcd_txn(
     """Apply an etcd transaction. Its changes share one revision in the key history."""
 
 
-@Request("etcd.range", READ, "cluster.etcd.queries:range_", "etcd.range()", BOUNDED)
+@Request("etcd.range", READ, "cluster.features.etcd.queries:range_", "etcd.range()", BOUNDED)
 def etcd_range(
     key: bytes, end: t.End | None = None, options: t.RangeOptions | None = None
 ) -> t.EtcdRange:
@@ -49,7 +49,7 @@ def etcd_range(
 @Request(
     "etcd.compact",
     MUTATION,
-    "cluster.etcd.operations:compact",
+    "cluster.features.etcd.operations:compact",
     "all_keys()",
     BOUNDED,
     since=10,
@@ -59,17 +59,19 @@ def etcd_compact(revision: int) -> t.EtcdHeader:
     """Discard the key history before a revision. The event log is not affected."""
 
 
-@Request("etcd.status", READ, "cluster.etcd.queries:status", "", BOUNDED)
+@Request("etcd.status", READ, "cluster.features.etcd.queries:status", "", BOUNDED)
 def etcd_status() -> t.EtcdStatus:
     """Read the bounds of the key history, and the size of the state."""
 
 
-@Request("etcd.hash", SEARCH, "cluster.etcd.queries:hash_keys", "admin", BOUNDED)
+@Request("etcd.hash", SEARCH, "cluster.features.etcd.queries:hash_keys", "admin", BOUNDED)
 def etcd_hash(revision: Count | None = None) -> t.EtcdHash:
     """Hash the keys that this node has, at the current revision or a past one."""
 
 
-@Request("etcd.alarm", MUTATION, "cluster.etcd.alarms:set_alarm", "admin", BOUNDED, since=11)
+@Request(
+    "etcd.alarm", MUTATION, "cluster.features.etcd.alarms:set_alarm", "admin", BOUNDED, since=11
+)
 def etcd_alarm(member_id: t.MemberId, is_active: bool) -> bool:
     """Set or clear a NOSPACE alarm, which refuses the same writes as full disks. Return whether
     that changed it."""
@@ -78,7 +80,7 @@ def etcd_alarm(member_id: t.MemberId, is_active: bool) -> bool:
 @Request(
     "etcd.raise_revision",
     MUTATION,
-    "cluster.etcd.operations:raise_revision",
+    "cluster.features.etcd.operations:raise_revision",
     "admin",
     BOUNDED,
     since=10,
@@ -88,35 +90,41 @@ def etcd_raise_revision(revision: Count) -> t.EtcdHeader:
     """Continue above a revision and compact the key history, unless it is above that already."""
 
 
-@Request("etcd.declare", INTERNAL, "cluster.etcd.operations:declare", "", BOUNDED, since=10)
+@Request(
+    "etcd.declare", INTERNAL, "cluster.features.etcd.operations:declare", "", BOUNDED, since=10
+)
 def etcd_declare(
     node: str, url: str | None, max_age_ms: Count | None = None, max_bytes: Count | None = None
 ) -> bool:
     """Record or forget a member's etcd port. Return whether the key history is on."""
 
 
-@Request("etcd.trim", INTERNAL, "cluster.etcd.operations:trim", "", BOUNDED, since=10)
+@Request("etcd.trim", INTERNAL, "cluster.features.etcd.operations:trim", "", BOUNDED, since=10)
 def etcd_trim(steady_ms: Count) -> int:
     """Delete a slice of the key history that is compacted, too old or too large."""
 
 
-@Request("etcd.watches", STREAM, "cluster.etcd.watch_stream:open_stream", "", BOUNDED)
+@Request("etcd.watches", STREAM, "cluster.features.etcd.watch_stream:open_stream", "", BOUNDED)
 def etcd_watches(credits: Count) -> None:
     """Open a stream for the changes of etcd watches. Its credits are bytes."""
 
 
-@Request("etcd.watch", STREAM, "cluster.etcd.watch_stream:add_watch", "etcd.range()", BOUNDED)
+@Request(
+    "etcd.watch", STREAM, "cluster.features.etcd.watch_stream:add_watch", "etcd.range()", BOUNDED
+)
 def etcd_watch(
     key: bytes, end: bytes, start: Count, stream: t.StreamId, options: t.WatchOptions | None = None
 ) -> None:
     """Watch a range of keys from the revision `start`, or from now on if that is 0."""
 
 
-@Request("etcd.progress", CALLER_INFO, "cluster.etcd.watch_stream:request_progress", "", BOUNDED)
+@Request(
+    "etcd.progress", CALLER_INFO, "cluster.features.etcd.watch_stream:request_progress", "", BOUNDED
+)
 def etcd_progress(stream: t.StreamId) -> None:
     """Make a stream report the newest revision, once all its watches have caught up."""
 
 
-@Request("etcd.leases", PAGE, "cluster.etcd.lease_ttls:read", "leases()", BOUNDED)
+@Request("etcd.leases", PAGE, "cluster.features.etcd.lease_ttls:read", "leases()", BOUNDED)
 def etcd_leases(ids: list[LeaseId]) -> t.LeaseTtls:
     """Read what the response to a renewal needs."""

@@ -38,38 +38,38 @@ class Feature(NamedTuple):
     """A group of requests, and the package that implements them."""
 
     title: str
-    requests: ModuleType
+    requests: ModuleType | None
     package: str | None = None  # None for a part of the core; clients never import it
 
     @property
     def rows(self) -> list[Request]:
-        return [row for row in vars(self.requests).values() if isinstance(row, Request)]
+        declared = vars(self.requests).values() if self.requests else ()
+        return [row for row in declared if isinstance(row, Request)]
 
 
 FEATURES: Final = (
     Feature("Keys", keys),
-    Feature("Leases", leases, "cluster.leases"),
-    Feature("Locks", locks, "cluster.locks"),
-    Feature("etcd", etcd, "cluster.etcd"),
+    Feature("Leases", leases, "cluster.features.leases"),
+    Feature("Locks", locks, "cluster.features.locks"),
+    Feature("etcd", etcd, "cluster.features.etcd"),
     Feature("Events", events),
-    Feature("Erasure", erasure, "cluster.erasure"),
+    Feature("Erasure", erasure, "cluster.features.erasure"),
     Feature("Consumer groups", groups),
-    Feature("Jobs", jobs, "cluster.jobs"),
-    Feature("Schedules", schedules, "cluster.schedules"),
-    Feature("Handlers", handlers, "cluster.handlers"),
-    Feature("Webhooks", webhooks, "cluster.webhooks"),
-    Feature("Veto rules", vetoes, "cluster.vetoes"),
+    Feature("Jobs", jobs, "cluster.features.jobs"),
+    Feature("Schedules", schedules, "cluster.features.schedules"),
+    Feature("Handlers", handlers, "cluster.features.handlers"),
+    Feature("Webhooks", webhooks, "cluster.features.webhooks"),
+    Feature("Veto rules", vetoes, "cluster.features.vetoes"),
     Feature("Access control", access),
-    Feature("Disk space", space, "cluster.space"),
-    Feature("Backups", backups, "cluster.backup"),
+    Feature("Disk space", space, "cluster.features.space"),
+    Feature("Backups", backups, "cluster.features.backup"),
     Feature("Nodes and sessions", nodes),
+    Feature("Forwarding", None, "cluster.features.forwarding"),
 )
-_WITHOUT_REQUESTS: Final = ("cluster.forwarding",)
 
 
 @cache
 def load_plugins(module: Literal["machine_plugin", "node_plugin"]) -> list[Any]:
     """Return `PLUGIN` from this module of each feature that has it, in the order of the list."""
-    packages = *(feature.package for feature in FEATURES), *_WITHOUT_REQUESTS
-    names = (f"{package}.{module}" for package in packages if package)
+    names = (f"{feature.package}.{module}" for feature in FEATURES if feature.package)
     return [import_module(name).PLUGIN for name in names if find_spec(name)]

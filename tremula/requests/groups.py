@@ -173,7 +173,7 @@ def group_rebalance(elapsed_ms: Count) -> int:
     nests="effects",
     vetoed=ALL_EFFECTS,
     also="named events",
-    halve="cluster.server.splitting:halve_checkpoint",
+    halve="cluster.core.server.splitting:halve_checkpoint",
 )
 def group_checkpoint(
     group: str,
@@ -185,7 +185,9 @@ def group_checkpoint(
     atomic and safe to retry. It must complete each revision whose attempt it reports."""
 
 
-@Request("group.consume", STREAM, "cluster.server.consumption:consume", "group.work()", BOUNDED)
+@Request(
+    "group.consume", STREAM, "cluster.core.server.consumption:consume", "group.work()", BOUNDED
+)
 def group_consume(group: str, member: str, credits: Count, packed: bool | None = None) -> None:
     """Stream the events and assignment changes of a member of a partitioned group."""
 
@@ -221,7 +223,7 @@ def group_fetch(
     nests="effects",
     vetoed=ALL_EFFECTS,
     wakes_fetches=True,
-    halve="cluster.server.splitting:halve_settle",
+    halve="cluster.core.server.splitting:halve_settle",
 )
 def group_settle(
     group: str,
@@ -303,13 +305,15 @@ def group_skip(group: str, revision: Count) -> Changed:
     BOUNDED,
     revocable=True,
     also="letters",
-    halve="cluster.server.splitting:halve_dead_letters",
+    halve="cluster.core.server.splitting:halve_dead_letters",
 )
 def group_discard(group: str, revisions: list[Count]) -> int:
     """Delete dead letters, and return their number."""
 
 
-@Request("group.describe", SEARCH, "cluster.server.consumption:describe", "group.read()", BOUNDED)
+@Request(
+    "group.describe", SEARCH, "cluster.core.server.consumption:describe", "group.read()", BOUNDED
+)
 def group_describe(group: str) -> t.GroupDetails:
     """Describe a consumer group."""
 
@@ -317,7 +321,7 @@ def group_describe(group: str) -> t.GroupDetails:
 @Request(
     "group.list",
     SEARCH,
-    "cluster.server.consumption:list_groups",
+    "cluster.core.server.consumption:list_groups",
     "observe",
     BOUNDED,
     paged_by="name",
@@ -331,7 +335,7 @@ def group_list(
     """List the consumer groups."""
 
 
-@Request("totals", SEARCH, "cluster.server.totals:totals", "observe", BOUNDED)
+@Request("totals", SEARCH, "cluster.core.server.totals:totals", "observe", BOUNDED)
 def totals() -> t.Totals:
     """Add up the lag, waiting jobs and failures of all groups and queues."""
 
@@ -339,7 +343,7 @@ def totals() -> t.Totals:
 @Request(
     "dlq.list",
     SEARCH,
-    "cluster.server.listings:letters",
+    "cluster.core.server.listings:letters",
     "group.read()",
     BOUNDED,
     redact="[letter]",
@@ -354,7 +358,7 @@ def dlq_list(
 @Request(
     "dlq.show",
     PAGE,
-    "cluster.server.listings:letter",
+    "cluster.core.server.listings:letter",
     "group.read()",
     BOUNDED,
     also="letter",
@@ -368,7 +372,7 @@ def dlq_show(group: str, revision: Count) -> t.DeadLetterRecord:
 @Request(
     "dlq.edit",
     MUTATION,
-    "cluster.machine.dead_letters:edit",
+    "cluster.core.machine.dead_letters:edit",
     "letter.edit()",
     GROWS,
     revocable=True,
@@ -392,7 +396,7 @@ def dlq_edit(
     audit="",
     wakes_fetches=True,
     also="letters",
-    halve="cluster.server.splitting:halve_dead_letters",
+    halve="cluster.core.server.splitting:halve_dead_letters",
 )
 def dlq_redrive(group: str, revisions: list[Count]) -> list[t.Redriven]:
     """Deliver dead letters to their group again. Each becomes a `hooks.group.event_redriven` event
@@ -429,14 +433,24 @@ def replay_step(id: Count, events_max: Count) -> int:
 
 
 @Request(
-    "replay.list", PAGE, "cluster.server.listings:replays_", "observe", BOUNDED, redact="[replay]"
+    "replay.list",
+    PAGE,
+    "cluster.core.server.listings:replays_",
+    "observe",
+    BOUNDED,
+    redact="[replay]",
 )
 def replay_list() -> list[t.Replay]:
     """List the running and recently finished replays."""
 
 
 @Request(
-    "replay.show", READ, "cluster.server.listings:replay", "groups()", BOUNDED, redact="[replay]"
+    "replay.show",
+    READ,
+    "cluster.core.server.listings:replay",
+    "groups()",
+    BOUNDED,
+    redact="[replay]",
 )
 def replay_show(id: Count) -> list[t.Replay]:
     """Describe one replay. The list is empty if it is no longer kept."""

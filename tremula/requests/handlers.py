@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 @Request(
     "hook.register",
     INTERNAL,
-    "cluster.handlers.operations:register",
+    "cluster.features.handlers.operations:register",
     "",
     BOUNDED,
     revocable=True,
@@ -27,7 +27,7 @@ def hook_register(node: str, handlers: list[Any]) -> list[Any]:
 @Request(
     "hook.settings",
     MUTATION,
-    "cluster.handlers.operations:change_settings",
+    "cluster.features.handlers.operations:change_settings",
     "admin",
     BOUNDED,
     audit="",
@@ -92,7 +92,7 @@ def hook_trigger(
 @Request(
     "hooks.list",
     QUERY,
-    "cluster.node.hooks.requests:list_",
+    "cluster.features.handlers.requests:list_",
     "observe",
     BOUNDED,
     redact="[handler]",
@@ -109,39 +109,49 @@ def hooks_list(
 
 
 @Request(
-    "hooks.info", QUERY, "cluster.node.hooks.requests:info", "observe", BOUNDED, redact="handler"
+    "hooks.info",
+    QUERY,
+    "cluster.features.handlers.requests:info",
+    "observe",
+    BOUNDED,
+    redact="handler",
 )
 def hooks_info(handler: str) -> t.HandlerDetails:
     """Describe a handler."""
 
 
-@Request("hooks.metrics", QUERY, "cluster.node.hooks.requests:metrics", "observe", BOUNDED)
+@Request("hooks.metrics", QUERY, "cluster.features.handlers.requests:metrics", "observe", BOUNDED)
 def hooks_metrics(handler: str | None = None) -> list[t.HandlerMetrics]:
     """Return the counters of one handler, or of all."""
 
 
-@Request("hooks.settings", QUERY, "cluster.node.hooks.requests:settings", "observe", BOUNDED)
+@Request("hooks.settings", QUERY, "cluster.features.handlers.requests:settings", "observe", BOUNDED)
 def hooks_settings() -> t.ActiveSettings:
     """Return the hook settings."""
 
 
-@Request("hooks.events", QUERY, "cluster.node.hooks.requests:events", "observe", BOUNDED)
+@Request("hooks.events", QUERY, "cluster.features.handlers.requests:events", "observe", BOUNDED)
 def hooks_events() -> t.Catalogue:
     """Return the catalogue of system events."""
 
 
-@Request("hooks.history", QUERY, "cluster.node.hooks.requests:history", "explain()", BOUNDED)
+@Request("hooks.history", QUERY, "cluster.features.handlers.requests:history", "explain()", BOUNDED)
 def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
     """Return the recent attempts of a handler on this node."""
 
 
-@Request("hooks.explain", QUERY, "cluster.node.hooks.requests:explain", "explain()", BOUNDED)
+@Request("hooks.explain", QUERY, "cluster.features.handlers.requests:explain", "explain()", BOUNDED)
 def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
     """Explain how handlers process an event. Of several nodes' rows, use the most detailed."""
 
 
 @Request(
-    "hooks.wait", QUERY, "cluster.node.hooks.requests:wait", "observe", BOUNDED, redact="outcome"
+    "hooks.wait",
+    QUERY,
+    "cluster.features.handlers.requests:wait",
+    "observe",
+    BOUNDED,
+    redact="outcome",
 )
 def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -> t.HandlerOutcome:
     """Wait up to 10 seconds for a handler to finish an event. With the scope `node`, it waits for
@@ -149,7 +159,12 @@ def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -
 
 
 @Request(
-    "hooks.test", ACTION, "cluster.node.hooks.requests:test", "back_test()", BOUNDED, is_local=True
+    "hooks.test",
+    ACTION,
+    "cluster.features.handlers.requests:test",
+    "back_test()",
+    BOUNDED,
+    is_local=True,
 )
 def hooks_test(
     handler: str, first: Count, last: Count | None = None, options: t.BacktestOptions | None = None
@@ -157,7 +172,7 @@ def hooks_test(
     """Test a handler against a range of revisions. It returns the revision to continue from."""
 
 
-@Request("hooks.trigger", ACTION, "cluster.node.hooks.requests:trigger", "handlers", GROWS)
+@Request("hooks.trigger", ACTION, "cluster.features.handlers.requests:trigger", "handlers", GROWS)
 def hooks_trigger(
     topic: str, payload: Any = None, key: str | None = None, content_type: str | None = None
 ) -> t.Triggered:

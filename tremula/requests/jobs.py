@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 @Request(
     "job.submit",
     MUTATION,
-    "cluster.jobs.operations:submit",
+    "cluster.features.jobs.operations:submit",
     "jobs.submit queue",
     GROWS,
     since=7,
@@ -134,7 +134,7 @@ def job_due(steady_ms: Count) -> int:
 @Request(
     "job.show",
     PAGE,
-    "cluster.jobs.queries:job",
+    "cluster.features.jobs.queries:job",
     "jobs.read queue",
     BOUNDED,
     also="moved job",
@@ -147,7 +147,7 @@ def job_show(queue: str, id: Count) -> t.JobDetails:
 @Request(
     "job.list",
     SEARCH,
-    "cluster.jobs.queries:jobs",
+    "cluster.features.jobs.queries:jobs",
     "jobs.read queue",
     BOUNDED,
     also="job filter",
@@ -165,7 +165,7 @@ def job_list(
 @Request(
     "job.find",
     SEARCH,
-    "cluster.jobs.queries:job_ids",
+    "cluster.features.jobs.queries:job_ids",
     "jobs.read queue",
     BOUNDED,
     also="job filter",
@@ -179,7 +179,7 @@ def job_find(
 @Request(
     "job.wait",
     QUERY,
-    "cluster.jobs.waiting:wait",
+    "cluster.features.jobs.waiting:wait",
     "jobs.read queue",
     BOUNDED,
     also="moved job",
@@ -210,12 +210,14 @@ def queue_remove(queue: str) -> int:
     number of jobs left."""
 
 
-@Request("queue.show", READ, "cluster.jobs.queries:queue", "jobs.read queue", BOUNDED)
+@Request("queue.show", READ, "cluster.features.jobs.queries:queue", "jobs.read queue", BOUNDED)
 def queue_show(queue: str) -> t.Queue:
     """Describe a queue."""
 
 
-@Request("queue.list", PAGE, "cluster.jobs.queries:queues", "observe", BOUNDED, paged_by="queue")
+@Request(
+    "queue.list", PAGE, "cluster.features.jobs.queries:queues", "observe", BOUNDED, paged_by="queue"
+)
 def queue_list(
     after: AfterName | None = None,
     level: Level | None = None,

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 @Request(
     "put",
     MUTATION,
-    "cluster.machine.kv:put",
+    "cluster.core.machine.kv:put",
     "keys.write key",
     GROWS,
     effect=True,
@@ -48,7 +48,7 @@ def put(
 @Request(
     "delete",
     MUTATION,
-    "cluster.machine.kv:delete",
+    "cluster.core.machine.kv:delete",
     "keys.write key",
     BOUNDED,
     effect=True,
@@ -61,7 +61,7 @@ def delete(key: str, expected_revision: t.ExpectedRevision | None = None) -> int
 @Request(
     "batch",
     MUTATION,
-    "cluster.machine.transactions:batch",
+    "cluster.core.machine.transactions:batch",
     "items()",
     BY_CONTENT,
     effect=True,
@@ -75,7 +75,7 @@ def batch(items: list[Operation]) -> t.BatchResult:
 @Request(
     "txn",
     MUTATION,
-    "cluster.machine.transactions:txn",
+    "cluster.core.machine.transactions:txn",
     "txn()",
     BY_CONTENT,
     effect=True,
@@ -91,17 +91,17 @@ def txn(
     holds the lock."""
 
 
-@Request("kv.expire", INTERNAL, "cluster.machine.kv:expire", "", BOUNDED)
+@Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)
 def kv_expire(steady_ms: Count, keys_max: Count | None = None) -> int:
     """Remove expired keys, and return their number."""
 
 
-@Request("get", READ, "cluster.server.keys:get", "keys.read key", BOUNDED, in_txn=True)
+@Request("get", READ, "cluster.core.server.keys:get", "keys.read key", BOUNDED, in_txn=True)
 def get(key: str) -> t.KeyRecord | None:
     """Read a key. Return null if it does not exist."""
 
 
-@Request("range", PAGE, "cluster.server.keys:range_", "range()", BOUNDED, in_txn=True)
+@Request("range", PAGE, "cluster.core.server.keys:range_", "range()", BOUNDED, in_txn=True)
 def range_(
     start: str,
     end: t.RangeEnd | None = None,
@@ -114,6 +114,6 @@ def range_(
     U+10FFFF."""
 
 
-@Request("count", SEARCH, "cluster.server.keys:count", "range()", BOUNDED)
+@Request("count", SEARCH, "cluster.core.server.keys:count", "range()", BOUNDED)
 def count(start: str, end: t.RangeEnd | None = None) -> int:
     """Count the keys in a range."""

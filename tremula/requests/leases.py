@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 @Request(
     "lease.grant",
     MUTATION,
-    "cluster.leases.operations:grant",
+    "cluster.features.leases.operations:grant",
     "leases.use",
     GROWS,
     since=10,
@@ -29,7 +29,7 @@ def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
 @Request(
     "lease.renew",
     MUTATION,
-    "cluster.leases.operations:renew",
+    "cluster.features.leases.operations:renew",
     "leases()",
     BOUNDED,
     since=10,
@@ -44,7 +44,7 @@ def lease_renew(ids: list[LeaseId]) -> list[LeaseId]:
 @Request(
     "lease.revoke",
     MUTATION,
-    "cluster.leases.operations:revoke",
+    "cluster.features.leases.operations:revoke",
     "lease()",
     BOUNDED,
     since=10,
@@ -54,16 +54,25 @@ def lease_revoke(id: LeaseId) -> int:
     """Delete a lease and its keys atomically. Return the number of keys."""
 
 
-@Request("lease.get", PAGE, "cluster.leases.queries:get", "lease.read()", BOUNDED, redact="lease")
+@Request(
+    "lease.get",
+    PAGE,
+    "cluster.features.leases.queries:get",
+    "lease.read()",
+    BOUNDED,
+    redact="lease",
+)
 def lease_get(id: LeaseId) -> t.LeaseDetails | None:
     """Read a lease with its keys. Return null if it is gone."""
 
 
-@Request("lease.list", PAGE, "cluster.leases.queries:page", "leases.read", BOUNDED)
+@Request("lease.list", PAGE, "cluster.features.leases.queries:page", "leases.read", BOUNDED)
 def lease_list(after: LeaseId | None = None, limit: Limit | None = None) -> t.LeasePage:
     """Read a page of the leases whose ids are greater than `after`."""
 
 
-@Request("kv.expire_leases", INTERNAL, "cluster.leases.operations:expire", "", BOUNDED, since=10)
+@Request(
+    "kv.expire_leases", INTERNAL, "cluster.features.leases.operations:expire", "", BOUNDED, since=10
+)
 def kv_expire_leases(elapsed_ms: Count, limit: Count) -> int:
     """Delete expired leases with their keys, and return the number of leases."""

@@ -22,80 +22,94 @@ if TYPE_CHECKING:
     from tremula.requests.types.base import Count, Revision, Time
 
 
-@Request("session.open", MUTATION, "cluster.machine.session_operations:open_session", "", BOUNDED)
+@Request(
+    "session.open", MUTATION, "cluster.core.machine.session_operations:open_session", "", BOUNDED
+)
 def session_open() -> int:
     """Open a session, in which retried mutations apply once. Return its client id."""
 
 
-@Request("session.close", MUTATION, "cluster.machine.session_operations:close_session", "", BOUNDED)
+@Request(
+    "session.close", MUTATION, "cluster.core.machine.session_operations:close_session", "", BOUNDED
+)
 def session_close(client_id: Count) -> bool:
     """Close a session. Return whether it existed."""
 
 
 @Request(
-    "session.expire", INTERNAL, "cluster.machine.session_operations:expire_sessions", "", BOUNDED
+    "session.expire",
+    INTERNAL,
+    "cluster.core.machine.session_operations:expire_sessions",
+    "",
+    BOUNDED,
 )
 def session_expire(elapsed_ms: Count) -> int:
     """Remove expired sessions, and return their number."""
 
 
-@Request("idempotency.attach", MUTATION, "cluster.machine.idempotency:attach", "", GROWS, since=11)
+@Request(
+    "idempotency.attach", MUTATION, "cluster.core.machine.idempotency:attach", "", GROWS, since=11
+)
 def idempotency_attach(value: Any) -> list[Any]:
     """Inside `idempotent`, store a value with the result of an earlier request with that key.
     Return `[]`, or `[value]` if one is attached already."""
 
 
 @Request(
-    "idempotency.expire", INTERNAL, "cluster.machine.idempotency:expire", "", BOUNDED, since=11
+    "idempotency.expire", INTERNAL, "cluster.core.machine.idempotency:expire", "", BOUNDED, since=11
 )
 def idempotency_expire(steady_ms: Count) -> int:
     """Remove expired idempotency keys, and return their number."""
 
 
-@Request("ping", NODE_INFO, "cluster.server.keys:ping", "", BOUNDED, by_ticket=True)
+@Request("ping", NODE_INFO, "cluster.core.server.keys:ping", "", BOUNDED, by_ticket=True)
 def ping() -> None:
     """Check that the node responds, even without a leader."""
 
 
-@Request("status", NODE_INFO, "cluster.server.keys:status", "observe", BOUNDED)
+@Request("status", NODE_INFO, "cluster.core.server.keys:status", "observe", BOUNDED)
 def status() -> t.Status:
     """Return the status of this node."""
 
 
-@Request("members", READ, "cluster.server.keys:members", "observe", BOUNDED)
+@Request("members", READ, "cluster.core.server.keys:members", "observe", BOUNDED)
 def members() -> list[t.Member]:
     """List the members of the cluster."""
 
 
-@Request("member.add", ACTION, "cluster.server.membership:add", "admin", BOUNDED, vetoed="member")
+@Request(
+    "member.add", ACTION, "cluster.core.server.membership:add", "admin", BOUNDED, vetoed="member"
+)
 def member_add(name: str, address: str, override: str | None = None) -> Revision:
     """Add a learner at a peer address. `override` is a reason to bypass veto rules."""
 
 
-@Request("member.promote", ACTION, "cluster.server.membership:promote", "admin", BOUNDED)
+@Request("member.promote", ACTION, "cluster.core.server.membership:promote", "admin", BOUNDED)
 def member_promote(name: str) -> Revision:
     """Promote a learner to a voter."""
 
 
-@Request("member.remove", ACTION, "cluster.server.membership:remove", "admin", BOUNDED)
+@Request("member.remove", ACTION, "cluster.core.server.membership:remove", "admin", BOUNDED)
 def member_remove(name: str, members: list[str] | None = None) -> Revision:
     """Remove a member. With `members`, do so only if the cluster still has exactly these
     members."""
 
 
-@Request("member.health", QUERY, "cluster.server.membership:health", "observe", BOUNDED)
+@Request("member.health", QUERY, "cluster.core.server.membership:health", "observe", BOUNDED)
 def member_health(stopping: list[str] | None = None) -> t.MemberHealth:
     """Return the leader's view of the members, and whether the quorum survives if those in
     `stopping` are stopped now, or by default any one voter. Only members that respond after the
     request arrived count."""
 
 
-@Request("upgrade.confirm", ACTION, "cluster.server.membership:confirm_upgrade", "admin", BOUNDED)
+@Request(
+    "upgrade.confirm", ACTION, "cluster.core.server.membership:confirm_upgrade", "admin", BOUNDED
+)
 def upgrade_confirm() -> int:
     """Enable the newest entry version, even if nodes hold it back, and return it."""
 
 
-@Request("leader.transfer", ACTION, "cluster.server.membership:transfer", "admin", BOUNDED)
+@Request("leader.transfer", ACTION, "cluster.core.server.membership:transfer", "admin", BOUNDED)
 def leader_transfer(name: str | None = None) -> None:
     """Transfer the leadership to a member, by default the most suitable one."""
 
@@ -103,7 +117,7 @@ def leader_transfer(name: str | None = None) -> None:
 @Request(
     "doctor.node",
     QUERY,
-    "cluster.node.doctor:findings",
+    "cluster.core.node.doctor:findings",
     "observe",
     BOUNDED,
     is_local=True,
@@ -113,13 +127,13 @@ def doctor_node() -> list[t.Finding]:
     """Run the health checks of this node."""
 
 
-@Request("doctor.scan", ACTION, "cluster.node.doctor:scan", "admin", BOUNDED, is_local=True)
+@Request("doctor.scan", ACTION, "cluster.core.node.doctor:scan", "admin", BOUNDED, is_local=True)
 def doctor_scan() -> t.ScanResult:
     """Verify the checksums and indexes of this node's database."""
 
 
 @Request(
-    "cluster.initialize", INTERNAL, "cluster.deployment.initial_settings:initialize", "", BOUNDED,
+    "cluster.initialize", INTERNAL, "cluster.core.machine.initial_settings:initialize", "", BOUNDED,
     since=10, arguments_since=(11,), changes_access=True,
 )  # fmt: skip
 def cluster_initialize(
@@ -137,7 +151,14 @@ def backup_resume() -> bool:
     """Resume a cluster that was restored paused. Return whether it was paused."""
 
 
-@Request("support.report", ACTION, "cluster.support.report:report", "admin", BOUNDED, is_local=True)
+@Request(
+    "support.report",
+    ACTION,
+    "cluster.features.support.report:report",
+    "admin",
+    BOUNDED,
+    is_local=True,
+)
 def support_report() -> t.SupportReport:
     """Return the configuration, findings and metrics of this node, without secrets."""
 

@@ -17,7 +17,7 @@ class Kind(Enum):
     """A log operation of the same name: `function(apply, *arguments)`."""
     PARKED = "parked"
     """A mutation that waits at the node until there may be events for the caller
-    (cluster/server/fetching.py)."""
+    (cluster/core/server/fetching.py)."""
     INTERNAL = "internal"
     """A log operation that only the cluster itself proposes."""
     NODE_INFO = "node info"
@@ -81,7 +81,7 @@ class _Columns(NamedTuple):
     name: str
     kind: Kind
     function: str  # the implementation, as module:function
-    permission: str  # the required grant (cluster/access/permissions.py); empty: none
+    permission: str  # the required grant (cluster/core/access/permissions.py); empty: none
     growth: Growth
     since: int = 3  # the entry version that introduced it; older entries do not know it
     arguments_since: tuple[int, ...] = ()  # the same for its last arguments, if they came later
@@ -90,21 +90,27 @@ class _Columns(NamedTuple):
     revocable: bool = False  # may be rejected after it began to write, so it gets a savepoint
     guard: str = ""  # what the client port checks before it proposes the operation
     audit: str | None = None  # the request name in `hooks.audit.changed`; empty: no such event
-    nests: str = ""  # where it contains other operations (cluster/nesting.py)
+    nests: str = ""  # where it contains other operations (cluster/core/machine/nesting.py)
     vetoed: str = ""  # the veto rule operations that apply to it, separated by spaces
     wakes_fetches: bool = False  # may make events available to a group without adding an event
     in_series: bool = False  # a client may send several as one `series`
     is_idempotent: bool = False  # a mutation that clients send and retry without a session
     in_txn: bool = False  # a read that a transaction may contain
-    also: str = ""  # further grants that depend on the state (cluster/access/permissions.py)
-    for_owner: str = ""  # how a webhook's owner may send it (cluster/access/owner_permissions.py)
+    also: str = ""  # further grants that depend on the state (cluster/core/access/permissions.py)
+    for_owner: str = (
+        ""  # how a webhook's owner may send it (cluster/features/webhooks/owner_permissions.py)
+    )
     paged_by: str = ""  # the field of a list's rows that is the `after` of the next page
     ends_pages_early: bool = False  # a page of this list is also limited in bytes
-    redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
+    redact: str = (
+        ""  # how its result, or [each row], is redacted (cluster/core/access/redaction.py)
+    )
     is_local: bool = False  # a task on this node alone, which needs no leader
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
     gets_caller: bool = False  # a query that gets its connection's Caller
-    halve: str = ""  # module:function that splits it if too costly (cluster/server/splitting.py)
+    halve: str = (
+        ""  # module:function that splits it if too costly (cluster/core/server/splitting.py)
+    )
     by_ticket: bool = False  # a stream ticket allows it, if the ticket covers its `pattern`
 
 

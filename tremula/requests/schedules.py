@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @Request(
     "schedule.add",
     ACTION,
-    "cluster.schedules.admin:add",
+    "cluster.features.schedules.admin:add",
     "schedule()",
     GROWS,
     vetoed=ALL_EFFECTS,
@@ -77,7 +77,7 @@ def schedule_pause(name: str) -> Changed:
 @Request(
     "schedule.resume",
     ACTION,
-    "cluster.schedules.admin:resume",
+    "cluster.features.schedules.admin:resume",
     "schedules.write name",
     BOUNDED,
     also="effects",
@@ -89,7 +89,7 @@ def schedule_resume(name: str) -> Changed:
 @Request(
     "schedule.run",
     ACTION,
-    "cluster.schedules.admin:run",
+    "cluster.features.schedules.admin:run",
     "schedules.write name",
     GROWS,
     also="effects",
@@ -102,7 +102,7 @@ def schedule_run(name: str, from_ms: Count | None = None, to_ms: Count | None = 
 @Request(
     "schedule.list",
     PAGE,
-    "cluster.schedules.admin:page",
+    "cluster.features.schedules.admin:page",
     "schedules()",
     BOUNDED,
     redact="schedules",
@@ -121,7 +121,7 @@ def schedule_list(
 @Request(
     "schedule.show",
     READ,
-    "cluster.schedules.admin:show",
+    "cluster.features.schedules.admin:show",
     "schedules.read name",
     BOUNDED,
     redact="schedule",
@@ -130,7 +130,13 @@ def schedule_show(name: str) -> t.ScheduleDetails:
     """Describe a schedule."""
 
 
-@Request("schedule.next", QUERY, "cluster.schedules.admin:coming", "schedules.read name", BOUNDED)
+@Request(
+    "schedule.next",
+    QUERY,
+    "cluster.features.schedules.admin:coming",
+    "schedules.read name",
+    BOUNDED,
+)
 def schedule_next(name: str, number: Count | None = None) -> list[Time]:
     """Return the next times of a schedule: 5 by default, and at most 1,000."""
 
@@ -158,7 +164,7 @@ def schedule_define(
 @Request(
     "schedule.declare",
     INTERNAL,
-    "cluster.schedules.operations:declare",
+    "cluster.features.schedules.operations:declare",
     "",
     BOUNDED,
     since=6,

@@ -22,14 +22,24 @@ if TYPE_CHECKING:
 
 
 @Request(
-    "veto.set", ACTION, "cluster.vetoes.admin:set_rule", "vetoes.write", GROWS, also="new rule"
+    "veto.set",
+    ACTION,
+    "cluster.features.vetoes.admin:set_rule",
+    "vetoes.write",
+    GROWS,
+    also="new rule",
 )
 def veto_set(rule: t.VetoRuleDefinition) -> Changed:
     """Create or replace a veto rule."""
 
 
 @Request(
-    "veto.remove", MUTATION, "cluster.vetoes.operations:remove", "vetoes.write", BOUNDED, since=9
+    "veto.remove",
+    MUTATION,
+    "cluster.features.vetoes.operations:remove",
+    "vetoes.write",
+    BOUNDED,
+    since=9,
 )
 def veto_remove(name: str) -> Done:
     """Delete a rule that `veto.set` created."""
@@ -38,7 +48,7 @@ def veto_remove(name: str) -> Done:
 @Request(
     "veto.enable",
     MUTATION,
-    "cluster.vetoes.operations:enable",
+    "cluster.features.vetoes.operations:enable",
     "vetoes.write",
     BOUNDED,
     since=9,
@@ -49,7 +59,12 @@ def veto_enable(name: str) -> Changed:
 
 
 @Request(
-    "veto.disable", MUTATION, "cluster.vetoes.operations:disable", "vetoes.write", BOUNDED, since=9
+    "veto.disable",
+    MUTATION,
+    "cluster.features.vetoes.operations:disable",
+    "vetoes.write",
+    BOUNDED,
+    since=9,
 )
 def veto_disable(name: str) -> Changed:
     """Disable a veto rule."""
@@ -58,7 +73,7 @@ def veto_disable(name: str) -> Changed:
 @Request(
     "veto.override",
     MUTATION,
-    "cluster.vetoes.operations:override",
+    "cluster.features.vetoes.operations:override",
     "override()",
     BY_CONTENT,
     since=9,
@@ -70,7 +85,14 @@ def veto_override(reason: str, name: str, args: list[Any]) -> Any:
     `publish_later`, `emit`, `job.submit`, `lease.revoke`, `lock.acquire` and `lock.release`."""
 
 
-@Request("veto.list", PAGE, "cluster.vetoes.admin:veto_rules", "observe", BOUNDED, redact="[rule]")
+@Request(
+    "veto.list",
+    PAGE,
+    "cluster.features.vetoes.admin:veto_rules",
+    "observe",
+    BOUNDED,
+    redact="[rule]",
+)
 def veto_list() -> list[t.VetoRule]:
     """List the veto rules."""
 
@@ -78,7 +100,7 @@ def veto_list() -> list[t.VetoRule]:
 @Request(
     "veto.define",
     INTERNAL,
-    "cluster.vetoes.operations:define",
+    "cluster.features.vetoes.operations:define",
     "",
     GROWS,
     since=9,
@@ -88,7 +110,9 @@ def veto_define(rule: t.StoredRule) -> Changed:
     """Store a veto rule."""
 
 
-@Request("veto.declare", INTERNAL, "cluster.vetoes.operations:declare", "", BOUNDED, since=9)
+@Request(
+    "veto.declare", INTERNAL, "cluster.features.vetoes.operations:declare", "", BOUNDED, since=9
+)
 def veto_declare(node: str, rules: list[t.StoredRule]) -> list[str]:
     """Record the rules of a node's configuration file. Return those for which another definition is
     active."""

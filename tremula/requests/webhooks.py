@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 @Request(
     "webhook.create",
     ACTION,
-    "cluster.webhooks.admin:create",
+    "cluster.features.webhooks.admin:create",
     "webhook.create()",
     GROWS,
     for_owner="create",
@@ -42,7 +42,7 @@ def webhook_create(
 @Request(
     "webhook.update",
     ACTION,
-    "cluster.webhooks.admin:update",
+    "cluster.features.webhooks.admin:update",
     "webhook()",
     GROWS,
     redact="webhook",
@@ -59,7 +59,7 @@ def webhook_update(
 @Request(
     "webhook.rotate",
     ACTION,
-    "cluster.webhooks.admin:rotate",
+    "cluster.features.webhooks.admin:rotate",
     "webhook()",
     BOUNDED,
     redact="webhook",
@@ -74,7 +74,7 @@ def webhook_rotate(
 @Request(
     "webhook.enable",
     ACTION,
-    "cluster.webhooks.admin:enable",
+    "cluster.features.webhooks.admin:enable",
     "handlers",
     BOUNDED,
     also="start",
@@ -103,7 +103,7 @@ def webhook_delete(webhook: str) -> Done:
 @Request(
     "webhook.list",
     SEARCH,
-    "cluster.webhooks.queries:list_",
+    "cluster.features.webhooks.queries:list_",
     "observe",
     BOUNDED,
     redact="[webhook]",
@@ -123,7 +123,7 @@ def webhook_list(
 @Request(
     "webhook.show",
     READ,
-    "cluster.webhooks.queries:show",
+    "cluster.features.webhooks.queries:show",
     "observe",
     BOUNDED,
     redact="webhook",
@@ -136,7 +136,7 @@ def webhook_show(webhook: str) -> t.Webhook:
 @Request(
     "webhook.test",
     ACTION,
-    "cluster.webhooks.admin:test",
+    "cluster.features.webhooks.admin:test",
     "webhook.test()",
     BOUNDED,
     for_owner="test",
@@ -148,7 +148,7 @@ def webhook_test(webhook: str, event: t.SampleEvent | None = None) -> t.TestDeli
 @Request(
     "webhook.deliveries",
     PAGE,
-    "cluster.webhooks.queries:deliveries_",
+    "cluster.features.webhooks.queries:deliveries_",
     "observe",
     BOUNDED,
     redact="[delivery]",
@@ -163,7 +163,7 @@ def webhook_deliveries(
 @Request(
     "webhook.answer",
     PAGE,
-    "cluster.webhooks.queries:answer",
+    "cluster.features.webhooks.queries:answer",
     "webhook.answer()",
     BOUNDED,
     for_owner="own",
@@ -175,7 +175,7 @@ def webhook_answer(webhook: str, number: Count) -> bytes:
 @Request(
     "webhook.request",
     QUERY,
-    "cluster.webhooks.sent_request:rebuild",
+    "cluster.features.webhooks.sent_request:rebuild",
     "webhook.test()",
     BOUNDED,
     also="handler contents",
@@ -188,7 +188,7 @@ def webhook_request(webhook: str, number: Count) -> t.RebuiltRequest:
 @Request(
     "webhook.resend",
     ACTION,
-    "cluster.webhooks.admin:resend",
+    "cluster.features.webhooks.admin:resend",
     "handlers",
     GROWS,
     also="handler contents",
@@ -201,7 +201,7 @@ def webhook_resend(webhook: str, revision: Count) -> t.Resent:
 @Request(
     "webhook.recover",
     ACTION,
-    "cluster.webhooks.admin:recover",
+    "cluster.features.webhooks.admin:recover",
     "handlers",
     GROWS,
     also="handler contents",

@@ -6,7 +6,6 @@ from dataclasses import asdict
 
 import typer
 
-from cluster.backup import archive
 from cluster.cli.backup import restore
 from cluster.cli.backup.create import create
 from cluster.cli.backup.files import (
@@ -20,6 +19,7 @@ from cluster.cli.backup.files import (
 from cluster.cli.files import show_progress
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, client_command, run_command
+from cluster.features.backup import archive
 
 
 def register(app: typer.Typer) -> None:

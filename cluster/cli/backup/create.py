@@ -13,8 +13,6 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from cluster.backup.atomic_file import AtomicFile
-from cluster.blocking import in_thread
 from cluster.cli.backup.download import download_backup
 from cluster.cli.backup.files import (
     PassphraseFile,
@@ -24,7 +22,9 @@ from cluster.cli.backup.files import (
 from cluster.cli.files import STDIN, output_path, show_progress
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
-from cluster.private_files import open_private
+from cluster.core.system.blocking import in_thread
+from cluster.core.system.private_files import open_private
+from cluster.features.backup.atomic_file import AtomicFile
 from tremula.errors import OutcomeUnknown, Rejected, TremulaError
 from tremula.values.sizes import format_size
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cluster.backup.archive import Progress, Writer, manifest_from
-from cluster.blocking import in_thread
+from cluster.core.system.blocking import in_thread
+from cluster.features.backup.archive import Progress, Writer, manifest_from
 from tremula.client.requesting import Requesting
 
 

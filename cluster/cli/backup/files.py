@@ -10,11 +10,11 @@ from typing import Annotated, BinaryIO, Final
 
 import typer
 
-from cluster.backup import archive
-from cluster.backup.archive import BackupError, Manifest, PassphraseError
 from cluster.cli.files import STDIN, open_input
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.times import show_time
+from cluster.features.backup import archive
+from cluster.features.backup.archive import BackupError, Manifest, PassphraseError
 from tremula.values.sizes import format_size
 
 PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from cluster.backup import archive
 from cluster.cli.backup.files import (
     BackupFile,
     PassphraseFile,
@@ -23,10 +22,11 @@ from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, run_command
 from cluster.cli.times import show_time
+from cluster.features.backup import archive
 
 if TYPE_CHECKING:  # The commands import the node's code late, because it is slow to load.
-    from cluster.config import NodeConfig
-    from cluster.storage.recovery import Plan, Recovered, Source
+    from cluster.core.config import NodeConfig
+    from cluster.core.storage.recovery import Plan, Recovered, Source
 
 MARGIN_MAX: Final = 10**15  # a JSON number is exact up to 9 * 10**15
 WARNING: Final = (
@@ -72,9 +72,9 @@ def restore(
     out = Output(as_json=as_json)
 
     def run() -> None:
-        from cluster.config import load
-        from cluster.storage import recovery
-        from cluster.storage.datadir import DataDir
+        from cluster.core.config import load
+        from cluster.core.storage import recovery
+        from cluster.core.storage.datadir import DataDir
 
         node_config, passphrase = load(config, os.environ), load_passphrase(passphrase_file)
         node = node_config.node
@@ -106,9 +106,9 @@ def recover(
     out = Output(as_json=as_json)
 
     def run() -> None:
-        from cluster.config import load
-        from cluster.storage import recovery
-        from cluster.storage.datadir import DataDir
+        from cluster.core.config import load
+        from cluster.core.storage import recovery
+        from cluster.core.storage.datadir import DataDir
 
         node_config = load(config, os.environ)
         node = node_config.node
@@ -140,10 +140,10 @@ async def resume(cli: Cli) -> None:
 @contextmanager
 def _storage_errors(path: Path) -> Iterator[None]:
     """Convert the errors of a data directory to a Failure."""
-    from cluster.machine.corruption import CorruptState, UnsupportedState
-    from cluster.machine.operations import UnsupportedEntry
-    from cluster.raft.log import CorruptLog, StorageFailed
-    from cluster.storage.datadir import DataDirError
+    from cluster.core.machine.corruption import CorruptState, UnsupportedState
+    from cluster.core.machine.operations import UnsupportedEntry
+    from cluster.core.raft.log import CorruptLog, StorageFailed
+    from cluster.core.storage.datadir import DataDirError
 
     try:
         yield
@@ -157,8 +157,8 @@ def _storage_errors(path: Path) -> Iterator[None]:
 
 
 def _plan(config: "NodeConfig", margin: int | None, paused: bool) -> "Plan":
-    from cluster.members.peering import own_address
-    from cluster.storage.recovery import Plan
+    from cluster.core.members.peering import own_address
+    from cluster.core.storage.recovery import Plan
 
     now_ms = time.time_ns() // 1_000_000
     return Plan(str(own_address(config)), os.urandom(8).hex(), now_ms, margin, paused)

@@ -12,7 +12,7 @@ from cluster.cli.hooks.attempts import ATTEMPT_COLUMNS, attempt_row, warn_of_mis
 from cluster.cli.members import request_all
 from cluster.cli.publish import json_value
 from cluster.cli.session import Cli, client_command
-from cluster.terminal import escape_line
+from cluster.core.system.terminal import escape_line
 from hooks.control.stage import Stage, merge
 from hooks.routing import Verdict
 from tremula.errors import Rejected, TremulaError

@@ -17,7 +17,6 @@ from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, cell
-from cluster.cli.quantities import count_of
 from cluster.cli.replays import (
     EARLIEST,
     RETENTION_HINT,
@@ -26,6 +25,7 @@ from cluster.cli.replays import (
     wait_for_replay,
 )
 from cluster.cli.session import Cli, Wide, client_command
+from cluster.core.system.findings import count_of
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import Verdict
 from tremula.client import Client

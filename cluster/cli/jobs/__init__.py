@@ -8,16 +8,17 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from cluster.access.grants import Need
 from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.jobs import worker as job_worker
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output
 from cluster.cli.own_grants import has_grant
 from cluster.cli.publish import content_type_of
-from cluster.cli.quantities import count_of, duration_option, durations_option, with_durations
+from cluster.cli.quantities import duration_option, durations_option, with_durations
 from cluster.cli.session import BreakGlass, Cli, Wide, client_command
 from cluster.cli.times import show_time
+from cluster.core.machine.access.grants import Need
+from cluster.core.system.findings import count_of
 from tremula.client import Client
 from tremula.client.call import is_permanent
 from tremula.client.jobs import Filters, JobHandle

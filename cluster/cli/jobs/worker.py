@@ -19,7 +19,7 @@ import typer
 from cluster.cli.kept_command import KeptCommand, find_program
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
-from cluster.tracing.export import exporting
+from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
 from hooks.jobs.progress_reports import ProgressReporter
 from hooks.processes.command import describe_status

@@ -16,10 +16,11 @@ from cluster.cli.files import STDIN, open_output, output_path, read_file
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.cli.quantities import count_of, duration_option
+from cluster.cli.quantities import duration_option
 from cluster.cli.schedules.zones import check_zone, local_zone
 from cluster.cli.session import Cli
-from cluster.config import load
+from cluster.core.config import load
+from cluster.core.system.findings import count_of
 from hooks.crontabs.crontab import QUEUE, Crontab, read_crontab
 from hooks.crontabs.crontab_handlers import (
     file_problem,

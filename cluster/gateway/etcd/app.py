@@ -15,6 +15,8 @@ from urllib.parse import parse_qs, unquote
 from starlette.routing import Router
 from starlette.types import Message, Receive, Scope, Send
 
+from cluster.core.node.refusals import Limit
+from cluster.features.etcd.view import ClusterView
 from cluster.gateway.etcd import errors, health, maintenance
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call, Peer
@@ -29,12 +31,10 @@ from cluster.gateway.etcd.exchanges import (
 from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.methods import METHODS, Method
 from cluster.gateway.etcd.unsupported import unsupported
-from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.headers import ENDS_AT_EOF
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import hosting_clients
-from cluster.node.refusals import Limit
 from tremula.errors import TremulaError, Unauthorized
 
 PEER: Final = "peer"

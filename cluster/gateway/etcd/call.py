@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from cluster.features.etcd.view import ClusterView
 from cluster.gateway.callers import Caller, CallerLease, Certificate
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.errors import NO_LEADER, STOPPED, Code
-from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.service import Service
 from tremula.client.asyncio import AsyncioClient
 from tremula.protocol import LOCAL

@@ -21,10 +21,10 @@ from jh2.errors import ErrorCodes
 from jh2.exceptions import H2Error
 from starlette.types import Message
 
+from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.gateway.etcd.http2_headers import Headers, are_trailers_valid, parse_request
 from cluster.gateway.etcd.http2_state import CONNECTION_CALLS_MAX, WINDOW_BYTES, StateMachine
 from cluster.gateway.framing import LINGER_S
-from cluster.gateway.limits import GatewayLimits
 
 TURN_BYTES: Final = 1_024
 """Input that one connection parses before other work runs: up to some 20 calls, which the node

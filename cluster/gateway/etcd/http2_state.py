@@ -28,7 +28,7 @@ from jh2.hyperframe.frame import (
 from jh2.settings import SettingCodes
 from jh2.stream import StreamClosedBy
 
-from cluster.gateway.limits import MIB
+from cluster.core.config.gateway_limits import MIB
 
 CONNECTION_CALLS_MAX: Final = 4_096
 """Calls and streams on one connection. A gRPC client waits for a free slot."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 
-from cluster.etcd.keys import as_text
+from cluster.core.machine.key_history.keys import as_text
 from cluster.gateway.etcd import errors
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call

@@ -15,7 +15,8 @@ import trio
 from jh2.errors import ErrorCodes
 from jh2.hyperframe.frame import GoAwayFrame, SettingsFrame
 
-from cluster.config.etcd import EtcdSettings
+from cluster.core.config.etcd import EtcdSettings
+from cluster.features.etcd.view import ClusterView
 from cluster.gateway.callers import Callers
 from cluster.gateway.certificate import ReloadingCertificate
 from cluster.gateway.connections import (
@@ -29,7 +30,6 @@ from cluster.gateway.etcd import errors
 from cluster.gateway.etcd.app import PEER, Application
 from cluster.gateway.etcd.call import Peer
 from cluster.gateway.etcd.http2 import Http2Connection
-from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import Heartbeat, run_server

@@ -1,7 +1,7 @@
 """etcd's Watch service.
 
-The node decides what each watch gets, and sends one window ahead (cluster/etcd/watch_stream.py).
-This module assigns watch ids, and converts the messages.
+The node decides what each watch gets, and sends one window ahead
+(cluster/features/etcd/watch_stream.py). This module assigns watch ids, and converts the messages.
 """
 
 from __future__ import annotations

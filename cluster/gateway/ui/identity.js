@@ -3,7 +3,7 @@
 
 import { clearForbiddenCache, get } from "./api.js";
 
-// Actions that imply a weaker one in the same scope, as in cluster/access/grants.py.
+// Actions that imply a weaker one in the same scope, as in cluster/core/machine/access/grants.py.
 const IMPLIED = {
   "groups.use": "groups.read",
   "jobs.work": "jobs.read",

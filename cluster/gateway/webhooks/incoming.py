@@ -18,7 +18,8 @@ from typing import Any, Final, NamedTuple
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from cluster.config.gateway import Incoming
+from cluster.core.config.gateway import Incoming
+from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.gateway import problems
 from cluster.gateway.call import decode_body, json_response
 from cluster.gateway.callers import ANONYMOUS
@@ -30,7 +31,6 @@ from cluster.gateway.webhooks.incoming_events import (
     publish_once,
     remember_reply,
 )
-from cluster.node.counters import RateLimitedCounters
 from hooks.webhooks import signing
 from hooks.webhooks.incoming_bodies import FORM, JSON, form_as_json
 from hooks.webhooks.incoming_providers import PROVIDERS, STANDARD, topic_of

@@ -15,9 +15,9 @@ from typing import Any, Protocol
 
 import apsw
 
-from cluster.machine import state
-from cluster.machine.machine import Machine
-from cluster.node.timers import all_timers
+from cluster.core.machine import state
+from cluster.core.machine.machine import Machine
+from cluster.core.node.timers import all_timers
 from simulation.node.archive import Archive
 from simulation.node.cursors import as_settle
 from simulation.violation import Violation

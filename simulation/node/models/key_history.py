@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from cluster.etcd import history
+from cluster.core.machine.key_history import history
 from simulation.node.models import Step
 from simulation.node.models.key_leases import DELETE, EXPIRED, WRITE
 from simulation.violation import Violation

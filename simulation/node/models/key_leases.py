@@ -12,8 +12,8 @@ from math import inf
 
 import apsw
 
-from cluster.leases import table
-from cluster.machine import kv
+from cluster.core.machine import kv
+from cluster.features.leases import table
 from simulation.node.models import Step, expect, expect_timer
 from simulation.violation import Violation
 from tremula.events.event import Event

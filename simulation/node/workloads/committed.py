@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgpack
 
-from cluster.machine import state
-from cluster.machine.machine import Machine
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import state
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import REGULAR
 from tremula.errors import RIGHTS_CHANGED, VETO_REEVALUATE_CODES
 from tremula.values.rejection import Rejection
 

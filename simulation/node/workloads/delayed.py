@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from cluster.raft.clock import DRIFT_MAX
+from cluster.core.raft.clock import DRIFT_MAX
 from pubsub.publishing import delayed
 from simulation.history import Outcome
 from simulation.node.models.delayed import DelayedModel

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.etcd.operations import declaration_of
-from cluster.machine.operations import pack
+from cluster.core.machine.operations import pack
+from cluster.features.etcd.operations import declaration_of
 from simulation.history import Outcome
 from simulation.node.models import expect
 from simulation.node.models.key_history import Change, HistoryModel

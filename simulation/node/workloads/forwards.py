@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.forwarding.handler import Forwarder as Runner
+from cluster.features.forwarding.handler import Forwarder as Runner
 from hooks.configuration.definition import HandlerType
 from hooks.registry import Registry
 from simulation.history import Outcome

@@ -8,7 +8,7 @@ from random import Random
 
 import trio
 
-from cluster.node.node import Node
+from cluster.core.node.node import Node
 from pubsub import groups
 from simulation.node.machine import Machine
 from simulation.violation import Violation

@@ -22,7 +22,7 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.config.gateway import Incoming, Settings
+from cluster.core.config.gateway import Incoming, Settings
 from cluster.gateway.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from hooks.registry import Registry

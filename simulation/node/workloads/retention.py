@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
-from cluster.machine import state
+from cluster.core.machine import state
 from pubsub.wall_clock import newest_wall_ms
 from simulation.history import Outcome
 from simulation.node.workloads import Workload, consumers
@@ -26,7 +26,7 @@ from tremula.errors import TremulaError
 from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.node.node import Node
+    from cluster.core.node.node import Node
     from simulation.node.environment import Environment
     from tremula.client import Client
     from tremula.client.subscription import Subscription

@@ -10,9 +10,9 @@ from contextlib import closing
 from random import Random
 from typing import Any, Final
 
-from cluster.machine import operations, state
-from cluster.machine.machine import Machine
-from cluster.vetoes.operations import WITH_VERDICT, RuleCache
+from cluster.core.machine import operations, state
+from cluster.core.machine.machine import Machine
+from cluster.features.vetoes.operations import WITH_VERDICT, RuleCache
 from pubsub import log, retention
 from pubsub.consumer_groups.losses import loss_of
 from simulation.node.models import expect

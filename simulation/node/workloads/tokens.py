@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from cluster.access import state as access_state
-from cluster.access.secrets import parse_token
+from cluster.core.machine.access import state as access_state
+from cluster.core.machine.access.secrets import parse_token
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads import tickets
@@ -25,7 +25,7 @@ from tremula.errors import TremulaError
 from tremula.events.event import Event
 
 if TYPE_CHECKING:
-    from cluster.server.caller import Caller
+    from cluster.core.server.caller import Caller
     from simulation.node.environment import Environment
     from tremula.client import Client
 

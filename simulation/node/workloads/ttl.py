@@ -1,8 +1,8 @@
 """Keys with a TTL: each expires exactly once, and never early.
 
 A watcher measures the time that really passed, while clocks are set wrong and corrected. The
-cluster's clock may run fast by `DRIFT_MAX` (cluster/raft/clock.py), so a key may expire that much
-early.
+cluster's clock may run fast by `DRIFT_MAX` (cluster/core/raft/clock.py), so a key may expire that
+much early.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.raft.clock import DRIFT_MAX
+from cluster.core.raft.clock import DRIFT_MAX
 from simulation.node.workloads.clients import ClientsWorkload, FollowingClient, LoopingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.node.workloads.submissions import DELETE, WRITE, Submissions

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgpack
 
-from hooks.jobs.submission import EVENT_TYPE
+from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.access.tenants import HOUR_MS, NEVER, VAULT_LEASE, Tenants
 from tremula.events.catalogue import CATALOGUE
 from tremula.requests import REQUESTS, Request

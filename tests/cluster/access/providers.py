@@ -15,10 +15,10 @@ import trio
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from cluster.access.identity_provider import IdentityProvider
-from cluster.access.jwt_keys import DISCOVERY_PATH
-from cluster.config.models import JwtSection
-from cluster.logs import NodeLog
+from cluster.core.access.identity_provider import IdentityProvider
+from cluster.core.access.jwt_keys import DISCOVERY_PATH
+from cluster.core.config.models import JwtSection
+from cluster.core.system.logs import NodeLog
 from tremula.errors import Unreachable
 
 KEY: Final = ec.generate_private_key(ec.SECP256R1())

@@ -16,11 +16,11 @@ from typing import Any, Final
 
 import trio
 
-from cluster.access.operator_token import FILE
-from cluster.config import load
-from cluster.logs import NodeLog
-from cluster.node.daemon import RealPorts
-from cluster.node.node import Node
+from cluster.cli.daemon import RealPorts
+from cluster.core.access.operator_token import FILE
+from cluster.core.config import load
+from cluster.core.node.node import Node
+from cluster.core.system.logs import NodeLog
 from hooks.replicated.owners import namespace_of
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import ERROR, OK

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cluster.access import state as access_state
-from cluster.access.state import AccessSnapshot, TokenView
+from cluster.core.machine.access import state as access_state
+from cluster.core.machine.access.state import AccessSnapshot, TokenView
 from tests.cluster.entries import Driver
 from tremula.limits.keys import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS
 from tremula.values.rejection import Rejection

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.machine import operations
-from cluster.machine.operations import REGULAR, pack, seal
+from cluster.core.machine import operations
+from cluster.core.machine.operations import REGULAR, pack, seal
 from hooks.replicated.reports import AUDITED_SINCE
 from tests.cluster.entries import Driver
 from tremula.events.event import AUDIT_CHANGED, AUDIT_REFUSED, VETO_OVERRIDDEN

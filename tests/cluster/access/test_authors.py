@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.access.author_findings import orphan_findings
+from cluster.core.access.author_findings import orphan_findings
 from hooks.schedules import state as schedule_state
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import arguments

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cluster.access import state as access_state
-from cluster.access.grants import Grant
-from cluster.access.token_findings import certificate_role_finding
-from cluster.server.admission import Credentials, Rights
+from cluster.core.machine.access import state as access_state
+from cluster.core.machine.access.grants import Grant
+from cluster.core.node.token_findings import certificate_role_finding
+from cluster.core.server.admission import Credentials, Rights
 from tests.cluster.client_cluster import cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, token_with

@@ -7,8 +7,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.access import secrets
-from cluster.machine.operations import pack
+from cluster.core.machine.access import secrets
+from cluster.core.machine.operations import pack
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, OK, Port, served
 from tests.waiting import until

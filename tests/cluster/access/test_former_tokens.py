@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.access import quota_table
+from cluster.core.machine.access import quota_table
 from tests.cluster.access.test_authors import define
 from tests.cluster.access.test_quotas import CI, HASH, code, limited, used
 from tests.cluster.entries import Driver

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.access.grants import ACTIONS, Grant, Need, first_missing, parse
+from cluster.core.machine.access.grants import ACTIONS, Grant, Need, first_missing, parse
 from tremula.errors import Malformed
 from tremula.events.topics import Pattern, validate_pattern
 from tremula.protocol import prefix_range

@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.access.jwt_keys import (
+from cluster.core.access.jwt_keys import (
     COOLDOWN_S,
     DISCOVERY_PATH,
     FETCH_S,

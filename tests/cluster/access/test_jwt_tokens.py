@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from cluster.config import ConfigError, load
+from cluster.core.config import ConfigError, load
 from tests.cluster.access.providers import (
     CLAIMS,
     KEY,

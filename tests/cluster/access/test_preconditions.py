@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from cluster.access import preconditions
-from cluster.access.permissions import needs_of
-from cluster.access.targets import targeted
-from cluster.machine.operations import pack, unpack, unwrapped
+from cluster.core.access.permissions import needs_of
+from cluster.core.access.targets import targeted
+from cluster.core.machine.access import preconditions
+from cluster.core.machine.operations import pack, unpack, unwrapped
 from tests.cluster.access.generator import RequestGenerator
 from tests.cluster.access.tenants import (
     HOUR_MS,

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from cluster.access import quota_table
-from cluster.access.quota_table import DAY_MS
-from cluster.machine import operations
-from cluster.machine.operations import EACH
+from cluster.core.machine import operations
+from cluster.core.machine.access import quota_table
+from cluster.core.machine.access.quota_table import DAY_MS
+from cluster.core.machine.operations import EACH
 from tests.cluster.cli_node import run, running_node
 from tests.cluster.entries import Driver
 from tests.gateway.gateways import TIMEOUT_S, gateway_process

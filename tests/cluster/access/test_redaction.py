@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from cluster.access.event_permissions import all_quotes, needs_for_pattern
-from cluster.access.grants import Grant
-from cluster.access.redaction import REDACTED, redact, redact_events
-from cluster.findings import Finding, QuotingDetail
-from cluster.schedules.permissions import EFFECTS_CHECKED_BYTES_MAX
+from cluster.core.access.event_permissions import all_quotes, needs_for_pattern
+from cluster.core.access.redaction import REDACTED, redact, redact_events
+from cluster.core.machine.access.grants import Grant
+from cluster.core.system.findings import Finding, QuotingDetail
+from cluster.features.schedules.permissions import EFFECTS_CHECKED_BYTES_MAX
 from hooks.replicated.switches import FAILED_FOR_LONG
 from tests.cluster.entries import Driver
 from tremula.events.catalogue import CATALOGUE

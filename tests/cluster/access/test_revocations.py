@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from cluster.access import revocations
-from cluster.server.admission import Credentials
+from cluster.core.machine.access import revocations
+from cluster.core.server.admission import Credentials
 from tests.cluster.access.test_certificate_role import code_of
 from tests.cluster.access.test_tickets import LATER_MS, ticket_of
 from tests.cluster.client_cluster import cluster_of

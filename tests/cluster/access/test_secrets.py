@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.access.secrets import ID_BYTES, SECRET_BYTES, generate_token, parse_token
+from cluster.core.machine.access.secrets import ID_BYTES, SECRET_BYTES, generate_token, parse_token
 
 
 def token_from(*parts: bytes) -> str:

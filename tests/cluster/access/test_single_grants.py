@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from cluster.access.operator_token import FILE
-from cluster.node.node import Node
+from cluster.core.access.operator_token import FILE
+from cluster.core.node.node import Node
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import gateway_process
 from tests.real.ports import free_port_numbers

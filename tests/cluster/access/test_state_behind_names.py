@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from cluster.access.group_permissions import HTTP_SESSION_MS
-from cluster.access.redaction import REDACTED
-from cluster.access.state import BUILT_IN_ROLES
+from cluster.core.access.group_permissions import HTTP_SESSION_MS
+from cluster.core.access.redaction import REDACTED
+from cluster.core.machine.access.state import BUILT_IN_ROLES
 from cluster.gateway.workers import SESSION_MS
-from hooks.jobs.submission import EVENT_TYPE
+from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.access.tenants import (
     HIDDEN_NAME,
     HOUR_MS,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from cluster.access import secrets, tickets
-from cluster.access.grants import Grant
-from cluster.server.admission import Credentials
+from cluster.core.machine.access import secrets, tickets
+from cluster.core.machine.access.grants import Grant
+from cluster.core.server.admission import Credentials
 from tests.cluster.client_cluster import Cluster, cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, token_with

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.access.author_findings import FINDINGS_MAX
-from cluster.access.token_findings import expiry_findings
+from cluster.core.access.author_findings import FINDINGS_MAX
+from cluster.core.node.token_findings import expiry_findings
 from tests.cluster.entries import Driver
 
 DAY_MS = 86_400_000

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup import archive
-from cluster.backup.archive import BackupError, Manifest, PassphraseError
+from cluster.features.backup import archive
+from cluster.features.backup.archive import BackupError, Manifest, PassphraseError
 
 MANIFEST = Manifest(
     cluster_id="c", cluster_name="prod", node="a", version="1", created_ms=5, revision=7,

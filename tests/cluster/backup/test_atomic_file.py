@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup.atomic_file import AtomicFile
+from cluster.features.backup.atomic_file import AtomicFile
 
 
 @pytest.mark.parametrize("has_unnamed_files", [True, False])
@@ -37,7 +37,7 @@ def test_a_killed_writer_leaves_the_old_file(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     path.write_bytes(b"old")
     program = (
-        "import os, pathlib, sys; from cluster.backup.atomic_file import AtomicFile;"
+        "import os, pathlib, sys; from cluster.features.backup.atomic_file import AtomicFile;"
         "file = AtomicFile(pathlib.Path(sys.argv[1])); file.write(bytes(1 << 20));"
         "os.kill(os.getpid(), 9)"
     )

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup.throttle import Stopped
-from cluster.machine import state
+from cluster.core.machine import state
+from cluster.features.backup.throttle import Stopped
 
 ROWS = 20_000
 

@@ -12,7 +12,7 @@ import trio
 
 from cluster.cli import template_store
 from cluster.cli.template_store import ClusterStore
-from cluster.server.limits import ServerLimits
+from cluster.core.config.server_limits import ServerLimits
 from hooks.handlers.file_updater import RELOAD_TIMEOUTS_MAX
 from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
 from hooks.limits import DEFAULT_LIMITS

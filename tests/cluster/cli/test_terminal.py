@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 
 from cluster.cli.app import app
 from cluster.cli.output import Output
-from cluster.logs import NodeLog
-from cluster.terminal import escape, escape_line, protect_streams
+from cluster.core.system.logs import NodeLog
+from cluster.core.system.terminal import escape, escape_line, protect_streams
 from tests.cluster.cli_node import all_commands, run, running_node
 from tests.hooks.receiver import responding, running_receiver
 from tests.test_layers import ROOT
@@ -222,10 +222,10 @@ def test_only_listed_modules_bypass_the_filter() -> None:
     )
     sources = (path for path in ROOT.glob("cluster/**/*.py") if bypasses.search(path.read_text()))
     assert {path.relative_to(ROOT).as_posix() for path in sources} == {
-        "cluster/terminal.py",
+        "cluster/core/system/terminal.py",
         "cluster/cli/output.py",
         "cluster/cli/backup/create.py",  # writes a backup, and refuses a terminal
         "cluster/cli/__init__.py",  # replaces only a closed stream, with /dev/null
-        "cluster/node/nonblocking_output.py",  # replaces the streams, and puts the filter back
+        "cluster/core/node/nonblocking_output.py",  # replaces the streams, and puts the filter back
         "cluster/gateway/__main__.py",  # writes to a pipe of its node
     }

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.access.secrets import parse_token
+from cluster.core.machine.access.secrets import parse_token
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tremula.client import ClientOptions, blocking
 from tremula.errors import Malformed

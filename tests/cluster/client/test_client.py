@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.server import ServerLimits
+from cluster.core.server import ServerLimits
 from tests.cluster.client_cluster import (
     client_of,
     cluster_of,

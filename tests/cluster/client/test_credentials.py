@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import tremula
-from cluster.access.operator_token import read_token
+from cluster.core.access.operator_token import read_token
 from tests.cluster.cli_node import run, running_node
 from tremula import Client, ClientOptions, Unauthorized, open_client
 from tremula.client import connector, environment

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.server import Server
+from cluster.core.server import Server
 from tests.cluster.client_cluster import expire_sessions
 from tests.cluster.fake_node import FakeNode
 from tests.raft.memory_network import MemoryNetwork, MemorySession

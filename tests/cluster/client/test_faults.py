@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.net.network import TcpNetwork
-from cluster.server import Server, ServerLimits
+from cluster.core.net.network import TcpNetwork
+from cluster.core.server import Server, ServerLimits
 from tests.cluster.certificates import CertificateAuthority
 from tests.cluster.client_cluster import (
     LONG_BACKOFF,

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from cluster.cli.dev_nodes import FIRST_PORT
-from cluster.config.models import ListenSection
+from cluster.core.config.models import ListenSection
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
 from tremula.client import asyncio as in_asyncio
@@ -27,7 +27,7 @@ FORKING = """
 import os, sys
 from cluster.client.blocking import open_client
 from cluster.client.connector import LOCAL_ENDPOINTS, parse_endpoints
-from cluster.config.models import ListenSection
+from cluster.core.config.models import ListenSection
 from cluster.errors import Closed
 
 client = open_client(sys.argv[1])

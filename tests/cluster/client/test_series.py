@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.server.series import Series
+from cluster.core.server.series import Series
 from tremula.client.call import Call
 from tremula.client.link import Link, Sink
 from tremula.errors import LimitExceeded, Malformed

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from cluster.machine.operations import pack
-from cluster.server import ServerLimits
+from cluster.core.machine.operations import pack
+from cluster.core.server import ServerLimits
 from pubsub import retention
 from tests.cluster.client_cluster import (
     Cluster,

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.access.grants import Grant, Need
+from cluster.core.machine.access.grants import Grant, Need
 from tremula.client.tuples import Element, Subspace, pack, unpack
 from tremula.errors import Malformed
 

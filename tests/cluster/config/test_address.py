@@ -128,6 +128,6 @@ def test_accepted_addresses_can_be_dialed(host: str) -> None:
 
 def test_checking_an_address_does_not_import_a_node() -> None:
     """Clients and Raft can validate addresses without importing the configuration models."""
-    program = "import cluster.config.address, sys; print('pydantic' in sys.modules)"
+    program = "import tremula.net.address, sys; print('pydantic' in sys.modules)"
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert ran.stdout == b"False\n"

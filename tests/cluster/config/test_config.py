@@ -9,10 +9,10 @@ import tomli
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config import ConfigError, NodeConfig, load
-from cluster.config.gateway import Settings, settings_of
-from cluster.config.models import SECTIONS
-from cluster.config.reference import key_paths, render_reference
+from cluster.core.config import ConfigError, NodeConfig, load
+from cluster.core.config.gateway import Settings, settings_of
+from cluster.core.config.models import SECTIONS
+from cluster.core.config.reference import key_paths, render_reference
 from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.toml_lines import key_lines, line_of
@@ -428,10 +428,10 @@ def test_no_key_is_accepted_and_then_ignored() -> None:
     """Every key of the file is read somewhere outside of where it is defined."""
     root = CONFIGS.parent
     definitions = (
-        "cluster/config/models.py",
-        "cluster/server/limits.py",
+        "cluster/core/config/models.py",
+        "cluster/core/config/server_limits.py",
         "hooks/limits.py",
-        "cluster/gateway/limits.py",
+        "cluster/core/config/gateway_limits.py",
     )
     code = "".join(
         path.read_text()

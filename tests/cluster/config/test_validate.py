@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.config.validate import validate_path
+from cluster.core.config.validate import validate_path
 from tests.hooks.configuration.test_discovery import HANDLER, HOOK, write
 from tests.hooks.process_state import is_alive
 from tests.waiting import until

@@ -18,10 +18,10 @@ import pytest
 import yaml
 
 from cluster.cli.configuration import missing_files
-from cluster.config import load
-from cluster.config.bounds import NodeLimits
-from cluster.config.gateway import settings_of
-from cluster.node.shutdown import seconds_max
+from cluster.core.config import load
+from cluster.core.config.bounds import NodeLimits
+from cluster.core.config.gateway import settings_of
+from cluster.core.node.shutdown import seconds_max
 from tests.cluster.cli_node import run
 from tests.real.ports import free_port_numbers
 from tests.test_layers import ROOT

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from cluster.cli.configuration import missing_files
-from cluster.config import NodeConfig, load
-from cluster.config.gateway import settings_of
-from cluster.security.certs import read_info
+from cluster.core.config import NodeConfig, load
+from cluster.core.config.gateway import settings_of
+from cluster.core.security.certs import read_info
 from tests.cluster.cli_node import run
 from tests.test_layers import ROOT
 

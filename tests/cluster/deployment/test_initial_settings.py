@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cluster.access import state as access
-from cluster.config.initial import TOKEN_NAME
-from cluster.deployment.initial_settings import OPERATION
-from cluster.machine import operations
+from cluster.core.config.initial import TOKEN_NAME
+from cluster.core.machine import operations
+from cluster.core.machine.access import state as access
+from cluster.core.machine.initial_settings import OPERATION
 from pubsub import retention
 from tests.cluster.entries import Driver
 from tremula.events.event import SYSTEM_NODE_STARTED

@@ -13,8 +13,8 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.deployment.systemd import ServiceManager
-from cluster.logs import NodeLog
+from cluster.cli.deployment.systemd import ServiceManager
+from cluster.core.system.logs import NodeLog
 from tests.real.ports import free_port_numbers
 from tests.runbooks.conftest import site  # noqa: F401 - a fixture
 from tests.runbooks.site import Site

@@ -9,11 +9,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.erasure import scan, table
-from cluster.erasure.events import erased_data
-from cluster.machine import kv, operations
+from cluster.core.machine import kv, operations
+from cluster.features.erasure import scan, table
+from cluster.features.erasure.events import erased_data
+from hooks.attempts.job_submission import EVENT_TYPE, delivery_of
 from hooks.configuration.vetoes import parse_veto
-from hooks.jobs.submission import EVENT_TYPE, delivery_of
 from hooks.limits import ERASURE_PAUSE_MS
 from pubsub import log, retention
 from pubsub.group_state import job_tables

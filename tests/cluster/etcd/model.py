@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.etcd.history import KeyValue
-from cluster.etcd.items import OPERATORS
+from cluster.core.machine.key_history.history import KeyValue
+from cluster.features.etcd.items import OPERATORS
 from tests.cluster.entries import Driver
 
 FIELDS = {"key": 0, "value": 1, "create": 2, "mod": 3, "version": 4, "lease": 5}

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from cluster.etcd import history, queries
-from cluster.server.context import Postponed, ReadContext
-from cluster.server.limits import ServerLimits
+from cluster.core.config.server_limits import ServerLimits
+from cluster.core.machine.key_history import history
+from cluster.core.server.context import Postponed, ReadContext
+from cluster.features.etcd import queries
 from tests.cluster.entries import Driver
 from tests.cluster.etcd.model import FIELDS, Model, put, read, with_history
 from tremula.values.rejection import Rejection

@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
-from cluster.etcd import history, ranges
-from cluster.etcd.operations import next_trim
-from cluster.machine.operations import pack
-from cluster.machine.weights import weigh
-from cluster.raft.proposals import EXCLUSIVE_WEIGHT
+from cluster.core.machine.key_history import history
+from cluster.core.machine.operations import pack
+from cluster.core.machine.weights import weigh
+from cluster.core.raft.proposals import EXCLUSIVE_WEIGHT
+from cluster.features.etcd import ranges
+from cluster.features.etcd.operations import next_trim
 from tests.cluster.entries import Driver
 from tests.cluster.erasure.test_erasure_operations import VALUE, erase, tables_with_secret
 from tests.cluster.etcd.model import URL, put, with_history

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from cluster.etcd.deferred import SLICE_BYTES
-from cluster.machine.machine import Machine
+from cluster.core.machine.key_history.deferred import SLICE_BYTES
+from cluster.core.machine.machine import Machine
 from tests.fuzz.session import open_session
 from tests.real.ports import HOST
 from tests.waiting import until

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 from random import Random
 
-from cluster.etcd.range_index import Range, RangeIndex
+from cluster.features.etcd.range_index import Range, RangeIndex
 
 KEYS = [bytes(key) for length in range(4) for key in product(b"\0ab", repeat=length)]
 

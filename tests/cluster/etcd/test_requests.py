@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from cluster.etcd import queries, ranges
-from cluster.growth import additions
-from cluster.server.limits import ServerLimits
+from cluster.core.config.server_limits import ServerLimits
+from cluster.core.machine.growth import additions
+from cluster.features.etcd import queries, ranges
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of, outcome_of
 from tests.cluster.etcd.model import URL, put
 from tests.cluster.server.test_admission import apply, client_with, token_with

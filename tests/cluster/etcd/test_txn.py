@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from cluster.etcd import txn
-from cluster.etcd.items import problem
-from cluster.machine.operations import pack
-from cluster.machine.weights import weigh
-from cluster.raft.proposals import ROWS_WEIGHT
-from cluster.vetoes.operations import WITH_VERDICT
+from cluster.core.machine.operations import pack
+from cluster.core.machine.weights import weigh
+from cluster.core.raft.proposals import ROWS_WEIGHT
+from cluster.features.etcd import txn
+from cluster.features.etcd.items import problem
+from cluster.features.vetoes.operations import WITH_VERDICT
 from tests.cluster.etcd.model import put, with_history
 from tremula.limits.keys import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.access import secrets
-from cluster.etcd import history, watches
-from cluster.etcd.watch_stream import ServedWatches
-from cluster.machine.operations import pack
+from cluster.core.machine.access import secrets
+from cluster.core.machine.key_history import history
+from cluster.core.machine.operations import pack
+from cluster.features.etcd import watches
+from cluster.features.etcd.watch_stream import ServedWatches
 from tests.cluster.served_node import ERROR, Port, served
 from tests.waiting import until
 from tremula.client import Client, ClientOptions, open_client

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.forwarding.handler import TargetClients
+from cluster.features.forwarding.handler import TargetClients
 from tests.real.ports import HOST, free_ports
 from tests.real.processes import make_ca
 from tremula.errors import Closed

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from cluster.forwarding import plan
-from cluster.forwarding.plan import ORIGIN, PATH, Closed, ForwardPosition, Item
+from cluster.features.forwarding import plan
+from cluster.features.forwarding.plan import ORIGIN, PATH, Closed, ForwardPosition, Item
 from tests.hooks.workbench import write_event
 from tremula.effects import Effect
 from tremula.events.ancestry import ClusterId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.jobs.findings import JobFindings
+from cluster.features.jobs.findings import JobFindings
 from hooks.configuration.config import parse_handler
 from tests.cluster.entries import Driver
 

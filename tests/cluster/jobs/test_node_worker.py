@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
-from hooks.jobs.submission import EVENT_TYPE
+from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.cli_node import running_node
 from tests.waiting import until
 from tremula.client import open_client

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from cluster.leases import operations, table
-from cluster.machine import kv
-from cluster.machine.operations import pack
-from cluster.machine.weights import weigh
-from cluster.raft.proposals import ROWS_WEIGHT
+from cluster.core.machine import kv
+from cluster.core.machine.operations import pack
+from cluster.core.machine.weights import weigh
+from cluster.core.raft.proposals import ROWS_WEIGHT
+from cluster.features.leases import operations, table
 from tests.cluster.entries import Driver
 from tremula.events.publisher import payload
 from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX, LEASE_RENEW_IDS_MAX

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.server.key_rows import without_leases
+from cluster.core.server.key_rows import without_leases
 from tests.cluster.access.tenants import NEVER
 from tests.cluster.client_cluster import client_of, cluster_of, outcome_of
 from tests.cluster.server.test_admission import apply, client_with, token_with

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from cluster.locks.queue import LockChanges
-from cluster.server.cost import check_replaced_bytes
+from cluster.core.server.cost import check_replaced_bytes
+from cluster.features.locks.queue import LockChanges
 from tests.cluster.entries import Driver
 from tremula.errors import LimitExceeded
 from tremula.events import publisher

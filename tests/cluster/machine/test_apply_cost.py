@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import kv, operations, transactions
-from cluster.machine.machine import UNCOMMITTED_BYTES_MAX
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import kv, operations, transactions
+from cluster.core.machine.machine import UNCOMMITTED_BYTES_MAX
+from cluster.core.machine.operations import REGULAR
 from hooks.schedules import state as schedule_state
 from pubsub.consumer_groups import dead_letters, purging
 from pubsub.group_state import competing_tables, effect_unit, job_tables

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.machine import operations
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import operations
+from cluster.core.machine.operations import REGULAR
 from hooks import capture
 from hooks.capture import Rule, Rules, cut
 from tests.cluster.entries import Driver, put

@@ -11,9 +11,9 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.machine import operations
-from cluster.machine.operations import EACH
-from cluster.server import ServerLimits
+from cluster.core.machine import operations
+from cluster.core.machine.operations import EACH
+from cluster.core.server import ServerLimits
 from tests.cluster.entries import Driver
 from tests.cluster.fake_node import FakeNode, requests_of
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, RESULTS, served

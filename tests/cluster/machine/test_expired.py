@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from cluster.machine import kv, operations, state
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import kv, operations, state
+from cluster.core.machine.operations import REGULAR
 from tests.cluster.entries import Driver, put
 
 

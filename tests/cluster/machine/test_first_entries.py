@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.machine import operations
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import operations
+from cluster.core.machine.operations import REGULAR
 from tests.cluster.entries import Driver
 from tremula.values.rejection import Rejection
 

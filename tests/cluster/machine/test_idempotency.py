@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import idempotency, operations
-from cluster.machine.sessions import FORGOTTEN
+from cluster.core.machine import idempotency, operations
+from cluster.core.machine.sessions import FORGOTTEN
 from tests.cluster.entries import Driver
 from tremula.limits.keys import IDEMPOTENCY_EXPIRED_MAX, IDEMPOTENCY_RECORD_BYTES
 from tremula.values.rejection import Rejection

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import kv
+from cluster.core.machine import kv
 from tests.cluster.entries import Driver
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,

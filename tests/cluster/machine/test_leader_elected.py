@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.machine import state
-from cluster.machine.machine import Machine
+from cluster.core.machine import state
+from cluster.core.machine.machine import Machine
 from pubsub import log
 from tests.cluster.entries import Driver
 from tests.raft.ensemble import Ensemble

@@ -13,11 +13,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.machine import kv, operations, state
-from cluster.machine.machine import Machine
-from cluster.machine.operations import EACH, NO_OP, REGULAR, VERSION, VERSION_MIN, UnsupportedEntry
-from cluster.machine.registry import OPERATIONS, Operation, by_version
-from cluster.machine.results import Applied
+from cluster.core.machine import kv, operations, state
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import (
+    EACH,
+    NO_OP,
+    REGULAR,
+    VERSION,
+    VERSION_MIN,
+    UnsupportedEntry,
+)
+from cluster.core.machine.registry import OPERATIONS, Operation, by_version
+from cluster.core.machine.results import Applied
 from pubsub import groups
 from tests.cluster.entries import Driver, dump, put
 from tremula.limits.events import MEMBERS_MAX

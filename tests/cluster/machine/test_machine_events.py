@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import kv
+from cluster.core.machine import kv
 from pubsub import groups
 from tests.cluster.entries import Driver
 from tremula.values.rejection import Rejection

@@ -10,7 +10,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.machine import kv, operations
+from cluster.core.machine import kv, operations
 from tests.cluster.entries import Driver
 from tremula.values.rejection import Rejection
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from pubsub import groups
 from pubsub.publishing import message_ids
 from tests.cluster.entries import Driver

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from tests.cluster.entries import Driver
 from tremula.limits.events import MESSAGE_ID_WINDOW_MS
 from tremula.values.rejection import Rejection

@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.machine import state
+from cluster.core.machine import state
 from tests.cluster.entries import Driver
 from tests.cluster.machine.test_released_wording import EFFECTS
 from tests.fuzz.examples import EXAMPLES, Id

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from tests.cluster.entries import Driver
 
 RELEASED: Final = Path(__file__).with_name("released_wording.txt")

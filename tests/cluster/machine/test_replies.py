@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from pubsub.publishing import replies
 from tests.cluster.entries import Driver
 from tremula.limits import events as limits

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.machine import operations, sessions, state
-from cluster.machine.sessions import NEW, Sessions
+from cluster.core.machine import operations, sessions, state
+from cluster.core.machine.sessions import NEW, Sessions
 from tests.cluster.entries import Driver, put
 from tremula.limits.keys import (
     SESSION_BYTES_MAX,

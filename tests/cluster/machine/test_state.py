@@ -8,11 +8,11 @@ from pathlib import Path
 import apsw
 import pytest
 
-from cluster.machine import kv, state
-from cluster.machine.corruption import CorruptState, UnsupportedState
-from cluster.machine.machine import Machine
-from cluster.machine.operations import VERSION_MIN
-from cluster.raft.log import StorageFailed
+from cluster.core.machine import kv, state
+from cluster.core.machine.corruption import CorruptState, UnsupportedState
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import VERSION_MIN
+from cluster.core.raft.log import StorageFailed
 from tests.cluster.entries import Driver, dump
 from tremula.limits.keys import VALUE_BYTES_MAX
 

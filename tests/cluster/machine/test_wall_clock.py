@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cluster.machine import kv, operations
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import kv, operations
+from cluster.core.machine.operations import REGULAR
 from pubsub.publishing import delayed
 from tests.cluster.entries import Driver
 from tremula.events.event import KV_TTL_EXPIRED, SYSTEM_TOPICS

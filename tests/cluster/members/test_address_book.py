@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.members.address_book import ADDRESSES_MAX, AddressBook
+from cluster.core.members.address_book import ADDRESSES_MAX, AddressBook
 from tremula.net.address import parse_address
 
 

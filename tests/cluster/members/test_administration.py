@@ -7,12 +7,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.members.administration import Administration
-from cluster.members.health import check_stop
-from cluster.raft import messages
-from cluster.raft.consensus import Timing
-from cluster.raft.peers import GROUP, Hello
-from cluster.raft.stock import Message
+from cluster.core.members.administration import Administration
+from cluster.core.members.health import check_stop
+from cluster.core.raft import messages
+from cluster.core.raft.consensus import Timing
+from cluster.core.raft.peers import GROUP, Hello
+from cluster.core.raft.stock import Message
 from tests.raft.ensemble import Ensemble
 from tremula.errors import DefiniteError, LeaderChanged, NoLeader, NotLeader, Rejected
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.members.bootstrap import Bootstrap, ClusterIdentity
-from cluster.raft.peers import Hello
+from cluster.core.members.bootstrap import Bootstrap, ClusterIdentity
+from cluster.core.raft.peers import Hello
 
 PEERS = {name: f"{name}:1" for name in "abc"}
 

@@ -1,7 +1,7 @@
 """Tests for how a node tracks the client addresses of the other members."""
 
-from cluster.members.client_addresses import NODES_MAX, ClientAddresses
-from cluster.raft.membership import Member
+from cluster.core.members.client_addresses import NODES_MAX, ClientAddresses
+from cluster.core.raft.membership import Member
 from simulation.testing import Cluster, SimulatedCluster
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import hook

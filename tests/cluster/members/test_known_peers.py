@@ -1,7 +1,7 @@
 """Tests for choosing which node a name refers to when it is added as a member."""
 
-from cluster.members.known_peers import NAMES_MAX, REFUSED_TTL_S, KnownPeers
-from cluster.raft.peers import Hello
+from cluster.core.members.known_peers import NAMES_MAX, REFUSED_TTL_S, KnownPeers
+from cluster.core.raft.peers import Hello
 
 
 def hello(name: str, uid: str) -> Hello:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.members.reachability import HEALTHY_AFTER_S, UNREACHABLE_AFTER_S, Reachability
+from cluster.core.members.reachability import HEALTHY_AFTER_S, UNREACHABLE_AFTER_S, Reachability
 from hooks.replicated.reports import HEALTHY, UNREACHABLE
 
 

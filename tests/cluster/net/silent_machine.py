@@ -9,7 +9,7 @@ import subprocess
 
 import trio
 
-from cluster.net.network import TcpNetwork
+from cluster.core.net.network import TcpNetwork
 from tests.waiting import until
 from tremula.net.dialer import Session
 from tremula.net.keepalive import POLL_INTERVAL_S

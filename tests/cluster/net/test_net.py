@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.net.network import Listener, TcpNetwork
+from cluster.core.net.network import Listener, TcpNetwork
 from tests.cluster.certificates import CertificateAuthority
 from tests.waiting import TIMEOUT_S, until
 from tremula.errors import Malformed

@@ -11,9 +11,9 @@ from subprocess import PIPE
 import pytest
 import trio
 
-from cluster.logs import NodeLog
-from cluster.net import descriptors
-from cluster.node.children import ProcessSpawner
+from cluster.core.net import descriptors
+from cluster.core.node.children import ProcessSpawner
+from cluster.core.system.logs import NodeLog
 from tests.waiting import TIMEOUT_S, until
 
 

@@ -6,9 +6,9 @@ import io
 
 import pytest
 
-from cluster.logs import NodeLog
-from cluster.node.clocks import Clocks
-from cluster.raft.clock import AGREED_S
+from cluster.core.node.clocks import Clocks
+from cluster.core.raft.clock import AGREED_S
+from cluster.core.system.logs import NodeLog
 from tests.cluster.entries import Driver
 from tests.raft.ensemble import EPOCH_MS, Ensemble, ensemble_with_leader
 

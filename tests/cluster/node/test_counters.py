@@ -5,7 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.node.counters import REPORT_INTERVAL_S, SUBJECTS_MAX, Count, RateLimitedCounters
+from cluster.core.metrics.counters import (
+    REPORT_INTERVAL_S,
+    SUBJECTS_MAX,
+    Count,
+    RateLimitedCounters,
+)
 
 
 def test_the_first_occurrence_is_reported_at_once_and_repeats_together() -> None:

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cluster.node.group_findings import STALLED_AFTER_S, group_findings
-from cluster.storage.indexing import IndexView
+from cluster.core.node.group_findings import STALLED_AFTER_S, group_findings
+from cluster.core.storage.indexing import IndexView
 from tests.cluster.entries import Driver
 
 LATER_MS = (STALLED_AFTER_S + 1) * 1000

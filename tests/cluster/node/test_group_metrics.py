@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.machine.machine import Machine
-from cluster.node.metrics import groups as groupmetrics
-from cluster.node.metrics.groups import OTHERS, collect
-from cluster.storage.backlogs import backlog_counter
-from cluster.storage.indexing import IndexView
+from cluster.core.machine.machine import Machine
+from cluster.core.node.metrics import groups as groupmetrics
+from cluster.core.node.metrics.groups import OTHERS, collect
+from cluster.core.storage.backlogs import backlog_counter
+from cluster.core.storage.indexing import IndexView
 from tests.cluster.client_cluster import client_of, cluster_of
 
 pytestmark = pytest.mark.idle_clock

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from cluster.blocking import in_thread
-from cluster.config import ConfigError, load
-from cluster.node.hooks.reload import HookReload
-from cluster.vetoes.node_plugin import _schema_problems
+from cluster.core.config import ConfigError, load
+from cluster.core.node.hooks.reload import HookReload
+from cluster.core.system.blocking import in_thread
+from cluster.features.vetoes.node_plugin import _schema_problems
 from hooks.capture import Rule
 from hooks.conditions import schema
 from hooks.conditions.evaluation import Evaluation

@@ -8,11 +8,11 @@ from typing import Any, cast
 import pytest
 import trio
 
+from cluster.cli.daemon import RealPorts
 from cluster.cli.session import unwrap_error
-from cluster.config import load
-from cluster.logs import NodeLog
-from cluster.node.daemon import RealPorts
-from cluster.node.node import Node
+from cluster.core.config import load
+from cluster.core.node.node import Node
+from cluster.core.system.logs import NodeLog
 from hooks.execution.runtime import HooksRefused
 from tests.cluster.cli_node import running_node
 from tests.hooks.workbench import ListLog

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.net.network import TcpNetwork
-from cluster.node.http import REQUEST_BYTES_MAX, HttpPages
-from cluster.node.metrics.registry import NodeMetrics
+from cluster.core.metrics.registry import NodeMetrics
+from cluster.core.net.network import TcpNetwork
+from cluster.core.node.http import REQUEST_BYTES_MAX, HttpPages
 from tests.cluster.certificates import CertificateAuthority
 from tremula.net.tls import server_context
 

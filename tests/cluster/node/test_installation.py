@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.node.installation import conflicts
+from cluster.core.node.installation import conflicts
 
 
 def install(folder: Path, name: str, file: str, listing: str) -> Distribution:

@@ -8,7 +8,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from cluster.node.metrics.backlogs import collect_features
+from cluster.core.node.metrics.backlogs import collect_features
 from tests.cluster.cli_node import running_node
 from tests.cluster.entries import Driver
 from tests.hooks.receiver import responding, running_receiver

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.node.metrics.registry import NodeMetrics, sampled_metrics
+from cluster.core.metrics.registry import NodeMetrics, sampled_metrics
 
 ROOT = Path(__file__).parents[3]
 

@@ -15,8 +15,8 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
-from cluster import manual
-from cluster.node.metrics.registry import sampled_metrics
+from cluster.core.metrics.registry import sampled_metrics
+from cluster.core.system import manual
 from tests.cluster.cli_node import running_node
 
 FOLDER = Path(__file__).parents[3] / "configs" / "monitoring"

@@ -13,13 +13,17 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.node.nonblocking_output import WAITING_BYTES_MAX, NonBlockingStream, NonBlockingStreams
+from cluster.core.node.nonblocking_output import (
+    WAITING_BYTES_MAX,
+    NonBlockingStream,
+    NonBlockingStreams,
+)
 
 LINE = b"x" * 99 + b"\n"
 MANY = 3 * WAITING_BYTES_MAX // len(LINE)
 PRINTING = """
 import sys
-from cluster.node.nonblocking_output import NonBlockingStreams
+from cluster.core.node.nonblocking_output import NonBlockingStreams
 outlets = NonBlockingStreams()
 for number in range(100):
     print("to nobody")

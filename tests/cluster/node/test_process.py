@@ -17,14 +17,14 @@ from tests.cluster.filtered import SCHED_SETSCHEDULER
 
 PROBE = """
 import gc, os, sys
-from cluster.node import process
+from cluster.core.node import process
 process.settle(sys.argv[1])
 print(os.sched_getscheduler(0) == os.SCHED_BATCH)
 print(gc.get_threshold() == process.COLLECTOR_THRESHOLDS)
 """
 LARGE = """
 import sys
-from cluster.node import process
+from cluster.core.node import process
 process._HUGE_PAGES = __import__("pathlib").Path(sys.argv[1])
 kept = [object() for _ in range(500_000)]  # 8 MB at least
 process.settle("normal")
@@ -33,12 +33,12 @@ for line in open("/proc/self/smaps_rollup"):
         print(line.split()[1])
 """
 REFUSED = """
-from cluster.node import process
+from cluster.core.node import process
 print(process.settle("batch"))
 """
 BUFFERS = """
 import resource
-from cluster.node import process
+from cluster.core.node import process
 process.settle("normal")
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt

@@ -11,10 +11,15 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.logs import NodeLog
-from cluster.members.reachability import HEALTHY_AFTER_S, UNREACHABLE_AFTER_S
-from cluster.node.local_client import ATTEMPT_TIMEOUT_S, LocalClient
-from cluster.node.reporting import POLL_INTERVAL_S, SNAPSHOT_EVERY_S, STOP_TIMEOUT_S, NodeReporter
+from cluster.core.members.reachability import HEALTHY_AFTER_S, UNREACHABLE_AFTER_S
+from cluster.core.node.local_client import ATTEMPT_TIMEOUT_S, LocalClient
+from cluster.core.node.reporting import (
+    POLL_INTERVAL_S,
+    SNAPSHOT_EVERY_S,
+    STOP_TIMEOUT_S,
+    NodeReporter,
+)
+from cluster.core.system.logs import NodeLog
 from hooks import capture
 from hooks.capture import Rule
 from tests.cluster.entries import Driver

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.node.startup_errors import UnusableResource, attribute_errors_to
+from cluster.core.config.startup_errors import UnusableResource, attribute_errors_to
 
 FILE = """
 [node]

@@ -9,9 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.machine.operations import pack, unpack
-from cluster.node.local_client import LocalClient
-from cluster.node.timers import (
+from cluster.core.machine.operations import pack, unpack
+from cluster.core.node.local_client import LocalClient
+from cluster.core.node.timers import (
     IDLE_POLL_INTERVAL_S,
     POLL_INTERVAL_MIN_S,
     POLL_INTERVAL_S,

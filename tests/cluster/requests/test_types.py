@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from cluster.api.reference import render_markdown
-from cluster.api.schema import schemas_of
-from cluster.server.arguments import checked
+from cluster.core.api.reference import render_markdown
+from cluster.core.api.schema import schemas_of
+from cluster.core.server.arguments import checked
 from tests.fuzz.session import CALLERS, open_session
 from tests.strict_schema import StrictSchemas
 from tests.waiting import until

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from cluster.security import certs
-from cluster.security.self_check import certificate_problems
+from cluster.core.security import certs
+from cluster.core.security.self_check import certificate_problems
 from tests.cluster.certificates import CertificateAuthority
 from tremula.net import tls
 from tremula.net.identity import CertificateError, Kind

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.config import load
-from cluster.findings import Finding
-from cluster.security import certs
-from cluster.security.credentials import Credentials
+from cluster.core.config import load
+from cluster.core.security import certs
+from cluster.core.security.credentials import Credentials
+from cluster.core.system.findings import Finding
 from tremula.net.identity import Kind
 
 NOW = datetime.now(UTC)

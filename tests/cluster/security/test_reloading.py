@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.security import certs
-from cluster.security.ca_directory import CaDirectory
-from cluster.security.node_files import NodeFiles, watch_node_files
+from cluster.core.security import certs
+from cluster.core.security.ca_directory import CaDirectory
+from cluster.core.security.node_files import NodeFiles, watch_node_files
 from tremula.net.identity import Kind
 from tremula.net.reloading import Reloader, ReloadingContext
 from tremula.net.tls import client_context

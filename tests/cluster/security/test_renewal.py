@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from cluster.security import certs, rotation
-from cluster.security.ca_directory import CaDirectory
-from cluster.security.self_check import certificate_problems
+from cluster.core.security import certs, rotation
+from cluster.core.security.ca_directory import CaDirectory
+from cluster.core.security.self_check import certificate_problems
 from tests.cluster.cli_node import run
 
 

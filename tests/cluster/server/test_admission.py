@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from cluster.access import secrets
-from cluster.access.grants import ACTIONS, Grant
-from cluster.access.permissions import needs_of
-from cluster.machine.operations import pack
-from cluster.server.admission import Credentials, Rights
-from cluster.server.connection import Connection
+from cluster.core.access.permissions import needs_of
+from cluster.core.machine.access import secrets
+from cluster.core.machine.access.grants import ACTIONS, Grant
+from cluster.core.machine.operations import pack
+from cluster.core.server.admission import Credentials, Rights
+from cluster.core.server.connection import Connection
 from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
 from tests.cluster.entries import Driver
 from tests.waiting import until

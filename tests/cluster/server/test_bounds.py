@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.server import ServerLimits
-from cluster.server.counters import LIMIT
+from cluster.core.server import ServerLimits
+from cluster.core.server.counters import LIMIT
 from tests.cluster.served_node import BOOKMARK, ERROR, NO_SESSION, OK, served
 from tests.waiting import TIMEOUT_S, until
 

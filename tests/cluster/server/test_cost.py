@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from cluster.cli.bulk import write_all
-from cluster.server import cost
-from cluster.server.splitting import SplitRequest
+from cluster.core.server import cost
+from cluster.core.server.splitting import SplitRequest
 from pubsub.group_state import effect_unit, group_tables
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.served_node import ERROR, served

@@ -10,9 +10,9 @@ from typing import Any
 import apsw
 import pytest
 
-from cluster.server import ServerLimits
-from cluster.storage import indexing
-from cluster.storage.indexing import IndexView
+from cluster.core.server import ServerLimits
+from cluster.core.storage import indexing
+from cluster.core.storage.indexing import IndexView
 from pubsub import log
 from pubsub.index import event_index, event_query
 from pubsub.index.event_terms import RecentIndex

@@ -7,11 +7,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from cluster.machine.corruption import CorruptState
-from cluster.server import dispatch as server_dispatch
-from cluster.server.fetching import Fetches
-from cluster.server.replies import ReplyWaiters
-from cluster.server.streams import SubscriptionStream
+from cluster.core.machine.corruption import CorruptState
+from cluster.core.server import dispatch as server_dispatch
+from cluster.core.server.fetching import Fetches
+from cluster.core.server.request_reply import ReplyWaiters
+from cluster.core.server.streams import SubscriptionStream
 from tests.cluster.served_node import ERROR, OK, served
 
 pytestmark = pytest.mark.idle_clock

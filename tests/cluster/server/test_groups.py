@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.operations import pack
-from cluster.server import ServerLimits
+from cluster.core.machine.operations import pack
+from cluster.core.server import ServerLimits
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, EVENTS, NO_SESSION, OK, Port, served
 from tests.waiting import until

@@ -10,8 +10,8 @@ import apsw
 import pytest
 import trio
 
-from cluster.machine.operations import pack
-from cluster.server import idle_groups
+from cluster.core.machine.operations import pack
+from cluster.core.server import idle_groups
 from pubsub import groups
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.waiting import until

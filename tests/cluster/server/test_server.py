@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from cluster.server import Server
-from cluster.server import dispatch as server_dispatch
+from cluster.core.server import Server
+from cluster.core.server import dispatch as server_dispatch
 from tests.cluster.certificates import CertificateAuthority
 from tests.cluster.fake_node import FakeNode
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, served

@@ -9,9 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from cluster.machine.operations import pack
-from cluster.server import ServerLimits
-from cluster.server.streams import LEADERLESS_S, SubscriptionStream
+from cluster.core.machine.operations import pack
+from cluster.core.server import ServerLimits
+from cluster.core.server.streams import LEADERLESS_S, SubscriptionStream
 from pubsub.log import Tail
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, EVENTS, NO_SESSION, OK, Port, served

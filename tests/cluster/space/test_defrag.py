@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.node.node import Node
-from cluster.storage.disk_space import Disk
-from cluster.storage.scan import scan_stopped
+from cluster.core.node.node import Node
+from cluster.core.storage.disk_space import Disk
+from cluster.core.storage.scan import scan_stopped
 from tests.cluster.cli_node import run, running_node
 from tests.real.load import open_load
 from tests.real.processes import RealCluster

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from cluster.space import scans
-from cluster.space.breakdown import Breakdown, TopicBreakdown, key_group
+from cluster.features.space import scans
+from cluster.features.space.breakdown import Breakdown, TopicBreakdown, key_group
 from tests.cluster.cli_node import run, running_node
 from tremula.client.blocking import open_client
 from tremula.limits.keys import USAGE_GROUPS_MAX

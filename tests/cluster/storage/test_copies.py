@@ -11,16 +11,16 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from cluster.config import load
-from cluster.logs import NodeLog
-from cluster.machine import operations, state
-from cluster.node.copied_directory import open_directory
-from cluster.raft.log import Entry
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage import recovery, stamp
-from cluster.storage.datadir import DataDir
-from cluster.storage.stamp import STAMP
-from cluster.storage.storage import Storage
+from cluster.core.config import load
+from cluster.core.machine import operations, state
+from cluster.core.node.copied_directory import open_directory
+from cluster.core.raft.log import Entry
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage import recovery, stamp
+from cluster.core.storage.datadir import DataDir
+from cluster.core.storage.stamp import STAMP
+from cluster.core.storage.storage import Storage
+from cluster.core.system.logs import NodeLog
 from tests.cluster.storage.test_recovery import interrupt
 
 A, B = (["a", "uid", "a:1", "voter"], ["b", "uid-b", "b:1", "voter"])

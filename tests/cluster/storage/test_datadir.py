@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.machine import state
-from cluster.machine.machine import Machine
-from cluster.raft.log import Entry
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage.datadir import IDENTITY, MARK, DataDir, DataDirError, Marker
+from cluster.core.machine import state
+from cluster.core.machine.machine import Machine
+from cluster.core.raft.log import Entry
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.datadir import IDENTITY, MARK, DataDir, DataDirError, Marker
 
 FOUNDERS = [["a", "uid-1", "a:1", "voter"]]
 ENTRIES = 9

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from cluster.logs import NodeLog
-from cluster.machine.operations import pack
-from cluster.raft.membership import Membership
-from cluster.storage.disk_space import REPORT_TTL_S, Disk, DiskSpace, grows
+from cluster.core.machine.operations import pack
+from cluster.core.raft.membership import Membership
+from cluster.core.storage.disk_space import REPORT_TTL_S, Disk, DiskSpace, grows
+from cluster.core.system.logs import NodeLog
 from tremula.errors import DiskFull, Overloaded
 
 MEMBERS = Membership.decode([[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.storage.divergence import Diverged, Divergence
+from cluster.core.storage.divergence import Diverged, Divergence
 
 VOTERS = ("a", "b", "c")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import trio
 from trio.testing import MockClock
 
-from cluster.raft.log import Entry
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage.housekeeping import CHECKPOINT_EVERY_S, NEEDED_TIMES_MAX, Housekeeping
+from cluster.core.raft.log import Entry
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.housekeeping import CHECKPOINT_EVERY_S, NEEDED_TIMES_MAX, Housekeeping
 
 ENTRIES_MAX = 1000
 

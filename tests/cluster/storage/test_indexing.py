@@ -16,9 +16,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.logs import NodeLog
-from cluster.storage import indexing
-from cluster.storage.indexing import POLL_INTERVAL_S, RETRY_S, EventIndex
+from cluster.core.storage import indexing
+from cluster.core.storage.indexing import POLL_INTERVAL_S, RETRY_S, EventIndex
+from cluster.core.system.logs import NodeLog
 from pubsub import log
 from pubsub.index import event_index, event_query
 from pubsub.index.event_query import Filter, RecentSource, RunSource

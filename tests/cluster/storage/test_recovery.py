@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.machine import operations, state
-from cluster.machine.machine import Machine
-from cluster.raft.log import Entry
-from cluster.raft.sqlite_log import SqliteLog
-from cluster.storage.datadir import DataDir, DataDirError
-from cluster.storage.recovery import Plan, preview, recover
-from cluster.storage.storage import Storage
+from cluster.core.machine import operations, state
+from cluster.core.machine.machine import Machine
+from cluster.core.raft.log import Entry
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.datadir import DataDir, DataDirError
+from cluster.core.storage.recovery import Plan, preview, recover
+from cluster.core.storage.storage import Storage
 from pubsub import groups
 from pubsub import log as event_log
 from tests.cluster.entries import put

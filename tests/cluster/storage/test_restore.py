@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from cluster.backup.archive import Manifest, Writer, new_compressor
 from cluster.cli.app import app
-from cluster.machine import operations, state
-from cluster.storage import recovery
-from cluster.storage.datadir import RESTORING, DataDir, DataDirError
-from cluster.storage.recovery import EPOCH_MS, Plan
+from cluster.core.machine import operations, state
+from cluster.core.storage import recovery
+from cluster.core.storage.datadir import RESTORING, DataDir, DataDirError
+from cluster.core.storage.recovery import EPOCH_MS, Plan
+from cluster.features.backup.archive import Manifest, Writer, new_compressor
 from hooks.vetoes import state as veto_state
 from pubsub import groups, history
 from pubsub.group_state.group_settings import protected_floors

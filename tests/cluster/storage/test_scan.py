@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.machine import state
-from cluster.storage.datadir import INDEX, LOG, STATE
+from cluster.core.machine import state
+from cluster.core.storage.datadir import INDEX, LOG, STATE
 from tests.cluster.cli_node import CommandResult, run, running_node
 
 VISITS = """

@@ -16,15 +16,15 @@ import msgpack
 import pytest
 import trio
 
-from cluster.machine import kv, operations, state
-from cluster.machine.corruption import CorruptState
-from cluster.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX
-from cluster.machine.results import Applied
-from cluster.raft.log import StorageFailed
-from cluster.raft.snapshot import SnapshotSource
-from cluster.storage import storage
-from cluster.storage.datadir import DataDir
-from cluster.storage.storage import Storage
+from cluster.core.machine import kv, operations, state
+from cluster.core.machine.corruption import CorruptState
+from cluster.core.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX
+from cluster.core.machine.results import Applied
+from cluster.core.raft.log import StorageFailed
+from cluster.core.raft.snapshot import SnapshotSource
+from cluster.core.storage import storage
+from cluster.core.storage.datadir import DataDir
+from cluster.core.storage.storage import Storage
 from tests.cluster.entries import dump, put
 from tremula.errors import Overloaded
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.support.allow_list import REDACTED, safe_finding
+from cluster.features.support.allow_list import REDACTED, safe_finding
 from tests.hooks.receiver import responding, running_receiver
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.transfer.exports import ExportReader, detect
-from cluster.transfer.lines import LINE_BYTES_MAX, BadRecord, decode_chunks
-from cluster.transfer.records import read_json
+from cluster.cli.import_export.exports import ExportReader, detect
+from cluster.cli.import_export.lines import LINE_BYTES_MAX, BadRecord, decode_chunks
+from cluster.cli.import_export.records import read_json
 from tremula.limits.keys import VALUE_BYTES_MAX
 
 CONSUL = """[

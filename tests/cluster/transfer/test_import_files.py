@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from cluster.transfer.documents import documents
-from cluster.transfer.lines import BadRecord, decode_chunks
-from cluster.transfer.records import Record, read_json, read_json_or_table, read_table
+from cluster.cli.import_export.documents import documents
+from cluster.cli.import_export.lines import BadRecord, decode_chunks
+from cluster.cli.import_export.records import Record, read_json, read_json_or_table, read_table
 from tremula.limits.keys import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 BLUE = [("color", b"blue"), ("name", "Zoë".encode())]

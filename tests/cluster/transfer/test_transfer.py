@@ -11,12 +11,12 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.transfer import progress as state
-from cluster.transfer.batches import BATCH_BYTES_MAX, batches
-from cluster.transfer.events import read_events
-from cluster.transfer.importer import Importer
-from cluster.transfer.lines import BadRecord
-from cluster.transfer.records import Record
+from cluster.cli.import_export import progress as state
+from cluster.cli.import_export.batches import BATCH_BYTES_MAX, batches
+from cluster.cli.import_export.events import read_events
+from cluster.cli.import_export.importer import Importer
+from cluster.cli.import_export.lines import BadRecord
+from cluster.cli.import_export.records import Record
 from tremula.client import Entry
 from tremula.limits.keys import TTL_MS_MAX
 

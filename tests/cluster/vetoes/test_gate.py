@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from cluster.access import secrets
-from cluster.machine.operations import pack
-from cluster.vetoes.operations import OPERATIONS, RuleCache
+from cluster.core.machine.access import secrets
+from cluster.core.machine.operations import pack
+from cluster.features.vetoes.operations import OPERATIONS, RuleCache
 from hooks.configuration.vetoes import parse_veto
 from hooks.vetoes.state import listing
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.access import secrets
-from cluster.machine.operations import pack
+from cluster.core.machine.access import secrets
+from cluster.core.machine.operations import pack
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.server.test_admission import client_with
 from tests.cluster.vetoes.test_gate import rule

@@ -8,9 +8,9 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from cluster.machine.operations import EACH, pack
-from cluster.vetoes import gate as gate_module
-from cluster.vetoes.gate import OwnRules
+from cluster.core.machine.operations import EACH, pack
+from cluster.features.vetoes import gate as gate_module
+from cluster.features.vetoes.gate import OwnRules
 from hooks.conditions import evaluator
 from hooks.conditions.evaluation import Evaluation
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.machine.operations import pack
-from cluster.vetoes.evaluation import Rules, Verdict
-from cluster.vetoes.gate import OwnRules
-from cluster.vetoes.proposed_changes import Item, effects_of
+from cluster.core.machine.operations import pack
+from cluster.features.vetoes.evaluation import Rules, Verdict
+from cluster.features.vetoes.gate import OwnRules
+from cluster.features.vetoes.proposed_changes import Item, effects_of
 from hooks.vetoes.state import listing
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.server.test_admission import apply

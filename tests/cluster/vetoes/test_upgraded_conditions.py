@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.config.validate import validate_path
+from cluster.core.config.validate import validate_path
 from hooks.conditions import condition
 from simulation.testing import Cluster, SimulatedCluster
 from tremula.effects import put

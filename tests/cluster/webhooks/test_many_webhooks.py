@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from cluster.node.metrics import groups as group_metrics
-from cluster.server import caller as server_caller
-from cluster.webhooks import node_plugin
+from cluster.core.node.metrics import groups as group_metrics
+from cluster.core.server import caller as server_caller
+from cluster.features.webhooks import node_plugin
 from tests.cluster.access.tenants import SECRET, Tenants, two_tenants
 from tremula.client import requesting
 from tremula.errors import Malformed

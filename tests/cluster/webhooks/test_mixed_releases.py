@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.webhooks import admin
+from cluster.features.webhooks import admin
 from simulation.testing import Cluster, SimulatedCluster
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster.access.operator_token import FILE
+from cluster.core.access.operator_token import FILE
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.signing import CHALLENGE, RESPONSE, challenge_response
 from tests.cluster.cli_node import running_node

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from trio.lowlevel import checkpoint
 
-from cluster.webhooks import admin
+from cluster.features.webhooks import admin
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import add
 from tremula.errors import NoLeader, PartlyApplied, Rejected, partly_applied_if

@@ -10,8 +10,8 @@ from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from cluster.node.etcd_port import EtcdSupervisor
-from cluster.node.node import Node
+from cluster.core.node.node import Node
+from cluster.features.etcd.supervisor import EtcdSupervisor
 from tests.cluster.cli_node import running_node
 from tests.real.ports import free_port_numbers
 from tests.real.processes import RealCluster

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import trio
 
+from cluster.core.security.certs import create_ca, issue
 from cluster.gateway.etcd import messages as pb
-from cluster.security.certs import create_ca, issue
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, JsonClient, add_etcd_ports
 from tests.real.processes import RealCluster, make_certificate

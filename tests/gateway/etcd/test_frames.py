@@ -12,9 +12,9 @@ import pytest
 from jh2.errors import ErrorCodes
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 
+from cluster.features.etcd.supervisor import EtcdSupervisor
 from cluster.gateway.connections import REFUSED_MAX
 from cluster.gateway.etcd import messages as pb
-from cluster.node.etcd_port import EtcdSupervisor
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
 from tests.peers.grpc_wire import (

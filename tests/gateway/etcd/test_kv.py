@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cluster.etcd import ranges
+from cluster.features.etcd import ranges
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.kv import WRITE_BYTES_MAX
 from tests.gateway.etcd.grpc_client import GrpcClient, framed

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.config import ConfigError, load
-from cluster.config.etcd import missing_packages
+from cluster.core.config import ConfigError, load
+from cluster.core.config.etcd import missing_packages
 from cluster.gateway.etcd import messages as pb
 from tests.gateway.etcd.grpc_client import GrpcClient
 from tests.gateway.etcd.ports import JsonClient, add_etcd_ports

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from cluster.etcd.watch_stream import ServedWatches
+from cluster.features.etcd.watch_stream import ServedWatches
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch import FRAGMENT_BYTES
 from tests.gateway.etcd.ports import LivePort

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.etcd.watch_stream import ServedWatches
+from cluster.features.etcd.watch_stream import ServedWatches
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch_backlog import WATCH_BACKLOG_BYTES_MAX
 from tests.gateway.etcd.ports import HOST, JsonClient, add_etcd_ports, live_port

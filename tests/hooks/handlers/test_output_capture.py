@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock, memory_stream_one_way_pair
 
-from cluster.node.gateway import split_level
+from cluster.core.node.gateway import split_level
 from hooks.handlers.output_capture import OutputForwarder
 from hooks.limits import HookLimits
 from tests.hooks.workbench import ListLog

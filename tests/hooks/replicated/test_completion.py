@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import operations
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import operations
+from cluster.core.machine.operations import REGULAR
 from pubsub import groups
 from pubsub.group_state.group_tables import truncate_error
 from tests.cluster.entries import Driver

@@ -8,7 +8,7 @@ from typing import Any
 import apsw
 import pytest
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from hooks.configuration.definition import HandlerType
 from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import operations
-from cluster.machine.operations import REGULAR
+from cluster.core.machine import operations
+from cluster.core.machine.operations import REGULAR
 from hooks.limits import (
     DEFAULT_LIMITS,
     DELIVERIES_AGE_MS_MAX,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.security.certs import create_ca, issue
+from cluster.core.security.certs import create_ca, issue
 from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import NotSent, Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver

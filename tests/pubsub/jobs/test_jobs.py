@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import operations
+from cluster.core.machine import operations
 from pubsub import groups
 from pubsub.group_state import job_tables as tables
 from pubsub.jobs import listing

@@ -1,0 +1,131 @@
+"""Run a node as a program, with the real network, clock, disk and signals."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from cluster.cli.deployment.systemd import ServiceManager
+from cluster.core.config import NodeConfig
+from cluster.core.net import descriptors
+from cluster.core.net.network import Network, TcpNetwork
+from cluster.core.node import process, shutdown
+from cluster.core.node.children import ProcessSpawner
+from cluster.core.node.copied_directory import open_directory
+from cluster.core.node.node import Node
+from cluster.core.node.nonblocking_output import NonBlockingStreams
+from cluster.core.node.standard_input import stop_at_eof
+from cluster.core.storage.disk_space import Disk
+from cluster.core.system.blocking import Blocking, in_thread
+from cluster.core.system.logs import NodeLog
+from cluster.features.tracing.export import exporting
+from hooks.handlers.orphans import StrayReaper
+from hooks.ports import Spawn
+from hooks.registry import Registry
+
+
+class RealPorts:
+    """The machine's own network, clock and randomness."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self.network: Network = TcpNetwork(nursery)
+        self.random: random.Random = random.SystemRandom()  # also generates the secrets of tokens
+        self.environment: Mapping[str, str] = os.environ
+        self.spawn: Spawn = trio.lowlevel.open_process
+        self.blocking: Blocking = in_thread
+        self.registry: Registry | None = None
+
+    def wall_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def asleep_ms(self) -> float:
+        if sys.platform != "linux":
+            return 0.0
+        # Read in this order, so that the time between the two calls does not count as sleep.
+        with_sleep = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        return (with_sleep - time.clock_gettime_ns(time.CLOCK_MONOTONIC)) / 1_000_000
+
+    def disk(self, path: Path) -> Disk:
+        stats = os.statvfs(path)
+        return Disk(stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize)
+
+    async def resolve(self, host: str) -> list[str]:
+        found = await trio.socket.getaddrinfo(host, None, type=trio.socket.SOCK_STREAM)
+        return [str(info[4][0]) for info in found]
+
+
+async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: bool = False) -> None:
+    """Run a node until SIGTERM or SIGINT or, with `until_eof`, until standard input ends.
+
+    SIGHUP reloads its hooks. Fatal errors are raised with a message for the operator.
+    """
+    files_max = descriptors.limit()
+    refused = process.settle(config.node.scheduling)
+    async with trio.open_nursery() as nursery:
+        ports = RealPorts(nursery)
+        log = NodeLog(
+            sys.stderr,
+            node=config.node.name,
+            level=config.log.level,
+            format=config.log.format,
+            wall_ms=ports.wall_ms,
+        )
+        if refused:
+            log.warning("the system refused what this node does as well without", **refused)
+        for warning in config.warnings:
+            log.warning("configuration", problem=warning)
+        nursery.start_soon(streams.run, partial(_log_lost_lines, log))
+        nursery.start_soon(process.collect_garbage)
+        stop = trio.Event()
+        on_hangup: list[Callable[[], None]] = []
+        await nursery.start(_handle_signals, stop, on_hangup)
+        if until_eof:
+            nursery.start_soon(stop_at_eof, stop)
+        strays = StrayReaper(log)
+        if strays.become_subreaper():
+            ports.spawn = strays.spawn
+            nursery.start_soon(strays.run)
+        ports.spawn = ProcessSpawner(ports.spawn, files_max, log).spawn
+        manager = ServiceManager.take_from(os.environ, os.getpid(), log)
+        directory = await open_directory(config, log, lambda: os.urandom(8).hex(), ports.wall_ms())
+        node = Node(config, ports, log, directory)
+        if manager is not None:
+            stop_s = shutdown.seconds_max(config.limits.hooks, has_attempts=True)
+            nursery.start_soon(
+                manager.run, node.readiness_problem, lambda: node.hooks.is_loaded, stop, stop_s
+            )
+        node.metrics.sample("tremula_handler_strays_total", lambda: {(): strays.killed})
+        node.metrics.sample("tremula_log_lines_lost_total", lambda: {(): streams.lost})
+        node.checks.append(streams.findings)
+        on_hangup.append(node.reload)
+        described = {"tremula.node": node.name, "tremula.process": "node"}
+        with exporting(os.environ, described, log.warning) as export:
+            node.checks.append(export.findings)
+            await node.run(stop)
+        nursery.cancel_scope.cancel()
+
+
+def _log_lost_lines(log: NodeLog, lines: int, problem: str) -> None:
+    log.warning("lines of this log were lost", lines=lines, problem=problem)
+
+
+async def _handle_signals(
+    stop: trio.Event,
+    on_hangup: list[Callable[[], None]],
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
+        task_status.started()
+        async for number in signals:
+            if number != signal.SIGHUP:
+                stop.set()
+            for reload in on_hangup if number == signal.SIGHUP else ():
+                reload()

@@ -1,0 +1,74 @@
+"""Split a file's records into batches, starting where a previous import stopped."""
+
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+
+from cluster.cli.import_export.lines import BadRecord
+from cluster.cli.import_export.progress import Progress, ProgressMismatch
+
+BATCH_BYTES_MAX: Final = 1 << 20  # a quarter of the request limit; more only adds latency
+
+
+class FileRecord(Protocol):
+    """The properties that batching needs from a record."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    @property
+    def identity(self) -> bytes:
+        """Bytes that are equal for two records only if the records are equal."""
+
+
+Kind = TypeVar("Kind", bound=FileRecord)
+
+
+class Batch(NamedTuple, Generic[Kind]):
+    """Consecutive records. `first` is the index of the first one in the file."""
+
+    first: int
+    records: list[Kind]
+    digest: str = ""  # covers all records up to the end of this batch
+
+    @property
+    def end(self) -> int:
+        return self.first + len(self.records)
+
+
+def batches(records: Iterable[Kind], saved: Progress, records_max: int) -> Iterator[Batch[Kind]]:
+    """Split records into batches, skipping those that `saved` marks as written.
+
+    Raise ProgressMismatch if the skipped records do not match the saved digest. Records before a
+    bad line are yielded before its BadRecord is raised.
+    """
+    digest = blake2b(digest_size=16)
+    batch = Batch[Kind](saved.written, [])
+    size = number = 0
+    try:
+        for record in records:
+            if number == saved.written:
+                _check_digest(saved, digest.hexdigest())
+            size_bytes = record.size_bytes
+            full = len(batch.records) >= records_max or size + size_bytes > BATCH_BYTES_MAX
+            if batch.records and full:
+                yield batch._replace(digest=digest.hexdigest())
+                batch, size = Batch[Kind](number, []), 0
+            digest.update(record.identity)
+            number += 1
+            if number > saved.written:
+                batch.records.append(record)
+                size += size_bytes
+        if number <= saved.written:
+            _check_digest(saved, digest.hexdigest())
+    except BadRecord:
+        if batch.records:
+            yield batch._replace(digest=digest.hexdigest())
+        raise
+    if batch.records:
+        yield batch._replace(digest=digest.hexdigest())
+
+
+def _check_digest(saved: Progress, digest: str) -> None:
+    if saved.written and saved.digest != digest:
+        raise ProgressMismatch(f"the first {saved.written} records are not those imported before")

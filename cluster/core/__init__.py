@@ -1,0 +1,1 @@
+"""The core of a node. It learns about features only from tremula/requests/features.py."""

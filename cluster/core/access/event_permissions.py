@@ -1,0 +1,121 @@
+"""The grants that reading events requires.
+
+Some of the cluster's own events quote data that other grants protect: a key, a payload, an error.
+`all_quotes` lists them. Direct readers get them without those fields (redaction.py). Consumer
+groups and handlers store and forward whole events, so they require the grants for all data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache, lru_cache
+from typing import Any, Final
+
+from cluster.core.access.rules import Needs, Quote, feature_rules
+from cluster.core.machine.access.grants import ALL_NAMES, ALL_TOPICS, Need
+from hooks.attempts.job_submission import EVENT_TYPE, delivery_of
+from hooks.configuration.terms import ExecutionMode
+from hooks.replicated.switches import FAILED_FOR_LONG
+from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import Event
+from tremula.events.topics import pattern_covers, patterns_overlap
+
+Keys = tuple[str, str | None]
+"""The scope and the end of a `Need`: one key, or a range."""
+
+ALL_KEYS: Final[Keys] = ("", "")
+ALL_DATA: Final = (
+    Need("topics.read", ALL_TOPICS), Need("keys.read", *ALL_KEYS), Need("jobs.read", ALL_NAMES),
+)  # fmt: skip
+_KEY_EVENTS: Final = "hooks.kv.>"
+_JOB_EVENTS: Final = "hooks.job.>"
+
+
+@lru_cache(256)
+def needs_for_pattern(
+    pattern: str, keys: Keys = ALL_KEYS, *, is_redacted: bool = False
+) -> tuple[Need, ...]:
+    """Return the needs for reading the events that match, of all keys or of some.
+
+    The right to read a key includes its history.
+    """
+    needs = []
+    if keys == ALL_KEYS or not pattern_covers(_KEY_EVENTS, pattern):
+        needs.append(Need("topics.read", pattern))
+    quotes = not is_redacted and any(patterns_overlap(topic, pattern) for topic in all_quotes())
+    if quotes or patterns_overlap(_KEY_EVENTS, pattern):
+        needs.append(Need("keys.read", *keys))
+    if quotes or patterns_overlap(_JOB_EVENTS, pattern):
+        needs.append(Need("jobs.read", ALL_NAMES))
+    if quotes:
+        needs.append(Need("topics.read", ALL_TOPICS))
+    return tuple(needs)
+
+
+def needs_for_topic(topic: str | None, key: str | None) -> Needs:
+    """Return the needs for reading an event of which only the topic and the key are known."""
+    if topic is None:
+        return ALL_DATA
+    is_of_key = key is not None and pattern_covers(_KEY_EVENTS, topic)
+    return (Need("keys.read", key or ""),) if is_of_key else needs_for_pattern(topic)
+
+
+def needs_for_event(event: Event) -> Needs:
+    """Return the needs for reading one whole event."""
+    if event.topic == TRIGGERED:
+        return _QUOTES[TRIGGERED].needs(event)
+    return needs_for_topic(event.topic, event.key)
+
+
+def needs_for_job(job: Event) -> Needs:
+    """Return the needs for reading the event inside a job that a handler submitted."""
+    if job.data[1] != EVENT_TYPE:
+        return ()
+    try:
+        return needs_for_event(delivery_of(job)[0].event)
+    except ValueError:
+        return ALL_DATA
+
+
+def needs_for_submitter(policy: Mapping[str, Any]) -> Needs:
+    """Return the needs for reading the events that a handler submits as jobs, if it does."""
+    return (
+        needs_for_pattern(policy["pattern"])
+        if policy.get("execution_mode") == ExecutionMode.JOB
+        else ()
+    )
+
+
+def needs_for_disabled_reason(reason: str | None) -> Needs:
+    """Return the needs for reading why a handler is disabled, which may be its last error."""
+    # The prefix is stored data, and the only mark that release 0.2 leaves on such a reason.
+    return ALL_DATA if (reason or "").startswith(FAILED_FOR_LONG) else ()
+
+
+def _needs_for_refusal(event: Event) -> Needs:
+    action, _, key = (event.data[2] or "").partition(":")
+    return (Need("keys.read", key, None),) if action.startswith("keys.") else ()
+
+
+def _needs_for_change(event: Event) -> Needs:
+    """Of the names in `hooks.audit.changed`, only that of an erased key is data."""
+    kind, _, key = (event.data[2] or "").partition(":")
+    return (Need("keys.read", key),) if (event.data[1], kind) == ("erasure.start", "key") else ()
+
+
+_QUOTES: Final = {
+    TRIGGERED: Quote((0,), lambda e: needs_for_topic(e.data[2][TRIGGERED_TOPIC_HEADER], e.key)),
+    "hooks.hook.failed": Quote((3, 5), lambda e: needs_for_topic(*e.data[2:4])),
+    "hooks.hook.executed": Quote((3,), lambda e: needs_for_topic(*e.data[2:4])),
+    "hooks.hook.disabled": Quote((1,), lambda e: needs_for_disabled_reason(e.data[1])),
+    "hooks.group.event_replayed": Quote((), lambda e: ALL_DATA),  # it has the original key
+    "hooks.group.event_redriven": Quote((3, 6), lambda e: needs_for_topic(e.data[2], e.key)),
+    "hooks.audit.changed": Quote((2,), _needs_for_change),
+    "hooks.audit.refused": Quote((2,), _needs_for_refusal),
+}
+
+
+@cache
+def all_quotes() -> dict[str, Quote]:
+    """Return what the events of the core and of the features quote, by topic."""
+    return {**_QUOTES, **feature_rules().quotes}

@@ -1,0 +1,317 @@
+"""The permissions that a request requires, including those of every branch of a transaction.
+
+The `permission` column in tremula/requests/ defines them as an action, an action plus the argument
+that holds its scope, or a function of this file or of a feature (rules.py). The `also` column names
+a second function for the state behind a name, such as a group's dead letters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import cache
+from itertools import chain
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.access import group_permissions
+from cluster.core.access.event_permissions import ALL_DATA, ALL_KEYS, Keys, needs_for_pattern
+from cluster.core.access.rules import Args, Needs, NeedsFunction, feature_rules
+from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Grant, Need
+from hooks.attempts.job_submission import EVENT_TYPE
+from pubsub.group_state.effect_unit import operations_of
+from pubsub.log import last_revision
+from pubsub.publishing import replies
+from tremula.errors import LimitExceeded, Malformed, Overloaded
+from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
+from tremula.limits.events import RENEWED_MEMBERS_MAX
+from tremula.protocol import REQUEST_TEXT_MAX, prefix_range
+from tremula.requests import REQUESTS, Request
+
+LAG_REVISIONS_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
+SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
+
+
+def needs_of(row: Request, args: Args, connection: apsw.Connection) -> list[Need]:
+    """Return all needs of a request. Raises Malformed if the arguments have the wrong shape."""
+    try:
+        return list(rule_of(row.name)(args, connection))
+    except SHAPE_ERRORS:
+        raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
+
+
+def needs_as_owner(
+    row: Request, args: Args, grants: Iterable[Grant], connection: apsw.Connection
+) -> list[Need] | None:
+    """Return the needs of a request about what the caller owns. Raises like `needs_of`."""
+    try:
+        return feature_rules().owner_rules[row.for_owner](row, args, grants, connection)
+    except SHAPE_ERRORS:
+        raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
+
+
+@cache
+def rule_of(name: str) -> NeedsFunction:
+    """Return the function that computes a request's needs."""
+    row, rules = REQUESTS[name], {**_RULES, **feature_rules().needs}
+    first = rules.get(row.permission.partition(" ")[0]) or _permission(row)
+    if not row.also:
+        return first
+    second = rules[row.also]
+    return lambda args, connection: chain(first(args, connection), second(args, connection))
+
+
+def _permission(row: Request) -> NeedsFunction:
+    action, _, where = row.permission.partition(" ")
+    if not where:
+        always = (Need(action),) if action else ()
+        return lambda args, connection: always
+    position = [argument.name for argument in row.arguments].index(where)
+    return lambda args, connection: (Need(action, as_text(args[position])),)
+
+
+def as_text(value: Any) -> str:
+    """Return an argument that must be a string of bounded length."""
+    if not isinstance(value, str):
+        raise TypeError
+    if len(value) > REQUEST_TEXT_MAX:
+        raise LimitExceeded("argument_characters", len(value), REQUEST_TEXT_MAX)
+    return value
+
+
+def as_list(value: Any) -> list[Any]:
+    """Reject a string or bytes, which would be iterated item by item."""
+    if not isinstance(value, list):
+        raise TypeError
+    return value
+
+
+def optional(args: Args, position: int) -> Any:
+    return args[position] if len(args) > position else None
+
+
+# --- keys and events ---
+
+
+def _range(args: Args, connection: apsw.Connection) -> Needs:
+    end = optional(args, 1)
+    yield Need("keys.read", as_text(args[0]), None if end is None else as_text(end))
+
+
+def _prefix(args: Args, connection: apsw.Connection) -> Needs:
+    prefix = optional(args, 0)
+    return _range([*prefix_range("" if prefix is None else as_text(prefix))], connection)
+
+
+def _pattern(args: Args, connection: apsw.Connection) -> Needs:
+    pattern = optional(args, 0)
+    yield Need("topics.read", ALL_TOPICS if pattern is None else as_text(pattern))
+
+
+def _items(args: Args, connection: apsw.Connection) -> Needs:
+    """Yield the needs of a batch: `[[name, argument, ...], ...]`."""
+    for name, *arguments in map(as_list, as_list(args[0])):
+        yield from needs_for_operation(name, arguments, connection)
+
+
+def _txn(args: Args, connection: apsw.Connection) -> Needs:
+    rules = feature_rules().compares
+    for compare in as_list(args[0]):
+        match compare:
+            case [name, str(field), *_] if field in rules:
+                yield rules[field](name)
+            case _:
+                yield Need("keys.read", as_text(compare[0]))
+    for branch in args[1:3]:
+        yield from _items([branch or []], connection)
+
+
+def _events(args: Args, connection: apsw.Connection) -> Needs:
+    for item in as_list(args[0]):
+        yield Need("topics.publish", as_text(item[0]))
+
+
+def _delayed(args: Args, connection: apsw.Connection) -> Needs:
+    found = connection.execute("SELECT topic FROM delayed_events WHERE id = ?", (int(args[0]),)).get
+    yield Need("topics.publish", ALL_TOPICS if found is None else str(found), is_concealed=True)
+
+
+def _respond(args: Args, connection: apsw.Connection) -> Needs:
+    """Yield the needs of a reply. A reply to a request that has ended does nothing.
+
+    If this node has not applied the request yet, its topic is unknown. The client gets a retryable
+    error if the request may arrive soon.
+    """
+    request_id = int(args[0])
+    topic = replies.topic_of(connection, request_id)
+    ahead = request_id - last_revision(connection)
+    if topic is not None or ahead > LAG_REVISIONS_MAX:
+        yield Need("topics.respond", topic or ALL_TOPICS, is_concealed=True)
+    elif ahead > 0:
+        raise Overloaded("the node's queue of entries to apply")
+
+
+def _subscribe(args: Args, connection: apsw.Connection) -> Needs:
+    watch, queue = optional(args, 3), optional(args, 4)
+    if queue is not None and args[0] == SYSTEM_TOPICS[JOB_CANCELLING]:
+        return (Need("jobs.read", as_text(queue)),)
+    keys = prefix_range(as_text(watch)) if isinstance(watch, str) and watch else ALL_KEYS
+    return _unredacted_read(args[0], keys)
+
+
+def _read_events(args: Args, connection: apsw.Connection) -> Needs:
+    return _unredacted_read(optional(args, 1), ALL_KEYS)
+
+
+def _query(args: Args, connection: apsw.Connection) -> Needs:
+    fields = optional(args, 0) or {}
+    key = fields.get("key")
+    return _unredacted_read(
+        fields.get("pattern"), ALL_KEYS if key is None else (as_text(key), None)
+    )
+
+
+def _unredacted_read(pattern: Any, keys: Keys) -> Needs:
+    """Redaction cannot hide keys from a filter by key, which would confirm each guess."""
+    text = ALL_TOPICS if pattern is None else as_text(pattern)
+    return needs_for_pattern(text, keys, is_redacted=keys == ALL_KEYS)
+
+
+def _all_events(args: Args, connection: apsw.Connection) -> Needs:
+    return ALL_DATA
+
+
+# --- groups, queues among them ---
+
+
+def by_first_argument(find: Callable[[str, apsw.Connection], Needs]) -> NeedsFunction:
+    """Apply `find` to the name in the first argument."""
+    return lambda args, connection: find(as_text(args[0]), connection)
+
+
+def _read_group(args: Args, connection: apsw.Connection) -> Needs:
+    yield group_permissions.need_for_name("read", as_text(args[0]))
+    yield from group_permissions.needs_for_group_pattern(args[0], connection)
+
+
+def _manage_group(args: Args, connection: apsw.Connection) -> Needs:
+    yield group_permissions.need_for_name("manage", as_text(args[0]))
+
+
+def _define_group(args: Args, connection: apsw.Connection) -> Needs:
+    yield from _manage_group(args, connection)
+    yield from needs_for_pattern(as_text(args[1]))
+
+
+def _member(args: Args, connection: apsw.Connection) -> Needs:
+    if (group := optional(args, 1)) is not None:  # the member leaves only this group
+        return group_permissions.needs_for_working(as_text(group), connection)
+    return group_permissions.needs_for_member(as_text(args[0]), connection)
+
+
+def _members(args: Args, connection: apsw.Connection) -> Needs:
+    if len(as_list(args[0])) > RENEWED_MEMBERS_MAX:
+        raise LimitExceeded("renewed_members", len(args[0]), RENEWED_MEMBERS_MAX)
+    return chain.from_iterable(_member([member], connection) for member in args[0])
+
+
+def _complete(args: Args, connection: apsw.Connection) -> Needs:
+    """Yield the needs of an ack or a checkpoint, including its effects."""
+    yield from group_permissions.needs_for_working(as_text(args[0]), connection)
+    for unit in as_list(args[3]):
+        yield from needs_for_effects(operations_of(unit), connection)
+
+
+def _checkpoint(args: Args, connection: apsw.Connection) -> Needs:
+    causes = [unit[1] for unit in args[3]]
+    dead_letters = [
+        dead_letter[0] for partition in as_list(args[2]) for dead_letter in as_list(partition[6])
+    ]
+    return group_permissions.needs_for_checkpoint(args[0], [*causes, *dead_letters], connection)
+
+
+def _edit(args: Args, connection: apsw.Connection) -> Needs:
+    """Editing a dead letter delivers data that the original publisher did not send."""
+    yield from _manage_group(args, connection)
+    yield from group_permissions.needs_for_editing(args[0], args[1], connection)
+    yield from needs_for_content_type(optional(args, 3))
+
+
+def needs_for_content_type(content_type: Any) -> Needs:
+    """A handler treats a job of this content type as a log event, like a trigger."""
+    return (Need("handlers"),) if content_type == EVENT_TYPE else ()
+
+
+def _restart_handler(args: Args, connection: apsw.Connection) -> Needs:
+    """Enabling a handler at another position seeks its groups."""
+    return (
+        ()
+        if optional(args, 1) is None
+        else group_permissions.needs_for_handler(as_text(args[0]), connection)
+    )
+
+
+def _backtest(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("handlers")
+    yield from ALL_DATA
+
+
+def _explain(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("observe")
+    yield from ALL_DATA
+
+
+def needs_for_effects(effects: Any, connection: apsw.Connection) -> Needs:
+    for name, arguments in as_list(effects):
+        yield from needs_for_operation(name, arguments, connection)
+
+
+def needs_for_operation(name: Any, args: Args, connection: apsw.Connection) -> Needs:
+    """Return the needs of an operation that is nested in another request."""
+    row = REQUESTS.get(as_text(name))
+    if row is None or not (row.effect or row.in_txn):
+        return (Need(ADMIN),)  # the state machine rejects it, so a caller learns nothing by trying
+    return rule_of(name)(as_list(args), connection)
+
+
+_RULES: Final[dict[str, NeedsFunction]] = {
+    # By the column `permission`:
+    "range()": _range,
+    "prefix()": _prefix,
+    "pattern()": _pattern,
+    "items()": _items,
+    "txn()": _txn,
+    "events()": _events,
+    "delayed()": _delayed,
+    "respond()": _respond,
+    "subscribe()": _subscribe,
+    "read()": _read_events,
+    "query()": _query,
+    "all_events()": _all_events,
+    "group.work()": by_first_argument(group_permissions.needs_for_working),
+    "group.read()": _read_group,
+    "group.manage()": _manage_group,
+    "group.define()": _define_group,
+    "member()": _member,
+    "members()": _members,
+    "complete()": _complete,
+    "letter.edit()": _edit,
+    "groups()": lambda args, connection: group_permissions.needs_for_replay(
+        int(args[0]), connection
+    ),
+    "back_test()": _backtest,
+    "explain()": _explain,
+    # By the column `also`:
+    "pattern": by_first_argument(group_permissions.needs_for_group_pattern),
+    "contents": by_first_argument(group_permissions.needs_for_contents),
+    "letter": lambda args, state: group_permissions.needs_for_dead_letter(args[0], args[1], state),
+    "letters": lambda args, state: group_permissions.needs_for_dead_letters(
+        args[0], as_list(args[1]), state
+    ),
+    "session": lambda args, state: group_permissions.needs_for_joining(
+        args[0], as_text(args[1]), args[2], state
+    ),
+    "named events": _checkpoint,
+    "start": _restart_handler,
+    "handler contents": by_first_argument(group_permissions.needs_for_handler),
+}

@@ -1,0 +1,218 @@
+"""Remove from a response the data that the caller's grants do not cover.
+
+The column `redact` of tremula/requests/ names a function of this file or of a feature. Names,
+settings and counters stay. Keys, values, payloads and error texts are replaced by `REDACTED`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import apsw
+import msgpack
+
+from cluster.core.access import group_permissions
+from cluster.core.access.event_permissions import (
+    ALL_DATA,
+    all_quotes,
+    needs_for_disabled_reason,
+    needs_for_event,
+    needs_for_job,
+    needs_for_pattern,
+    needs_for_submitter,
+    needs_for_topic,
+)
+from cluster.core.access.rules import Grants, Needs, Redacting, feature_rules
+from cluster.core.machine.access.grants import Need, first_missing
+from cluster.core.system.findings import QuotingDetail
+from hooks.attempts.job_submission import EVENT_TYPE
+from hooks.configuration.definition import GROUP_PREFIX
+from hooks.replicated import registrations
+from pubsub import log
+from pubsub.group_state import job_tables as tables
+from tremula.errors import Rejected, TremulaError
+from tremula.events.event import Event
+from tremula.events.packed_events import PackedEvents
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.requests import Request
+from tremula.values.rejection import split_hint
+
+REDACTED: Final = "[redacted]"
+Row = dict[str, Any]
+
+_GROUP_PREFIXES: Final = {
+    "unknown_group": "", "unknown_queue": QUEUE_PREFIX, "unknown_handler": GROUP_PREFIX,
+    "unknown_webhook": GROUP_PREFIX,
+}  # fmt: skip
+"""For each rejection that may suggest a name, the prefix that turns it into a group name."""
+
+
+def restricted(grants: Grants | None) -> Grants | None:
+    """Return the grants, or None if they allow reading all data, so that nothing is redacted."""
+    return None if grants is None or first_missing(grants, ALL_DATA) is None else grants
+
+
+def redact(
+    row: Request, args: list[Any], result: Any, grants: Grants, connection: apsw.Connection
+) -> Any:
+    """Return the result of a successful request as its caller may see it."""
+    if result is None:
+        return None
+    column, request = row.redact, Redacting(args, grants, connection)
+    name = column.strip("[]")
+    function = _FUNCTIONS.get(name) or feature_rules().redactions[name]
+    if column.startswith("["):
+        return [function(each, request) for each in result]
+    return function(result, request)
+
+
+def redact_events(events: Sequence[Event], grants: Grants) -> list[Event]:
+    """Return events without what they quote from outside the grants."""
+    quoting = all_quotes()
+    return [_event(event, grants) if event.topic in quoting else event for event in events]
+
+
+def without_foreign_hint(error: TremulaError, grants: Grants | None) -> TremulaError:
+    """Drop a "did you mean" that names something which the caller cannot list or use."""
+    if not isinstance(error, Rejected) or error.code not in _GROUP_PREFIXES:
+        return error
+    detail, suggested = split_hint(error.detail)
+    if suggested is None or grants is None:
+        return error
+    group = _GROUP_PREFIXES[error.code] + suggested
+    options = Need("observe"), group_permissions.need_for_name("read", group)
+    if any(first_missing(grants, [need]) is None for need in options):
+        return error
+    return replace(error, detail=detail)
+
+
+def _event(event: Event, grants: Grants) -> Event:
+    quote = all_quotes()[event.topic]
+    if first_missing(grants, quote.needs(event)) is None:
+        return event
+    data = (blank(item) if at in quote.positions else item for at, item in enumerate(event.data))
+    return event._replace(key=None, data=tuple(data), correlation_id=None, traceparent=None)
+
+
+def blank(value: Any) -> Any:
+    """Return a value of the same type without the content."""
+    if isinstance(value, str):
+        return REDACTED
+    if isinstance(value, bytes):
+        return REDACTED.encode()
+    return type(value)() if isinstance(value, dict | list | tuple) else value
+
+
+def without(row: Row, *fields: str) -> Row:
+    return {name: blank(value) if name in fields else value for name, value in row.items()}
+
+
+# --- events and groups ---
+
+
+def _page(page: Sequence[Any], request: Redacting) -> Any:
+    return redact_events(page[0], request.grants), *page[1:]
+
+
+def _fetched(result: list[Any], request: Redacting) -> Any:
+    """Omit leased events that the caller may not read. Hot path.
+
+    They are redelivered when the lease expires, and become dead letters if no member may read them.
+    """
+    has_jobs = tables.is_queue(request.connection, request.args[0])
+    topics: dict[str, bool] = {}  # whether all events of the topic are readable
+
+    def may_read(topic: str) -> bool:
+        if topic not in topics:
+            topics[topic] = request.allows(needs_for_pattern(topic))
+        return topics[topic]
+
+    def is_readable(event: Event | int) -> bool:
+        if isinstance(event, int):  # retention removed it
+            return True
+        if has_jobs:
+            return event.data[1] != EVENT_TYPE or request.allows(needs_for_job(event))
+        return may_read(event.topic)
+
+    items = result[2]
+    if items and isinstance(items[0], PackedEvents):
+        if all(may_read(topic) for each in items for topic in each.topics()):
+            return result
+        items = [[each.attempt, event] for each in items for event in each.decode(Event)]
+    # A redelivery has the original event as its third item.
+    leased = [item for item in items if is_readable(item[2] if len(item) > 2 else item[1])]
+    return [*result[:2], leased, *result[3:]]
+
+
+def _dead_letter(letter: Row, request: Redacting) -> Row:
+    event = letter.get("event")
+    if not tables.is_queue(request.connection, request.args[0]):
+        needs = (
+            needs_for_topic(letter["topic"], letter["key"])
+            if event is None
+            else needs_for_event(event)
+        )
+    else:
+        needs = (
+            needs_for_job_name(letter["topic"], request) if event is None else needs_for_job(event)
+        )
+    if request.allows(needs):
+        return letter
+    hidden = without(letter, "topic", "key", "error", "failures")
+    return hidden if event is None else {**hidden, "event": None}
+
+
+def _replay(replay: Row, request: Redacting) -> Row:
+    pattern = replay["pattern"]
+    needs = ALL_DATA if pattern is None else needs_for_topic(pattern, replay["key"])
+    return replay if request.allows(needs) else without(replay, "key")
+
+
+def needs_for_job_name(name: str | None, request: Redacting) -> Needs:
+    """Return the needs for a job in a listing, which does not load payloads."""
+    handler = registrations.find(request.connection, name or "")
+    return () if handler is None else needs_for_submitter(msgpack.unpackb(handler.policy))
+
+
+# --- handlers ---
+
+
+def without_reason(row: Row) -> Row:
+    return (
+        without(row, "disabled_reason")
+        if needs_for_disabled_reason(row["disabled_reason"])
+        else row
+    )
+
+
+def _handler(handler: Row, request: Redacting) -> Row:
+    """Hide errors, which may quote anything that the handler has read."""
+    redacted = {**without_reason(handler)}
+    for field in ("letters", "dead_letters"):
+        if isinstance(handler.get(field), list):
+            redacted[field] = [without(letter, "error") for letter in handler[field]]
+    return redacted
+
+
+def _outcome(outcome: Row, request: Redacting) -> Row:
+    event = log.event_at(request.connection, outcome["revision"])
+    is_readable = outcome["state"] == "pending" or (
+        event and request.allows(needs_for_event(event))
+    )
+    return outcome if is_readable else without(outcome, "because")
+
+
+def _finding(finding: Row, request: Redacting) -> Row:
+    """Drop the error that a finding quotes, or a handler's whole detail if it is not marked."""
+    detail = finding["detail"]
+    if isinstance(detail, QuotingDetail):
+        return {**finding, "detail": detail.summary}
+    return without(finding, "detail") if finding["check"] == "handlers" else finding
+
+
+_FUNCTIONS: Final[dict[str, Callable[[Any, Redacting], Any]]] = {
+    "page": _page, "fetched": _fetched, "letter": _dead_letter, "replay": _replay,
+    "handler": _handler, "outcome": _outcome, "finding": _finding,
+}  # fmt: skip

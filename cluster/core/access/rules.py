@@ -1,0 +1,72 @@
+"""The access rules that features add. The columns of the request table refer to them by name."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from typing import Any, NamedTuple
+
+import apsw
+
+from cluster.core.machine.access.grants import Grant, Need, first_missing
+from cluster.core.machine.access.preconditions import Target
+from tremula.events.event import Event
+from tremula.requests import Request
+from tremula.requests.features import load_plugins
+
+Args = list[Any]
+Grants = Iterable[Grant]
+Needs = Iterable[Need]
+NeedsFunction = Callable[[Args, apsw.Connection], Needs]
+TargetRule = Callable[[Args, Grants], list[Target]]
+OwnerRule = Callable[[Request, Args, Grants, apsw.Connection], list[Need] | None]
+Resolver = Callable[[list[Need], str, Grants, apsw.Connection, bool], Needs]
+
+
+class Redacting(NamedTuple):
+    """A request whose result is being redacted."""
+
+    args: list[Any]
+    grants: Grants
+    connection: apsw.Connection
+
+    def allows(self, needs: Needs) -> bool:
+        return first_missing(self.grants, needs) is None
+
+
+class Quote(NamedTuple):
+    """The data that events of one type quote from elsewhere."""
+
+    positions: tuple[int, ...]  # in the event's data
+    needs: Callable[[Event], Needs]
+
+
+class AccessRules(NamedTuple):
+    """The access rules of one feature."""
+
+    needs: Mapping[str, NeedsFunction] = {}  # by the column `permission` or `also`
+    targets: Mapping[str, TargetRule] = {}  # the state that those read (targets.py)
+    redactions: Mapping[str, Callable[[Any, Redacting], Any]] = {}  # by the column `redact`
+    quotes: Mapping[str, Quote] = {}  # by the topic of a system event
+    compares: Mapping[str, Callable[[str], Need]] = {}  # by the field that a transaction compares
+    owner_rules: Mapping[str, OwnerRule] = {}  # by the column `for_owner`
+    resolvers: Mapping[str, Resolver] = {}  # by action, for needs that name a resource by its id
+    # Actions that cover only the caller's own resources, each with the one that covers all.
+    own_only: Mapping[str, str] = {}
+
+
+@cache
+def feature_rules() -> AccessRules:
+    """Return the rules of all features. Not for use at import time: they import this package."""
+    rules: list[AccessRules] = [plugin.access for plugin in load_plugins("node_plugin")]
+    columns: Iterable[Any] = zip(AccessRules(), *rules, strict=True)
+    return AccessRules._make(dict(ChainMap(*column)) for column in columns)
+
+
+def is_limited_to_own(grants: Grants | None) -> bool:
+    """Check whether these grants allow using a kind of resource, but not those of other owners."""
+    return grants is not None and any(
+        first_missing(grants, [Need(own), Need(every)]) == Need(every)
+        for own, every in feature_rules().own_only.items()
+    )

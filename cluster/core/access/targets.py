@@ -1,0 +1,79 @@
+"""The state on which the permission check of a request depends, and that apply must verify.
+
+Each rule that reads changeable state has a row here, or in the `targets` of its feature. The
+rules without one are listed, with the reason, in tests/cluster/access/test_preconditions.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import cache
+from typing import Final
+
+from cluster.core.access.rules import Args, TargetRule, feature_rules
+from cluster.core.machine.access.grants import Grant
+from cluster.core.machine.access.preconditions import Target
+from cluster.core.machine.nesting import contents
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import READ_ROWS_MAX
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count
+
+
+def targets_of(name: str, args: Args, grants: Iterable[Grant]) -> Iterator[Target]:
+    """Yield the targets of a request that has passed its permission check, and of its effects."""
+    row = REQUESTS[name]
+    for rule in targeted().get(name, ()):
+        yield from rule(args, grants)
+    if row.nests in _NESTS_TARGETS:
+        for inner, arguments in contents(row, args):
+            if inner in targeted():
+                yield from targets_of(inner, arguments, grants)
+
+
+def named_target(view: str) -> TargetRule:
+    """Return the rule for a view of the name in the first argument."""
+    return lambda args, grants: [(view, args[:1])]
+
+
+def _working(args: Args, grants: Iterable[Grant]) -> list[Target]:
+    return [] if args[0].startswith(QUEUE_PREFIX) else [("group", args[:1])]
+
+
+def _member(args: Args, grants: Iterable[Grant]) -> list[Target]:
+    is_of_one_group = len(args) > 1 and args[1] is not None
+    return _working(args[1:], grants) if is_of_one_group else [("member", args[:1])]
+
+
+def _letters(group: str, revisions: Args) -> list[Target]:
+    return [("letters", [group, [*filter(is_count, revisions[:READ_ROWS_MAX])]])]
+
+
+_RULES: Final[dict[str, TargetRule]] = {
+    # By the column `permission`:
+    "group.work()": _working,
+    "complete()": _working,
+    "member()": _member,
+    "members()": lambda args, grants: [("member", [member]) for member in args[0]],
+    "letter.edit()": lambda args, grants: _letters(args[0], args[1:2]),
+    "groups()": lambda args, grants: [("replay", [int(args[0])])],
+    # By the column `also`:
+    "pattern": named_target("group"),
+    "contents": lambda args, grants: [("letters", [args[0], None])],
+    "letters": lambda args, grants: _letters(args[0], args[1]),
+    "session": lambda args, grants: [("group", args[:1]), ("member", args[1:2])],
+    "start": named_target("handler"),
+    "handler contents": named_target("handler"),
+}
+_NESTS_TARGETS: Final = ("effects", "request")  # a batch holds only puts, deletes, events and jobs
+
+
+@cache
+def targeted() -> dict[str, list[TargetRule]]:
+    """Return the rules of each request that may have targets."""
+    known, found = {**_RULES, **feature_rules().targets}, {}
+    for row in REQUESTS.values():
+        rules = [known[key] for key in (row.permission, row.also, row.for_owner) if key in known]
+        if row.changes_state and (rules or row.nests in _NESTS_TARGETS):
+            found[row.name] = rules
+    return found

@@ -1,0 +1,24 @@
+"""The keys of the `[tls]` section."""
+
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.core.config.values import file_path
+from hooks.configuration.parsers import boolean
+from hooks.configuration.tables import setting
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TlsSection:
+    """The certificates of a node."""
+
+    ca: Path | None = setting(file_path, None, "The cluster's CA certificate.", is_path=True)
+    certificate: Path | None = setting(file_path, None, "The node's certificate.", is_path=True)
+    key: Path | None = setting(file_path, None, "The node's private key.", is_path=True)
+    insecure: bool = setting(boolean, False, "Allow plaintext on addresses other than loopback.")
+
+    @property
+    def enabled(self) -> bool:
+        return self.certificate is not None

@@ -1,0 +1,86 @@
+"""Charge the operations of principals that have a daily write quota.
+
+Quotas are part of the replicated state, so they hold across nodes, failovers and restarts. A retry
+that gets its session's stored result never comes here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from cluster.core.machine.access import quota_table
+from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.growth import added_bytes
+from cluster.core.machine.nesting import nesting_of
+from cluster.core.machine.registry import Operation
+from tremula.requests import REQUESTS
+from tremula.values.rejection import Rejection
+
+
+def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) -> Any:
+    """Apply an operation for which `apply.is_metered` holds, unless it exceeds the quota."""
+    run: Callable[[], Any] = partial(operation.function, apply, *args)
+    if operation.revocable:
+        run = partial(apply.atomically, run)
+    row, payer = REQUESTS[name], apply.payer or apply.actor or ""
+    if operation.changes_access:
+        return _access_refusal(payer, name, args) or run()
+    # An override runs its operation like any other, which is charged then.
+    size = 0 if apply.is_prepaid or row.nests == "request" else _size(apply, name, args)
+    account = quota_table.find(apply.connection, payer, apply.wall_ms) if size else None
+    if account is None:
+        return run()
+    charged = partial(_run_and_charge, apply, account, size, name, args, run)
+    refusal = account.refusal(size)
+    if refusal is None:
+        return charged()
+    # It may turn out to add nothing, like a repeated message id. That takes a savepoint to see.
+    return apply.atomically(charged) if row.effect or nesting_of(row).is_atomic else refusal
+
+
+def _size(apply: Entry, name: str, args: list[Any]) -> int:
+    """Return the bytes that a request writes, including stored values that it writes again."""
+    return added_bytes(name, args) + nesting_of(REQUESTS[name]).rewritten_bytes(apply, args)
+
+
+def _run_and_charge(
+    apply: Entry,
+    account: quota_table.Account,
+    size: int,
+    name: str,
+    args: list[Any],
+    run: Callable[[], Any],
+) -> Any:
+    row, connection = REQUESTS[name], apply.connection
+    changes, first_event = connection.total_changes(), len(apply.packed_events)
+    outer = apply.payer, apply.is_prepaid
+    apply.payer, apply.is_prepaid = account.principal, bool(row.nests)
+    result = run()
+    apply.payer, apply.is_prepaid = outer
+    is_rejected = isinstance(result, Rejection)
+    if not is_rejected and (applied := nesting_of(row).applied):
+        size = _size(apply, name, applied(args, result))
+    emitted = sum(map(len, apply.packed_events[first_event:]))
+    has_written = emitted or (not is_rejected and connection.total_changes() != changes)
+    if not size or not has_written:
+        return result
+    if refusal := account.refusal(size):
+        return refusal
+    # Events can be larger than their request, as for a redrive. What its effects paid counts too.
+    now = quota_table.find(connection, account.principal, apply.wall_ms) or account
+    quota_table.charge(connection, now, max(size, emitted - now.used_bytes + account.used_bytes))
+    return result
+
+
+def _access_refusal(principal: str, name: str, args: list[Any]) -> Rejection | None:
+    """Keep an admin with a quota from lifting it, and from getting another identity."""
+    is_own = bool(args) and principal == quota_table.principal_of(str(args[0]), is_token=True)
+    if name == "token.revoke" or (name == "access.rotate" and is_own):
+        return None
+    return Rejection(
+        "quota_restricted",
+        f"{principal} has a quota, so it may only revoke tokens and rotate itself: use an admin "
+        "without a quota",
+    )

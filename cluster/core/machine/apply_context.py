@@ -1,0 +1,175 @@
+"""The context that operations use while an entry is applied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import apsw
+
+from cluster.core.machine.access import quota_table
+from cluster.core.machine.key_history.deferred import DeferredValues
+from cluster.core.machine.key_history.history import Recorder, restart
+from cluster.core.machine.sessions import Sessions
+from hooks import capture, routing
+from hooks.replicated import settings
+from hooks.replicated.reports import AUDITED_SINCE
+from pubsub.apply import Apply, Run
+from pubsub.consumer_groups import sleeping
+from pubsub.wall_clock import correction_at
+from tremula.events.event import AUDIT_CHANGED
+from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
+from tremula.values.rejection import Rejection
+
+ROWS_MAX: Final = 16_384
+ROW_VALUE_BYTES_MAX: Final = 1024
+"""The limits of the cache of recently used keys: at most 20 MiB."""
+
+StoredRow = tuple[int, int, int, int, int | None, int | None, bytes]
+"""`(id, create_revision, mod_revision, version, expires_ms, lease, value)`."""
+Admitted = tuple[str, Any, Callable[[], None] | None]
+"""The operation to apply, its arguments, and what to do first unless the request is a retry."""
+Gate = Callable[["Entry", str, list[Any]], Admitted | Rejection]
+"""Checks and unwraps each operation. Its rejection is not remembered, so a retry may pass."""
+_State = TypeVar("_State")
+
+
+class FeatureStates(dict[type, object]):
+    """The features' in-memory state: one instance of each class, created on first use.
+
+    It is not replicated or rolled back, and it is lost when a snapshot replaces the machine.
+    """
+
+    def __missing__(self, kind: type) -> object:
+        return self.setdefault(kind, kind())
+
+    if TYPE_CHECKING:
+
+        def __getitem__(self, kind: type[_State]) -> _State: ...
+
+
+class Entry(Apply):
+    """`Apply` with a reusable cursor and a cache of recently used keys.
+
+    Reusing the cursor saves a fifth of the cost of a small statement. A result that is still being
+    iterated needs `connection.execute`, which creates its own cursor.
+    """
+
+    __slots__ = (
+        "alarms", "capture", "deferred", "execute", "gate", "history", "is_prepaid", "is_published",
+        "is_result_needed", "members", "next_client_id", "operation", "own_leases_only", "payer",
+        "quotas", "rows", "run_request", "sessions", "states", "term",
+    )  # fmt: skip
+
+    def __init__(
+        self, connection: apsw.Connection, run_request: Run, run_effect: Run, sessions: Sessions
+    ) -> None:
+        super().__init__(connection, run_effect)
+        self.run_request = run_request  # applies any operation, as if the client had sent it
+        self.members: list[list[str]] = []  # the machine loads and stores these two
+        self.next_client_id = 0
+        self.sessions = sessions
+        self.execute: Callable[..., Any] = connection.cursor().execute
+        self.rows: dict[str, StoredRow] = {}
+        self.is_result_needed = True  # the result of the current operation is returned to a client
+        self.own_leases_only = False  # the actor of the current operation lacks `leases.manage`
+        self.correction = correction_at(connection)
+        # How much of each value the log keeps; None means all of it.
+        self.capture: capture.Rules | None = capture.load(connection)
+        # Which system topics reach subscribers; None means all.
+        self.is_published = routing.topic_filter(settings.publish_topics(connection))
+        self.gate: Gate | None = None
+        self.states = FeatureStates()
+        self.history = Recorder.load(connection)  # None while no member needs it
+        self.deferred = DeferredValues(connection)
+        self.alarms: list[int] = []  # by member id; any alarm counts as full disks
+        self.reload_alarms()
+        self.term = 0  # of the entry
+        self.operation = 0  # the revision before the current request
+        self.quotas = quota_table.principals(connection)  # the principals that have one
+        self.payer: str | None = None  # pays for the operations inside the current one,
+        self.is_prepaid = False  # and has been charged for them
+        sleeping.index_patterns(self)
+
+    @property
+    def actor(self) -> str | None:
+        """The principal of the current operation."""
+        return self.meta[0] if self.meta else None
+
+    @property
+    def is_metered(self) -> bool:
+        """Whether a quota applies to the current operation."""
+        return self.payer is not None or self.actor in self.quotas
+
+    def charge(self, actor: str | None, writes: int, size: int) -> bool:
+        """See `Apply.charge`."""
+        account = quota_table.find(self.connection, actor or "", self.wall_ms)
+        if account is None:
+            return True
+        size += writes * QUOTA_OVERHEAD_BYTES
+        if fits := account.refusal(size) is None:
+            quota_table.charge(self.connection, account, size)
+        return fits
+
+    def audit(self, request: str, name: Any, result: Any) -> None:
+        """Emit the audit event for an administrative change.
+
+        Effects of handlers and operations that wrote nothing are not audited.
+        """
+        if (
+            self.version >= AUDITED_SINCE
+            and self.is_result_needed
+            and result.__class__ is not Rejection
+        ):
+            data = (None, request, name if isinstance(name, str) else None)
+            self.emit(AUDIT_CHANGED, None, data, self.meta)
+
+    def reject_non_member(self, node: Any) -> Rejection | None:
+        """Reject a declaration from a removed node, because nothing would clean it up later."""
+        if not self.members or any(member[0] == node for member in self.members):
+            return None
+        return Rejection("unknown_member", "the node is not a member of the cluster")
+
+    def cache_row(self, key: str, row: StoredRow) -> None:
+        """Cache the new row of `key`. Hot path."""
+        rows = self.rows
+        if len(row[6]) > ROW_VALUE_BYTES_MAX:
+            rows.pop(key, None)
+            return
+        if len(rows) >= ROWS_MAX:
+            rows.clear()  # evicting only the oldest would cost each put a search
+        rows[key] = row
+
+    def reload_history(self) -> None:
+        """Write the recorded changes of keys, and read the history's bounds again."""
+        if self.history is not None:
+            self.history.flush()
+        self.history = Recorder.load(self.connection)
+
+    def release_history(self, node: str) -> None:
+        """Record that a member no longer needs the key history. Without the last one, the history
+        is off and is deleted, and so are the alarms, which only those members can clear."""
+        self.execute("DELETE FROM etcd_members WHERE node = ?", (node,))
+        if self.connection.changes():
+            self.reload_history()
+            if self.history is None:
+                restart(self.connection, self.revision + 1)
+                self.execute("DELETE FROM etcd_alarms")
+                self.reload_alarms()
+
+    def reload_alarms(self) -> None:
+        """Read the alarms again, into the same list."""
+        rows = self.connection.execute("SELECT member_id FROM etcd_alarms")
+        self.alarms[:] = sorted(int(member_id) for (member_id,) in rows)
+
+    def atomically(self, steps: Callable[[], Any]) -> Any:
+        """See `Apply.atomically`. A rollback also clears the cache and the recorded changes."""
+        if self.history is not None:
+            self.history.flush()
+        deferred = self.deferred.by_revision
+        result = super().atomically(steps)
+        if result.__class__ is Rejection:
+            self.deferred.roll_back(deferred, self.revision)
+            self.rows.clear()
+            self.history = self.history and Recorder.load(self.connection)
+        return result

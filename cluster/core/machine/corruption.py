@@ -1,0 +1,66 @@
+"""Classify SQLite errors on `state.db`: a corrupt file, a disk failure, or a bug.
+
+SQLite's exceptions are translated only here.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import apsw
+
+from cluster.core.raft.log import LOCKED, StorageFailed
+
+RECOVERY_ADVICE = (
+    "Stop this node, move its data directory away, remove the node from the cluster and add it "
+    "again with `cluster member replace`; it then gets the state from its peers."
+)
+
+
+class CorruptState(Exception):
+    """`state.db` is corrupt, and the node must stop using it."""
+
+    def __init__(self, path: str, detail: str) -> None:
+        super().__init__(f"{path or 'the state in memory'} is corrupt: {detail}. {RECOVERY_ADVICE}")
+        self.path = path
+        self.detail = detail
+
+
+class UnsupportedState(Exception):
+    """`state.db` is intact, but this release cannot use it."""
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"{path} {reason}")
+        self.path = path
+
+
+_REFUSED = (
+    apsw.FullError,
+    apsw.IOError,
+    apsw.CantOpenError,
+    apsw.ReadOnlyError,
+    apsw.PermissionsError,
+)
+
+
+@contextmanager
+def translate_errors(path: str | Path) -> Iterator[None]:
+    """Translate SQLite errors in the block with `storage_error`."""
+    try:
+        yield
+    except apsw.Error as error:
+        raise storage_error(str(path), error) from error
+
+
+def storage_error(path: str, error: apsw.Error) -> Exception:
+    """Return the exception to raise for `error`, which is `error` itself if it indicates a bug."""
+    if isinstance(error, apsw.CorruptError | apsw.NotADBError):
+        return CorruptState(path, str(error))
+    # The checksum VFS returns this code for a page with a wrong checksum.
+    if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA:
+        return CorruptState(path, "the checksum of a page does not match")
+    if isinstance(error, apsw.BusyError):
+        return StorageFailed(path, LOCKED)
+    if isinstance(error, _REFUSED):
+        return StorageFailed(path, str(error))
+    return error

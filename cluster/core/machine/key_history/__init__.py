@@ -1,0 +1,1 @@
+"""The past values of keys, for watches and reads at a revision."""

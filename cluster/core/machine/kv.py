@@ -1,0 +1,521 @@
+"""The key-value store: its table, reads, and operations on single keys.
+
+Operations (first argument `apply`) change the state within an entry and return a plain value, or a
+Rejection after changing nothing. Reads (first argument `connection`) can be used anywhere.
+
+A key expires when the steady clock of the applied state reaches its expiry time. From that entry on
+no read or operation finds it, at the same log position on every node. Its row is deleted and its
+expiry event emitted by `kv.expire` or by the next put of the key, whichever comes first. Each
+change is exactly one event, whose revision becomes the key's `mod_revision`.
+
+A key with a lease has no expiry time. It stays visible until it is deleted with its lease. This
+module only stores that column and reports its changes to plugins, which give it a meaning.
+
+While the key history is on, each change is also recorded there
+(cluster/core/machine/key_history/history.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.corruption import storage_error
+from cluster.core.machine.operations import is_text
+from cluster.core.machine.plugins import plugins
+from pubsub.wall_clock import OFFSET
+from tremula.events.event import KV_DELETE_COMMITTED, KV_TTL_EXPIRED, KV_WRITE_COMMITTED, Meta
+from tremula.limits.keys import (
+    EXPIRED_BYTES_MAX,
+    EXPIRED_KEYS_MAX,
+    KEY_BYTES_MAX,
+    OLDER_VALUE_BYTES_MAX,
+    RANGE_BYTES_MAX,
+    RANGE_ROWS_MAX,
+    TTL_MS_MAX,
+    VALUE_BYTES_MAX,
+)
+from tremula.values.arguments import is_count
+from tremula.values.rejection import Rejection
+
+# A rowid table with an index on the key. WITHOUT ROWID moves any row above a quarter of a page to
+# an overflow page, which made puts of 1000 bytes three times as slow.
+SCHEMA: Final = """
+CREATE TABLE kv(
+    id INTEGER PRIMARY KEY,
+    key TEXT NOT NULL UNIQUE,
+    create_revision INTEGER NOT NULL,
+    mod_revision INTEGER NOT NULL,
+    version INTEGER NOT NULL,        -- 1 for a new key, +1 with each put
+    expires_ms INTEGER,              -- on the steady clock; readers see it on the wall clock
+    value BLOB NOT NULL
+) STRICT;
+CREATE INDEX kv_by_expiry ON kv(expires_ms, id) WHERE expires_ms IS NOT NULL;
+"""
+# The `lease` column was added later, and few keys use it, so it has a table of its own.
+LEASE_COLUMN_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS lease_keys(
+    key_id INTEGER PRIMARY KEY,      -- kv.id
+    lease INTEGER NOT NULL,
+    key TEXT NOT NULL,
+    size_bytes INTEGER NOT NULL      -- of its value
+) STRICT;
+CREATE INDEX IF NOT EXISTS lease_keys_by_lease ON lease_keys(lease, key);
+"""
+LEASE_OF_KEY: Final = "(SELECT lease FROM lease_keys WHERE key_id = kv.id)"
+"""A column for queries of `kv`: the key's lease, or NULL."""
+
+_COLUMNS: Final = (
+    f"create_revision, mod_revision, version, expires_ms + {OFFSET}, {LEASE_OF_KEY} FROM kv WHERE "
+)
+_IS_NOT_EXPIRED: Final = "(expires_ms IS NULL OR expires_ms > ?) AND "
+_SELECT: Final = "SELECT key, value, " + _COLUMNS
+_SELECT_KEYS: Final = "SELECT key, NULL, " + _COLUMNS
+_STORED_COLUMNS: Final = f"id, create_revision, mod_revision, version, expires_ms, {LEASE_OF_KEY}"
+_SELECT_STORED: Final = f"SELECT {_STORED_COLUMNS}, value FROM kv WHERE key = ?"
+_SELECT_WITHOUT_VALUE: Final = f"SELECT {_STORED_COLUMNS} FROM kv WHERE key = ?"
+
+_SYSTEM_META: Final = ("system",)
+"""The meta of an expiry that a put discovers: the writer did not cause it."""
+HIDDEN_SINCE: Final = 4
+"""The entry version from which an expired key is hidden.
+
+Before, it stayed visible until `kv.expire` was applied, and it still does on nodes of older
+releases.
+"""
+LARGER_VALUES_SINCE: Final = 10
+REATTACHED: Final = "reattached"
+"""The reason for which a key is detached by a put that keeps its lease."""
+
+
+class Row(NamedTuple):
+    """A key as readers see it. `value` is None if only keys were requested.
+
+    Only the row of a leased key has a seventh item, as on the wire: released clients require six.
+    """
+
+    key: str
+    value: bytes | None
+    create_revision: int
+    mod_revision: int
+    version: int
+    expires_ms: int | None  # on the wall clock, with its current correction
+
+    @property
+    def lease(self) -> int | None:
+        return next(iter(self[6:]), None)
+
+
+_new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
+
+
+def get(connection: apsw.Connection, key: str) -> Row | None:
+    """Return the row of a key, or None."""
+    try:
+        row = connection.execute(_SELECT + "key = ?", (key,)).fetchone()
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
+    return None if row is None else _new(Row, row if row[6] else row[:6])
+
+
+def over_ms(steady_ms: int, version: int) -> int:
+    """Return the time up to which keys count as expired, given a state's clock and entry
+    version."""
+    return steady_ms if version >= HIDDEN_SINCE else 0
+
+
+def value_bytes_max(version: int) -> int:
+    """Return the size of the largest value in an entry version."""
+    return VALUE_BYTES_MAX if version >= LARGER_VALUES_SINCE else OLDER_VALUE_BYTES_MAX
+
+
+def get_cached(apply: Entry, key: str, expired_until_ms: int) -> Row | None:
+    """Return the row of an unexpired key, from the cache if possible. Hot path."""
+    stored = apply.rows.get(key)
+    if stored is None:
+        try:
+            stored = apply.execute(_SELECT_STORED, (key,)).get
+        except apsw.Error as error:
+            raise storage_error(apply.connection.filename, error) from error
+        if stored is None:
+            return None
+        apply.cache_row(key, stored)
+    _, create_revision, mod_revision, version, expires_ms, lease, value = stored
+    if lease is not None:
+        return _new(Row, (key, value, create_revision, mod_revision, version, None, lease))
+    if expires_ms is not None:
+        if expires_ms <= expired_until_ms:
+            return None
+        expires_ms += apply.correction.offset_ms
+    return _new(Row, (key, value, create_revision, mod_revision, version, expires_ms))
+
+
+def get_revisions(apply: Entry, key: str, expired_until_ms: int) -> tuple[int, int, int] | None:
+    """Return the create revision, mod revision and version of an unexpired key, without reading its
+    value, which may be large."""
+    stored = apply.rows.get(key)
+    if stored is None:
+        row = apply.execute(
+            "SELECT create_revision, mod_revision, version, expires_ms FROM kv WHERE key = ?",
+            (key,),
+        ).get
+        if row is None:
+            return None
+        *revisions, expires_ms = row
+    else:
+        _, *revisions, expires_ms, _, _ = stored
+    if expires_ms is not None and expires_ms <= expired_until_ms:
+        return None
+    create_revision, mod_revision, version = revisions
+    return create_revision, mod_revision, version
+
+
+def range_(
+    connection: apsw.Connection,
+    start: str,
+    end: str | None,
+    limit: int = RANGE_ROWS_MAX,
+    after: str | None = None,
+    keys_only: bool = False,
+    bytes_max: int = RANGE_BYTES_MAX,
+    expired_until_ms: int = 0,
+) -> tuple[list[Row], bool]:
+    """Return the rows with start <= key < end in key order, and whether there are more. Keys that
+    have expired at `expired_until_ms` are skipped.
+
+    `end` None means the single key `start`, and an empty `end` means no upper bound. `after` is the
+    last key of the previous page. A page ends at `limit` rows or before the row that would exceed
+    `bytes_max`, but always includes its first row.
+    """
+    condition, bindings = _condition(start, end, after)
+    rows: list[Row] = []
+    size = 0
+    try:
+        cursor = connection.execute(
+            (_SELECT_KEYS if keys_only else _SELECT)
+            + _IS_NOT_EXPIRED
+            + condition
+            + " ORDER BY key",
+            (expired_until_ms, *bindings),
+        )
+        for row in cursor:
+            size += len(row[0]) + len(row[1] or b"")
+            if len(rows) >= limit or (rows and size > bytes_max):
+                cursor.close()
+                return rows, True
+            rows.append(_new(Row, row if row[6] else row[:6]))
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
+    return rows, False
+
+
+def count(
+    connection: apsw.Connection, start: str, end: str | None, expired_until_ms: int = 0
+) -> int:
+    """Count the keys in a range, as `range_` defines it. The cost is proportional to the count."""
+    condition, bindings = _condition(start, end, None)
+    # This reads only two indexes. Checking each row for expiry takes five times as long.
+    statement = (
+        f"SELECT (SELECT count(*) FROM kv WHERE {condition}) - (SELECT count(*) FROM kv"
+        f" INDEXED BY kv_by_expiry WHERE expires_ms <= ? AND {condition})"
+    )
+    try:
+        return int(connection.execute(statement, (*bindings, expired_until_ms, *bindings)).get)
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
+
+
+def stored_bytes(connection: apsw.Connection, keys: Iterable[str]) -> int:
+    """Return the size of the values of some keys, without reading the values."""
+    query = "SELECT length(value) FROM kv WHERE key = ?"
+    try:
+        return sum(row[0] for row in connection.executemany(query, zip(keys)))
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
+
+
+def next_expiry(connection: apsw.Connection) -> int | None:
+    """Return when the next key expires, on the steady clock, or None."""
+    try:
+        expires_ms = connection.execute(
+            "SELECT min(expires_ms) FROM kv WHERE expires_ms IS NOT NULL"
+        ).get
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
+    return None if expires_ms is None else int(expires_ms)
+
+
+def put(
+    apply: Entry,
+    key: Any,
+    value: Any,
+    ttl_ms: Any = None,
+    expected_revision: Any = None,
+    lease: Any = None,
+) -> int | Rejection:
+    """Apply `put`, and return the revision. Hot path.
+
+    An expected revision of 0 means that the key must not exist. Without `ttl_ms` or `lease` the key
+    never expires, even if it had a TTL or a lease before.
+    """
+    problem = put_problem(apply, key, value, ttl_ms, expected_revision, lease)
+    if problem is not None:
+        return problem
+    return store(apply, key, value, ttl_ms, expected_revision, lease)
+
+
+def store(
+    apply: Entry,
+    key: str,
+    value: bytes,
+    ttl_ms: int | None = None,
+    expected: int | None = None,
+    lease: int | None = None,
+) -> int | Rejection:
+    """Apply a put whose arguments are valid. Hot path."""
+    row, history = apply.rows.get(key), apply.history
+    if row is None:
+        select = _SELECT_WITHOUT_VALUE if history is None else _SELECT_STORED
+        row = apply.execute(select, (key,)).get
+    if lease is not None:
+        for check in plugins().check_attach:
+            if problem := check(apply, lease, None if row is None else row[0], len(value)):
+                return problem
+    if row is not None and row[4] is not None and _is_expired(apply, row[4]):
+        if expected:
+            return _mismatch(key, expected, 0)
+        _expire_key(apply, key, row[0], row[2], row[3], row[4])
+        row = None
+    expires_ms = wall_ms = None
+    if ttl_ms is not None:
+        expires_ms = apply.steady_ms + ttl_ms
+        wall_ms = expires_ms + apply.correction.offset_ms
+    revision = apply.revision + 1
+    if row is None:
+        if expected:
+            return _mismatch(key, expected, 0)
+        create_revision, version, previous_revision, old_lease = revision, 1, 0, None
+        apply.execute(
+            "INSERT INTO kv VALUES(NULL, ?, ?, ?, 1, ?, ?)",
+            (key, revision, revision, expires_ms, value),
+        )
+        row_id = apply.connection.last_insert_rowid()
+    else:
+        row_id, create_revision, previous_revision, version, _, old_lease = row[:6]
+        if expected is not None and expected != previous_revision:
+            return _mismatch(key, expected, previous_revision)
+        version += 1
+        apply.execute(
+            "UPDATE kv SET mod_revision = ?, version = ?, expires_ms = ?, value = ? WHERE id = ?",
+            (revision, version, expires_ms, value, row_id),
+        )
+    if history is not None:
+        history.record(apply, revision, key, lease or 0, row)
+    apply.cache_row(key, (row_id, create_revision, revision, version, expires_ms, lease, value))
+    data: tuple[Any, ...] = (value, create_revision, version, previous_revision, wall_ms)
+    if apply.capture is not None:
+        data = apply.capture.apply(key, data)
+    apply.emit(KV_WRITE_COMMITTED, key, data, apply.meta)
+    if old_lease is not None:
+        _detach(apply, key, row_id, REATTACHED if old_lease == lease else "overwritten")
+    if lease is not None:
+        apply.execute("INSERT INTO lease_keys VALUES(?, ?, ?, ?)", (row_id, lease, key, len(value)))
+        for hook in plugins().on_key_attached:
+            hook(apply, key, lease, value, revision)
+    return revision
+
+
+def _detach(apply: Entry, key: str, row_id: int, reason: str) -> None:
+    """Clear the `lease` column of a key."""
+    # Two statements are faster than RETURNING, which creates a temporary table.
+    query = "SELECT lease, size_bytes FROM lease_keys WHERE key_id = ?"
+    lease, size = apply.execute(query, (row_id,)).get
+    apply.execute("DELETE FROM lease_keys WHERE key_id = ?", (row_id,))
+    for hook in plugins().on_key_detached:
+        hook(apply, key, lease, size, reason)
+
+
+def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejection:
+    """Apply `delete`, and return the revision, or 0 if the key did not exist."""
+    problem = delete_problem(key, expected_revision)
+    if problem is not None:
+        return problem
+    return remove(apply, key, expected_revision)
+
+
+def remove(
+    apply: Entry, key: str, expected: int | None = None, reason: str = "deleted"
+) -> int | Rejection:
+    """Apply a delete whose arguments are valid. `reason` is passed to `on_key_detached`."""
+    execute = apply.execute
+    row = execute(_SELECT_WITHOUT_VALUE, (key,)).get
+    if row is not None and _is_expired(apply, row[4]):
+        row = None  # `kv.expire` deletes it and emits the event
+    found = 0 if row is None else row[2]
+    if expected is not None and expected != found:
+        return _mismatch(key, expected, found)
+    if row is None:
+        return 0
+    record_delete(apply, key)
+    execute("DELETE FROM kv WHERE id = ?", (row[0],))
+    apply.rows.pop(key, None)
+    revision = apply.emit(KV_DELETE_COMMITTED, key, row[2:4], apply.meta)
+    if row[5] is not None:
+        _detach(apply, key, row[0], reason)
+    return revision
+
+
+def remove_all(apply: Entry, condition: str, bindings: Mapping[str, Any]) -> None:
+    """Delete the keys that meet an SQL condition, in key order. An expired one gets its expiry
+    event."""
+    query = f"SELECT key, {_STORED_COLUMNS}, value FROM kv WHERE {condition} ORDER BY key"
+    rows = apply.execute(query, bindings).fetchall()
+    apply.execute(f"DELETE FROM kv WHERE {condition}", bindings)
+    for key, *row in rows:
+        row_id, _, revision, version, expires_ms, lease, _ = row
+        record_delete(apply, key, row)
+        apply.rows.pop(key, None)
+        if _is_expired(apply, expires_ms):
+            wall_ms = expires_ms + apply.correction.offset_ms
+            apply.emit(KV_TTL_EXPIRED, key, (revision, version, wall_ms), _SYSTEM_META)
+        else:
+            apply.emit(KV_DELETE_COMMITTED, key, (revision, version), apply.meta)
+        if lease is not None:
+            _detach(apply, key, row_id, "deleted")
+
+
+def record_delete(apply: Entry, key: str, row: Any = None) -> None:
+    """Record in the history that the next event deletes a key. Without `row` it must be stored."""
+    if apply.history is not None:
+        row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
+        apply.history.record(apply, apply.revision + 1, key, None, row)
+
+
+def expire(apply: Entry, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX) -> int | Rejection:
+    """Apply `kv.expire`: delete expired keys, oldest first, and return how many.
+
+    It never goes beyond the cluster's clock, whatever time was proposed.
+    """
+    if not is_count(up_to_steady_ms) or not is_count(limit, 1):
+        return Rejection("malformed", "kv.expire: expected a time and a positive limit")
+    execute = apply.execute
+    rows = execute(
+        "SELECT length(value), key, id, mod_revision, version, expires_ms FROM kv"
+        " WHERE expires_ms IS NOT NULL AND expires_ms <= ? ORDER BY expires_ms, id LIMIT ?",
+        (min(up_to_steady_ms, apply.steady_ms), min(limit, EXPIRED_KEYS_MAX)),
+    ).fetchall()
+    expired = size = 0
+    for size_bytes, key, row_id, revision, version, expires_ms in rows:
+        size += size_bytes
+        if expired and size > EXPIRED_BYTES_MAX and apply.version >= HIDDEN_SINCE:
+            break
+        _expire_key(apply, key, row_id, revision, version, expires_ms, apply.meta)
+        expired += 1
+    return expired
+
+
+def count_expired(connection: apsw.Connection, expired_until_ms: int, limit: int) -> int:
+    """Count the expired keys that are still stored, up to `limit`. A range has to skip them."""
+    return int(
+        connection.execute(
+            "SELECT count(*) FROM (SELECT 1 FROM kv WHERE expires_ms <= ? LIMIT ?)",
+            (expired_until_ms, limit),
+        ).get
+    )
+
+
+def delete_expired(apply: Entry, keys: Iterable[str]) -> None:
+    """Delete the expired keys among `keys` first, so that the puts get consecutive revisions."""
+    now_ms = over_ms(apply.steady_ms, apply.version)
+    due_ms = next_expiry(apply.connection)
+    if due_ms is None or due_ms > now_ms:
+        return
+    for key in keys:
+        row = apply.execute(
+            "SELECT id, mod_revision, version, expires_ms FROM kv"
+            " WHERE key = ? AND expires_ms <= ?",
+            (key, now_ms),
+        ).get
+        if row is not None:
+            _expire_key(apply, key, *row)
+
+
+def _is_expired(apply: Entry, expires_ms: int | None) -> bool:
+    return expires_ms is not None and expires_ms <= over_ms(apply.steady_ms, apply.version)
+
+
+def _expire_key(
+    apply: Entry,
+    key: str,
+    row_id: int,
+    revision: int,
+    version: int,
+    expires_ms: int,
+    meta: Meta | None = _SYSTEM_META,
+) -> None:
+    """Delete an expired key and emit its event."""
+    record_delete(apply, key)
+    apply.execute("DELETE FROM kv WHERE id = ?", (row_id,))
+    apply.rows.pop(key, None)
+    wall_ms = expires_ms + apply.correction.offset_ms
+    apply.emit(KV_TTL_EXPIRED, key, (revision, version, wall_ms), meta)
+
+
+def put_problem(
+    apply: Entry, key: Any, value: Any, ttl_ms: Any, expected_revision: Any, lease: Any
+) -> Rejection | None:
+    """Validate the arguments of a put, independently of the state. Hot path."""
+    if key.__class__ is not str or not key:
+        return Rejection("malformed", "put: the key must be a non-empty string")
+    if value.__class__ is not bytes:
+        return Rejection("malformed", "put: the value must be bytes")
+    if len(key) * 4 > KEY_BYTES_MAX and not is_text(key, KEY_BYTES_MAX):
+        return Rejection("limit_exceeded", f"put: a key has at most {KEY_BYTES_MAX} bytes")
+    if len(value) > OLDER_VALUE_BYTES_MAX and len(value) > (
+        limit := value_bytes_max(apply.version)
+    ):
+        return Rejection("limit_exceeded", f"put: a value has at most {limit} bytes")
+    if ttl_ms is not None and not (is_count(ttl_ms, 1) and ttl_ms <= TTL_MS_MAX):
+        return Rejection("malformed", f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
+    if expected_revision is not None and not is_count(expected_revision):
+        return Rejection("malformed", "put: expected_revision must be a non-negative integer")
+    if lease is not None:
+        if not is_count(lease, 1):
+            return Rejection("malformed", "put: the lease must be a positive 63-bit integer")
+        if ttl_ms is not None:
+            return Rejection("malformed", "put: set either ttl_ms or a lease, not both")
+    return None
+
+
+def delete_problem(key: Any, expected_revision: Any) -> Rejection | None:
+    """Validate the arguments of a delete, independently of the state."""
+    if key.__class__ is not str or not key:
+        return Rejection("malformed", "delete: the key must be a non-empty string")
+    if not is_text(key, KEY_BYTES_MAX):
+        return Rejection("limit_exceeded", f"delete: a key has at most {KEY_BYTES_MAX} bytes")
+    if expected_revision is not None and not is_count(expected_revision):
+        return Rejection("malformed", "delete: expected_revision must be a non-negative integer")
+    return None
+
+
+def _mismatch(key: str, expected: int, found: int) -> Rejection:
+    return Rejection(
+        "revision_mismatch", f'key "{key}" is at revision {found}, expected {expected}'
+    )
+
+
+def _condition(start: str, end: str | None, after: str | None) -> tuple[str, tuple[str, ...]]:
+    """Return the WHERE clause of a range and its bindings."""
+    bindings: tuple[str, ...]
+    if end is None:
+        condition, bindings = "key = ?", (start,)
+    elif end == "":
+        condition, bindings = "key >= ?", (start,)
+    else:
+        condition, bindings = "key >= ? AND key < ?", (start, end)
+    if after is not None:
+        return condition + " AND key > ?", (*bindings, after)
+    return condition, bindings

@@ -1,0 +1,62 @@
+"""Find the operations inside a batch, a transaction or an acknowledgement.
+
+The column `nests` of the request table says where a request has them. Parts of a wrong shape are
+skipped here: the state machine rejects them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from cluster.core.machine.plugins import Call as Call
+from cluster.core.machine.plugins import Nesting, plugins
+from pubsub.group_state.effect_unit import operations_of
+from tremula.requests import Request
+
+
+def nesting_of(row: Request) -> Nesting:
+    return _NESTINGS.get(row.nests) or plugins().nestings[row.nests]
+
+
+def contents(row: Request, args: list[Any]) -> Iterable[Call]:
+    """Return the operations directly inside a request."""
+    return nesting_of(row).contents(args) if row.nests else ()
+
+
+def inner_lists(values: Iterable[Any]) -> Iterator[list[Any]]:
+    """Yield the non-empty lists inside the lists among `values`."""
+    for value in values:
+        if type(value) is list:
+            yield from (item for item in value if type(item) is list and item)
+
+
+def _effects(args: list[Any]) -> Iterable[Call]:
+    for unit in inner_lists(args[3:4]):
+        try:
+            operations = operations_of(unit)
+        except IndexError:
+            continue
+        yield from ((each[0], each[-1]) for each in inner_lists([operations]))
+
+
+def _items(lists: list[Any]) -> Iterable[Call]:
+    return ((item[0], item[1:]) for item in inner_lists(lists))
+
+
+def _events(args: list[Any]) -> Iterable[Call]:
+    return (("publish", item) for item in inner_lists(args[:1]))
+
+
+_NESTINGS: Final = {
+    "": Nesting(lambda args: ()),
+    "items": Nesting(lambda args: _items(args[:1]), is_atomic=True),
+    "branches": Nesting(
+        lambda args: _items(args[1:3]),
+        is_atomic=True,
+        applied=lambda args, result: [[], *(args[1:2] if result[0] else args[2:3])],
+    ),
+    "events": Nesting(_events, is_atomic=True),
+    "effects": Nesting(_effects),
+    "request": Nesting(lambda args: [(args[1], args[2])] if len(args) > 2 else []),
+}

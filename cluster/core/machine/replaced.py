@@ -1,0 +1,50 @@
+"""Measure the stored values that operations would free or compare: either reads each page."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import apsw
+
+from cluster.core.machine import kv
+from cluster.core.machine.nesting import contents
+from cluster.core.machine.plugins import plugins
+from pubsub.publishing import delayed
+from tremula.requests import REQUESTS
+from tremula.values.arguments import is_count
+
+_ON_KEYS = frozenset(name for name, row in REQUESTS.items() if row.permission == "keys.write key")
+_NESTING = {name: row for name, row in REQUESTS.items() if row.nests in ("items", "branches")}
+
+
+def may_replace_many(name: str) -> bool:
+    """Check whether one request of this name can replace more than one value."""
+    return name in _NESTING
+
+
+def replaced_bytes(connection: apsw.Connection, operations: Any) -> int:
+    """Return the size of the values that `[name, arguments]` pairs overwrite, delete or compare,
+    in either branch. Arguments of a wrong shape count as nothing. Hot path."""
+    keys: list[Any] = []
+    size = 0
+    for name, args in operations:
+        if name in _ON_KEYS:
+            keys += args[:1]
+        elif name in _NESTING:
+            items = contents(_NESTING[name], args)
+            keys += (rest[0] for kind, rest in items if rest and _is_on_key(kind))
+            if name == "txn" and args and type(args[0]) is list:
+                keys += (each[0] for each in args[0] if type(each) is list and "value" in each[1:2])
+        elif name == "delayed.cancel" and args and is_count(args[0]):
+            size += delayed.size_of(connection, args[0]) or 0
+    distinct = {key for key in keys if type(key) is str}
+    return size + overhead_bytes(connection, distinct) + kv.stored_bytes(connection, distinct)
+
+
+def overhead_bytes(connection: apsw.Connection, keys: set[str] | None = None) -> int:
+    """Return what the features' hooks add to the cost of replacing some keys, or all of them."""
+    return sum(measure(connection, keys) for measure in plugins().detach_bytes)
+
+
+def _is_on_key(name: Any) -> bool:
+    return type(name) is str and name in _ON_KEYS

@@ -1,0 +1,1 @@
+"""The registry of Prometheus metrics, and rate-limited counters."""

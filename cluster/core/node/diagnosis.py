@@ -1,0 +1,263 @@
+"""Derive findings, with remedies, from the status responses of a cluster's nodes.
+
+`cluster doctor` and the HTTP API query the nodes and display the findings. This module sends no
+requests itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+from cluster.core.system.findings import Finding, Level, count_of, format_seconds
+from hooks.configuration.terms import Scope
+from tremula.errors import TremulaError
+
+CLOCK_SKEW_MS_MAX = 2_000
+LAG_ENTRIES_MAX = 10_000
+LOCAL_CHECKS = ("certificate", "descriptors", "gateway", "log", "node", "permissions", "quorum")
+"""The checks whose remedies work without a quorum."""
+_RECOVERY = (
+    "Start or reconnect the missing voters. Only if their data is lost for good, stop all nodes "
+    "and run `cluster node recover --config FILE` on the one with the highest revision."
+)
+
+
+def cluster_findings(
+    nodes: list[dict[str, Any]], own: list[Any], more: Iterable[Finding] = ()
+) -> list[Finding]:
+    """Return the findings for the nodes' statuses and their responses to `doctor.node`, and `more`.
+
+    Without a quorum, the remedies that need one are left out.
+    """
+    lost = find_lost_quorum(nodes)
+    if lost is not None:  # a node that is no member suggests adding it
+        nodes = [
+            {**node, "problem": "not a member"} if node.get("role") == "outsider" else node
+            for node in nodes
+        ]
+    findings = [*agreement_findings(nodes)]
+    for node, response in zip(nodes, own, strict=True):
+        findings += own_findings(node, response)
+    findings += more
+    if lost is None:
+        return findings
+    others = [f if f.check in LOCAL_CHECKS else replace(f, remedy="") for f in findings]
+    return [*(each for each in others if each.check != "leader"), lost]
+
+
+def find_lost_quorum(nodes: list[dict[str, Any]]) -> Finding | None:
+    """Return a problem if no node knows a leader, and too few voters respond to elect one."""
+    reachable = [node for node in nodes if "unreachable" not in node]
+    if not reachable or any(node["leader"] for node in reachable):
+        return None
+    newest = max(reachable, key=lambda node: int(node["applied_index"]))
+    voters = {(name, uid) for name, uid, _, role in newest["members"] if role == "voter"}
+    missing = voters - {(node["node"], node["uid"]) for node in reachable}
+    present, quorum = len(voters - missing), len(voters) // 2 + 1
+    if present >= quorum:
+        return None
+    detail = (
+        f"no leader, and {present} of {len(voters)} voters respond where it takes {quorum}; "
+        f"missing: {', '.join(sorted(name for name, _ in missing))}"
+    )
+    return Finding("quorum", "problem", detail, _RECOVERY)
+
+
+_NO_SLOT = "Close idle clients, or raise connections_max in [limits.client] and LimitNOFILE."
+BACKUP_INTERVAL_MS = 86_400_000  # assumed if no node has a schedule
+
+
+def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Check that the nodes respond, agree on the leader, and hold the same state."""
+    reachable = [node for node in nodes if "unreachable" not in node]
+    for node in nodes:
+        if "overloaded" in node:
+            detail = f"{node['endpoint']}: {node['unreachable']}"
+            yield Finding("connections", "problem", detail, _NO_SLOT)
+        elif "unreachable" in node:
+            yield Finding("node", "problem", node["unreachable"], "Start it, or read its log.")
+    removed_nodes = find_removed(reachable)
+    for node in reachable:
+        problem = node.get("problem") or (
+            "the others have removed it" if node in removed_nodes else ""
+        )
+        level: Level = "problem" if problem else "ok"
+        yield Finding("node", level, f"{node['node']}: {problem or node['role']}")
+    reachable = [node for node in reachable if node not in removed_nodes]
+    if not reachable:
+        return
+    yield _agreement_on("cluster", reachable, "cluster_id", "They are nodes of different clusters.")
+    yield _agreement_on(
+        "leader", reachable, "leader", "An election may be going on: run this again."
+    )
+    yield _agreement_on("version", reachable, "version", "Upgrade the older ones.", level="warning")
+    yield from _hold_findings(reachable)
+    known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
+    if known:
+        yield _agreement_on(
+            "schedules", known, "time_zone_data",
+            "Update the time-zone data of all machines: slots go by those of the leader.",
+            level="warning",
+        )  # fmt: skip
+    yield from _digest_findings(reachable)
+    yield from _lag_findings(reachable)
+    yield from _backup_findings(reachable)
+    clocks = [node["wall_ms"] for node in reachable]
+    own_ms = int(datetime.now(UTC).timestamp() * 1000)
+    skew = max(abs(clock - own_ms) for clock in clocks)
+    # The cluster clock only advances with writes, so it is normal for it to be behind.
+    if max(clocks) - own_ms > CLOCK_SKEW_MS_MAX:
+        yield Finding(
+            "clock", "warning", f"the cluster's clock is {skew} ms ahead of this machine's",
+            "Let all machines follow NTP.",
+        )  # fmt: skip
+
+
+def find_removed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the nodes that are no longer members. Their state is stale and should be ignored.
+
+    Membership is taken from the most up-to-date node that knows a leader.
+    """
+    informed = [node for node in nodes if node.get("leader")]
+    if not informed:
+        return []
+    newest = max(informed, key=lambda node: int(node["applied_index"]))
+    members = [member[:2] for member in newest.get("members", [])]
+    return [
+        node
+        for node in nodes
+        if members
+        and node["cluster_id"] == newest["cluster_id"]
+        and [node["node"], node["uid"]] not in members
+    ]
+
+
+def own_findings(node: dict[str, Any], response: Any) -> Iterator[Finding]:
+    """Yield a node's own findings. An unreachable node is reported by `agreement` instead."""
+    if not isinstance(response, TremulaError):
+        for row in response:
+            finding = Finding(**row)
+            yield replace(finding, detail=f"{node.get('node', node['endpoint'])}: {finding.detail}")
+
+
+def _agreement_on(
+    check: str, nodes: list[dict[str, Any]], key: str, remedy: str, level: Level = "problem"
+) -> Finding:
+    values = {str(node.get(key)): str(node["node"]) for node in nodes}
+    if len(values) == 1:
+        named = "" if key == check else f"{key.replace('_', ' ')}: "
+        return Finding(check, "ok", f"{named}{next(iter(values))}")
+    listing = ", ".join(f"{node} says {value}" for value, node in values.items())
+    return Finding(check, level, f"{key.replace('_', ' ')} differs: {listing}", remedy)
+
+
+def _hold_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report a data format that is held back, as a reminder to confirm the upgrade."""
+    for node in nodes:
+        if held := node.get("held_entry_version"):  # older nodes omit it
+            yield Finding(
+                "version", "warning",
+                f"{node['node']} holds entry version {held}, so new features are off",
+                "When all nodes are upgraded and work well: cluster upgrade confirm",
+            )  # fmt: skip
+
+
+def _digest_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Check that nodes at the same applied index have the same state digest."""
+    by_index: dict[int, dict[str, str]] = {}
+    for node in nodes:
+        by_index.setdefault(node["applied_index"], {})[node["node"]] = node["digest"]
+    for index, digests in by_index.items():
+        if len(set(digests.values())) > 1:
+            yield Finding(
+                "digest", "problem", f"states differ at log index {index}: {digests}",
+                "Replace the node that differs from the majority: cluster member replace NAME",
+            )  # fmt: skip
+        elif len(digests) > 1:
+            names = ", ".join(sorted(digests))
+            yield Finding("digest", "ok", f"the same state at log index {index}: {names}")
+
+
+def _lag_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    newest = max(node["commit_index"] for node in nodes)
+    for node in nodes:
+        lag = newest - node["applied_index"]
+        if lag > LAG_ENTRIES_MAX:
+            yield Finding("lag", "warning", f"{node['node']} is {lag} entries behind")
+
+
+def _backup_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report the age of the newest backup through any node. Warn after two intervals."""
+    known = {node["node"]: node["backup"] for node in nodes if "backup" in node}
+    ages = [(each["age_ms"], name) for name, each in known.items() if each["age_ms"] is not None]
+    intervals_ms = [each["interval_ms"] for each in known.values() if each["interval_ms"]]
+    remedy = "Run `cluster backup create FILE`, or schedule backups in [backup]."
+    if ages:
+        age_ms, name = min(ages)
+        detail = f"the newest backup is {format_seconds(age_ms / 1000)} old (node {name})"
+        if age_ms > 2 * min(intervals_ms, default=BACKUP_INTERVAL_MS) + 60_000:
+            yield Finding("backup", "warning", detail, remedy)
+        else:
+            yield Finding("backup", "ok", detail)
+    elif known:  # older nodes do not report it
+        yield Finding("backup", "warning", "no backup was taken through these nodes", remedy)
+
+
+def handler_list_arguments(settings: dict[str, Any]) -> list[object]:
+    """Return the arguments of `hooks.list` for `handler_findings`. Older nodes accept none."""
+    return [True] if settings.get("webhooks_on_demand") else []
+
+
+def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[Finding]:
+    """Report handlers and settings that differ from the configuration or need an operator."""
+    for item in settings["load_problems"]:
+        yield Finding(
+            "handlers", "problem", format_load_problem(item), "cluster hook validate PATH"
+        )
+    for item in settings["differing"]:
+        text = f"the file of {item['node']} says {item['name']} = {item['value']}"
+        yield Finding(
+            "settings", "warning", text, "`cluster hook settings` shows the active settings."
+        )
+    for row in rows:
+        name = row["handler"]
+        if row["problem"]:
+            remedy = f"cluster hook info {name}"
+            yield Finding("handlers", "problem", f"{name}: {row['problem']}", remedy)
+        elif row["state"] == "removed":
+            remedy = f"Let a node have it again, or: cluster hook forget {name}"
+            yield Finding("handlers", "warning", f"{name}: no node has it any more", remedy)
+        elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
+            yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
+        if row["dead_letters_held"]:
+            count = row["dead_letters_held"]
+            text = f"{name}: {count_of(count, 'dead letter')}"
+            remedy = f"cluster dlq list hook.{name}"
+            if row["scope"] == Scope.NODE:  # it has one group per node; `info` lists them
+                remedy = f"cluster hook info {name}"
+            yield Finding("handlers", "warning", text, remedy)
+    listed = sum(bool(row.get("on_demand") and row["dead_letters_held"]) for row in rows)
+    if (more := settings.get("webhooks_with_dead_letters", 0) - listed) > 0:
+        text = f"further webhooks with dead letters: {more}"
+        yield Finding("handlers", "warning", text, "cluster webhook list")
+    count = sum(not row.get("on_demand") for row in rows) + settings.get("webhooks_on_demand", 0)
+    if failing := settings.get("webhooks_failing"):
+        text = f"the deliveries of {count_of(failing, 'webhook')} keep failing"
+        yield Finding("handlers", "warning", text, "cluster webhook list")
+    elif count and not settings["load_problems"] and not any(row["problem"] for row in rows):
+        yield Finding("handlers", "ok", f"{count_of(count, 'handler')}, none with a problem")
+
+
+def format_load_problem(item: dict[str, Any]) -> str:
+    """Format a load error with its node."""
+    return f"{item['node']}: {named_problem(item)}"
+
+
+def named_problem(item: dict[str, Any]) -> str:
+    """Format a load error, without repeating the name if the reason starts with it."""
+    name, problem = item["name"], item["problem"]
+    # The reason is stored text from any release, and only for display.
+    return problem if problem.startswith(name) else f"{name}: {problem}"

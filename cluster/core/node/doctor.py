@@ -1,0 +1,79 @@
+"""The requests with which `cluster doctor` checks a node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from cluster.core.machine import state
+from cluster.core.machine.corruption import RECOVERY_ADVICE, CorruptState, translate_errors
+from cluster.core.machine.idempotency import count_full_callers
+from cluster.core.node.token_findings import certificate_role_finding
+from cluster.core.raft.log import StorageFailed
+from cluster.core.server.reads import read_in_thread
+from cluster.core.system.findings import PAUSED, Finding
+from cluster.core.system.private_files import permission_findings
+from pubsub import history
+from tremula.errors import Overloaded
+
+if TYPE_CHECKING:
+    from cluster.core.node.node import Node
+
+
+async def findings(node: Node) -> list[dict[str, Any]]:
+    """`doctor.node`: run all checks of the node and return their findings."""
+    found: list[Finding] = []
+    for check in node.checks:
+        result = check()
+        found += await result if isinstance(result, Awaitable) else result
+        await trio.lowlevel.checkpoint()
+    if history.is_paused(node.machine.connection):
+        found.append(PAUSED)
+    found += _idempotency_findings(node)
+    found += permission_findings(_private_paths(node))
+    if node.config.tls.enabled:
+        found.append(certificate_role_finding(node.machine))
+    return [asdict(finding) for finding in found]
+
+
+def _idempotency_findings(node: Node) -> Iterator[Finding]:
+    bytes_max = node.config.limits.client.idempotency_bytes_max
+    if count := count_full_callers(node.machine.connection, bytes_max):
+        text = f"new idempotency keys are refused for callers that have used their share ({count})"
+        remedy = "Raise limits.client.idempotency_bytes_max, or lower idempotency_window_ms."
+        yield Finding("state", "warning", text, remedy)
+
+
+def _private_paths(node: Node) -> Iterator[Path | None]:
+    """Yield the data directory and the configured files that hold keys or secrets."""
+    config, service = node.config, node.hooks.runtime.service
+    yield from (node.directory.path, config.tls.key)
+    yield from (each.key for each in (config.gateway, config.etcd) if each is not None)
+    if config.backup is not None:
+        yield config.backup.passphrase_file
+    for webhook in config.webhooks.incoming:
+        yield from (webhook.secret_file, webhook.token_file)
+    for handler in service.handlers if service else ():
+        if handler.settings is not None:
+            yield from map(Path, handler.settings.secret_paths())
+
+
+async def scan(node: Node, principal: str) -> dict[str, Any]:
+    """`doctor.scan`: verify the checksum of every page of `state.db`, and every table against its
+    indexes. One scan runs at a time, in a thread, while the node keeps serving."""
+    if node.is_scanning:
+        raise Overloaded("doctor.scan", 1)
+    node.is_scanning = True
+    path = node.directory.state_path
+    try:
+        with translate_errors(path):
+            pages = await read_in_thread(node, state.verify)
+    except (CorruptState, StorageFailed) as problem:
+        return {"problems": [str(problem)], "remedy": RECOVERY_ADVICE}
+    finally:
+        node.is_scanning = False
+    return {"problems": [], "detail": f"{pages} pages of {path.name} are whole"}

@@ -1,0 +1,179 @@
+"""Create `context.client`, the client that handlers use to reach their own node.
+
+A handler host is a separate process. It imports this module when a handler first needs a client,
+and connects to its node's client port. Handlers that run in the node's process (simulation,
+embedding) get a client on the node's own network. A handler's requests name its event as their
+cause and count one more hop, so the node stops a handler that triggers itself through requests just
+as it does for effects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from random import Random
+from ssl import SSLContext
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from cluster.core.net.network import Network, TcpNetwork
+from hooks.ports import ClientFactory
+from tremula.client.blocking import BlockingClient
+from tremula.client.client import Client, make_client
+from tremula.client.connector import Endpoint
+from tremula.client.lifetime import Lifetime
+from tremula.client.options import ClientOptions
+from tremula.client.portal import Portal
+from tremula.client.publishing import Meta
+from tremula.handlers.context import ClientUnavailable, Origin
+from tremula.net.dialer import Dialer, Session
+from tremula.net.reloading import ReloadingContext
+
+if TYPE_CHECKING:
+    from cluster.core.config import NodeConfig
+
+FACTORY = "cluster.core.node.hooks.client:open_clients"
+
+
+def factory(config: NodeConfig, token: str) -> ClientFactory:
+    """Describe how a handler host creates its clients, which authenticate with `token`."""
+    tls = config.tls
+    files = [str(file) for file in (tls.ca, tls.certificate, tls.key)] if tls.enabled else None
+    host, port = _own_endpoint(config)
+    arguments = {
+        "node": config.node.name, "host": host, "port": port, "tls": files, "token": token,
+    }  # fmt: skip
+    return ClientFactory(FACTORY, arguments)
+
+
+def open_clients(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> HostClients:
+    """Create the clients of a handler host. They connect on first use."""
+    tls = None
+    if arguments["tls"] is not None:
+        from cluster.core.security.node_files import watch_node_files  # slow to import
+
+        files = watch_node_files(arguments["node"], *map(Path, arguments["tls"]))
+        tls = ReloadingContext.following(lambda: files.current().client)
+    endpoint = (arguments["host"], arguments["port"])
+    return HostClients(nursery, arguments["node"], endpoint, tls, arguments["token"])
+
+
+class HostClients:
+    """One client for the event loop of a handler host, and one for all of its threads."""
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        node: str,
+        endpoint: Endpoint,
+        tls: SSLContext | None,
+        token: str,
+    ) -> None:
+        self._nursery = nursery
+        self._node = node
+        self._endpoint = endpoint
+        self._tls = tls
+        self._options = ClientOptions(token=token)
+        self._client: Client | None = None
+        self._lifetime = Lifetime(
+            lambda: Portal(
+                [endpoint],
+                tls=tls,
+                options=self._options,
+                network=lambda nursery: _NodeNameDialer(TcpNetwork(nursery), node),
+            )
+        )
+
+    def of_async(self, origin: Origin) -> Client:
+        """Return the client for an async handler, in the host's event loop."""
+        if self._client is None:
+            network = _NodeNameDialer(TcpNetwork(self._nursery), self._node)
+            self._client = make_client(
+                self._nursery,
+                [self._endpoint],
+                tls=self._tls,
+                options=self._options,
+                network=network,
+            )
+        return self._client.with_meta(**meta(origin))
+
+    def of_sync(self, origin: Origin) -> BlockingClient:
+        """Return the client for a sync handler.
+
+        It has its own event loop, because an async handler may block that of the host.
+        """
+        return BlockingClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
+
+
+class InlineClients:
+    """The clients of handlers that run in their node's event loop."""
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        config: NodeConfig,
+        network: Network,
+        random: Random,
+        token: str,
+    ) -> None:
+        self._nursery = nursery
+        self._endpoint = _own_endpoint(config)
+        self._network = network
+        self._random = random
+        self._options = ClientOptions(token=token)
+        self._client: Client | None = None
+
+    def of_async(self, origin: Origin) -> Client:
+        """Return a client on the node's own network."""
+        if self._client is None:
+            self._client = make_client(
+                self._nursery,
+                [self._endpoint],
+                options=self._options,
+                network=self._network,
+                random=self._random,
+            )
+        return self._client.with_meta(**meta(origin))
+
+    def of_sync(self, origin: Origin) -> Any:
+        """Raise ClientUnavailable: a blocking client would block the loop that has to serve it."""
+        raise ClientUnavailable(
+            f'handler "{origin.handler}" is sync and runs in the loop of its node, where nothing '
+            "can wait for an answer: make it async, or return effects"
+        )
+
+
+class _NodeNameDialer:
+    """A network that verifies the node's name in TLS, because its certificate need not list every
+    address that it listens on."""
+
+    def __init__(self, network: Dialer, node: str) -> None:
+        self._network = network
+        self._node = node
+
+    async def connect(
+        self,
+        host: str,
+        port: int,
+        tls: SSLContext | None = None,
+        server_name: str | None = None,
+    ) -> Session:
+        return await self._network.connect(host, port, tls, server_name or self._node)
+
+
+def meta(origin: Origin) -> Meta:
+    """Return the fields that link a handler's requests to the event that caused them."""
+    return {
+        "correlation_id": origin.correlation_id,
+        "causation_id": origin.causation_id,
+        "hops": origin.hops,
+        "traceparent": origin.traceparent,
+    }
+
+
+def _own_endpoint(config: NodeConfig) -> Endpoint:
+    """Return the address of the node's client port from its own machine."""
+    listen = config.listen.client
+    everywhere = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+    return everywhere.get(listen.host, listen.host), listen.port

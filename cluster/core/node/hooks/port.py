@@ -1,0 +1,317 @@
+"""Connect the hook service to its node. Its operations go through the node's local client."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from random import Random
+from typing import Any, Protocol
+
+import apsw
+import trio
+
+from cluster.core.config import NodeConfig
+from cluster.core.machine import kv
+from cluster.core.net.network import Network
+from cluster.core.node.hooks import client
+from cluster.core.node.hooks.reload import HookReload
+from cluster.core.node.local_client import LocalClient
+from cluster.core.node.replica import Replica
+from cluster.core.node.reporting import NodeReporter
+from cluster.core.system.blocking import Blocking
+from cluster.core.system.findings import Finding, QuotingDetail
+from cluster.core.system.logs import NodeLog
+from hooks.conditions.condition import load_warning
+from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
+from hooks.configuration.config import HooksConfig
+from hooks.control.failing import failing_events
+from hooks.control.waiters import Waiters
+from hooks.execution.generation import HookEnvironment
+from hooks.execution.runtime import HookRuntime
+from hooks.ports import JobStream, Spawn
+from hooks.registry import Registry
+from pubsub.consumer_groups import idle_floors
+from pubsub.group_state.effect_unit import TRACED_SINCE
+from tremula.events.event import Event
+from tremula.handlers.context import Clients
+from tremula.protocol import prefix_range
+from tremula.requests.features import load_plugins
+
+JOBS_SINCE = 7  # the entry version that introduced jobs
+DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts
+FILE_NOTES_SINCE = 4  # the newest entry version when handlers began to write file notes
+PAGE_ROWS = 256  # rows read before Raft gets a chance to run
+
+
+class Host(Protocol):
+    """What handlers need from the machine that they run on."""
+
+    network: Network
+    random: Random
+    environment: Mapping[str, str]
+    spawn: Spawn
+    blocking: Blocking
+    registry: Registry | None  # of Python handlers that run in the node's own process
+
+    def wall_ms(self) -> int: ...
+
+
+class HookPort:
+    """Implements hooks.ports.ClusterPort for one node and owns its HookRuntime."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        host: Host,
+        replica: Replica,
+        local_client: LocalClient,
+        token: str,
+        log: NodeLog,
+    ) -> None:
+        self.log = log
+        self.on_replaced: list[Callable[[], None]] = []  # called by `replace`
+        self.before_serving: list[Callable[[], Awaitable[None]]] = []
+        self.open_jobs: Callable[[str, int, trio.Nursery], JobStream]  # set by a plugin
+        self._config = config
+        self._host = host
+        self._replica = replica
+        self._client = local_client
+        self._token = token
+        self._reporting: NodeReporter | None = None  # set by `serve`
+        self._nursery: trio.Nursery | None = None
+        self.is_loaded = False
+        self.is_upgraded = False
+        limits = config.limits.hooks
+        self.evaluator = Evaluator()
+        if host.registry is None:  # with a registry, as in the simulator, everything is in-process
+            self.evaluator = WorkerEvaluator(host.spawn, host.environment, log)
+        self.waits = trio.CapacityLimiter(limits.waits_max)
+        self.waiters = Waiters(self)
+        self.backtests = trio.CapacityLimiter(limits.backtests_max)
+        environment = HookEnvironment(
+            port=self,
+            environment=host.environment,
+            module_paths=(str(config.folder),),  # modules are next to the configuration file
+            limits=limits,
+            spawn=host.spawn,
+            client=client.factory(config, token),
+            clients=self._inline_clients,
+            built_in=dict(ChainMap(*(each.handler_types for each in load_plugins("node_plugin")))),
+            run_blocking=host.blocking,
+        )
+        boot_id = f"{host.random.getrandbits(48):012x}"
+        self.runtime = HookRuntime(
+            environment, config.hooks, boot_id=boot_id, registry=host.registry
+        )
+        self.reload = HookReload(
+            config,
+            self.runtime,
+            environment=host.environment,
+            blocking=host.blocking,
+            log=log,
+            started_ms=host.wall_ms(),
+        )
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Load the handlers, or raise what is wrong with them.
+
+        They run from `serve` until `stop`.
+        """
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                await nursery.start(self.runtime.run)
+                self.is_loaded = True
+                task_status.started()
+        finally:
+            self._nursery = None
+
+    async def serve(self, reporting: NodeReporter) -> None:
+        """Start running handlers and serving requests about them. The node must have a state."""
+        self._reporting = reporting
+        nursery = self._nursery
+        assert nursery is not None, "the handlers are loaded first"
+        # Read this before the first await: the cluster may switch to a newer entry version at once.
+        machine = self._replica.machine
+        self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
+        for prepare in self.before_serving:
+            await prepare()
+        await self.runtime.serve()
+        nursery.start_soon(self.evaluator.run)
+        nursery.start_soon(self.reload.run, reporting)
+        nursery.start_soon(self.waiters.run)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the service has started and not stopped."""
+        return self.runtime.service is not None and self._nursery is not None
+
+    def findings(self) -> Iterator[Finding]:
+        """Yield a `cluster doctor` warning for each handler that keeps failing or will fail."""
+        if self.runtime.service is None:
+            return
+        for handler in self.runtime.service.handlers:
+            if warning := load_warning(handler.filter):
+                text = f"{handler.name}: {warning}"
+                yield Finding("handlers", "warning", text, "Correct the filter.")
+        for each in failing_events(self.runtime.service):
+            text = f"{each.handler}: event {each.revision} has failed {each.failures} times"
+            error = None if each.error is None else each.error.splitlines()[-1]
+            remedy = f"cluster hook history {each.handler}"
+            yield Finding("handlers", "warning", QuotingDetail.of(text, error), remedy)
+
+    @property
+    def in_flight(self) -> int:
+        """The number of running attempts."""
+        return 0 if self.runtime.service is None else self.runtime.service.in_flight
+
+    def note_erasure(self, revision: int) -> None:
+        """See `HookService.note_erasure`."""
+        if self.runtime.service is not None:
+            self.runtime.service.note_erasure(revision)
+
+    def reload_soon(self, config: HooksConfig) -> None:
+        """Start `replace` in a task, for programs whose hooks do not come from a file."""
+        assert self._nursery is not None, "it must run"
+        self._nursery.start_soon(self.replace, config)
+
+    async def replace(self, config: HooksConfig) -> None:
+        """Replace the running hooks with those of `config`."""
+        await self.runtime.reload(config)
+        for callback in self.on_replaced:
+            callback()
+
+    def _inline_clients(self, nursery: trio.Nursery) -> Clients:
+        host = self._host
+        return client.InlineClients(nursery, self._config, host.network, host.random, self._token)
+
+    async def wait_leader_scope_idle(self) -> None:
+        """During shutdown, wait until no leader-only handler is running."""
+        if self.runtime.service is not None:
+            await self.runtime.service.leader_scope_idle.wait()
+
+    async def stop(self) -> None:
+        """Finish running attempts, checkpoint them and leave the groups, so that none runs
+        again."""
+        await self.runtime.stop()
+        if self._nursery is not None:
+            self._nursery.cancel_scope.cancel()
+
+    # --- hooks.ports.ClusterPort ---
+
+    @property
+    def has_jobs(self) -> bool:
+        return self._replica.machine.entry_version >= JOBS_SINCE
+
+    @property
+    def has_deliveries(self) -> bool:
+        return self._replica.machine.entry_version >= DELIVERIES_SINCE
+
+    @property
+    def advances_floors(self) -> bool:
+        return self._replica.machine.entry_version >= idle_floors.SINCE
+
+    @property
+    def traces_effects(self) -> bool:
+        return self._replica.machine.entry_version >= TRACED_SINCE
+
+    @property
+    def node(self) -> str:
+        return self._replica.name
+
+    @property
+    def cluster_id(self) -> str:
+        return self._replica.machine.cluster_id
+
+    @property
+    def connection(self) -> apsw.Connection:
+        return self._replica.machine.connection
+
+    @property
+    def revision(self) -> int:
+        return self._replica.machine.revision
+
+    async def submit(
+        self, name: str, arguments: Sequence[object], *, actor: str | None = None
+    ) -> Any:
+        return await self._client.submit(name, arguments, actor=actor)
+
+    def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
+        return self._replica.read_events(from_revision, events_max, bytes_max)
+
+    def members(self) -> list[tuple[str, str]]:
+        return sorted((row[0], row[2]) for row in self._replica.machine.members)
+
+    def is_connected(self, node: str) -> bool:
+        return (core := self._replica.core) is not None and core.is_connected(node)
+
+    async def read_keys(
+        self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int
+    ) -> list[list[tuple[str, bytes]]] | None:
+        """See ClusterPort.read_keys.
+
+        If the state changes between pages, start over without yielding. The limits bound that.
+        """
+        for may_yield in (True, False):
+            revision, keys, size = self.revision, 0, 0
+            found: list[list[tuple[str, bytes]]] = [[] for _ in selectors]
+            for index, rows in self._pages(selectors):
+                found[index] += [(row.key, row.value or b"") for row in rows]
+                keys, size = keys + len(rows), size + sum(len(row.value or b"") for row in rows)
+                if keys > keys_max or size > bytes_max:
+                    return None
+                if may_yield:
+                    await trio.lowlevel.checkpoint()
+                    if revision != self.revision:
+                        break
+            else:
+                break
+        return found
+
+    def _pages(self, selectors: Sequence[tuple[str, bool]]) -> Iterator[tuple[int, list[kv.Row]]]:
+        for index, (key, is_prefix) in enumerate(selectors):
+            start, end = prefix_range(key) if is_prefix else (key, None)
+            after, more = None, True
+            while more:
+                expired_until_ms = self._replica.machine.expired_until_ms
+                rows, more = kv.range_(
+                    self.connection, start, end, PAGE_ROWS, after, expired_until_ms=expired_until_ms
+                )
+                after = rows[-1].key if rows else None
+                yield index, rows
+
+    @property
+    def is_leader(self) -> bool:
+        core = self._replica.core
+        return core is not None and core.is_leader and core.ready_to_lead
+
+    @property
+    def labels(self) -> Mapping[str, str]:
+        return self._config.node.labels
+
+    def jobs(self, queue: str, places: int) -> JobStream:
+        assert self._nursery is not None, "it runs"
+        return self.open_jobs(queue, places, self._nursery)
+
+    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
+        self._replica.on_applied.append(callback)
+        self._replica.on_leader.append(callback)
+
+        def unwatch() -> None:
+            self._replica.on_applied.remove(callback)
+            self._replica.on_leader.remove(callback)
+
+        return unwatch
+
+    def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
+        if self._reporting is not None:
+            self._reporting.command_ended(handler, topic, hops, failed=failed)
+
+    def monotonic_ms(self) -> int:
+        return int(trio.current_time() * 1000)
+
+    def wall_ms(self) -> int:
+        return self._host.wall_ms()
+
+    def random(self) -> float:
+        return self._host.random.random()

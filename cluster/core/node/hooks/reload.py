@@ -1,0 +1,226 @@
+"""Reload the `[hooks]` of the configuration file while the node runs.
+
+A reload happens on SIGHUP, and when the configuration file, a file in the hooks directory, a
+module or a template changes. Hooks that cannot be loaded change nothing, and neither do unchanged
+files. Changes to other sections are only reported as needing a restart. Each reload is logged and
+published as an event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from cluster.core.config import ConfigError, NodeConfig, load, located
+from cluster.core.node.reporting import NodeReporter
+from cluster.core.system.blocking import Blocking
+from cluster.core.system.logs import NodeLog
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.file_settings import FileSettings
+from hooks.configuration.terms import Problem
+from hooks.execution import file_watch
+from hooks.execution.file_watch import Stamp
+from hooks.execution.runtime import HookRuntime, HooksRefused
+from hooks.handlers.host import HostNotStarted
+
+SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
+"""The sections of the configuration file that take effect only at the next start."""
+
+
+class _Files(NamedTuple):
+    """The state of the watched files at the last check."""
+
+    stamps: Mapping[str, Stamp]
+    contents: Mapping[str, bytes | None]
+
+
+class HookReload:
+    """Reloads the hooks of one node, one reload at a time."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        runtime: HookRuntime,
+        *,
+        environment: Mapping[str, str],
+        blocking: Blocking,
+        log: NodeLog,
+        started_ms: int,
+    ) -> None:
+        self.on_reloaded: list[Callable[[], None]] = []
+        self.validators: list[Callable[[NodeConfig], Awaitable[list[Problem]]]] = []
+        # What the files define, by kind and name. A reload reports the differences.
+        self.definitions: dict[str, Callable[[], Mapping[str, object]]] = {
+            "handler": partial(_definitions, runtime)
+        }
+        self._config = config
+        self._environment = environment
+        self._blocking = blocking
+        self._log = log
+        self._runtime = runtime
+        self._requested = trio.Event()
+        self._known = _Files({}, {})
+        self._started_ns = started_ms * 1_000_000
+
+    def request_reload(self) -> None:
+        """Request a reload of the files that have changed."""
+        self._requested.set()
+
+    async def run(self, reporting: NodeReporter) -> None:
+        """Watch for changes and reload, until cancelled."""
+        if self._config.file is None or self._runtime.is_inline:
+            return  # the hooks did not come from a file
+        self._known = await self._loaded()
+        while True:
+            await self._wait()
+            stamps = await self._stat_files()
+            contents = await self._read(stamps)
+            if contents == self._known.contents:
+                self._known = _Files(stamps, contents)
+                self._log.info("reload: nothing has changed")
+                continue
+            before = _Files(stamps, contents)
+            is_loaded = await self._reload(
+                _changed_files(self._known.contents, contents), reporting
+            )
+            # The set of watched files may have changed. Later changes are compared with these.
+            after = await self._stat_files()
+            read = await self._read([path for path in after if path not in before.contents])
+            known = {path: before.contents.get(path, read.get(path)) for path in after}
+            self._known = _Files(
+                {path: before.stamps.get(path, stamp) for path, stamp in after.items()},
+                # A rejected configuration may name a file that is not watched yet. Forget the
+                # contents, so that a reload after that file is fixed is not skipped as unchanged.
+                known if is_loaded else {},
+            )
+
+    async def _loaded(self) -> _Files:
+        """Return the files that the node started with.
+
+        A file written during the start may have been read before the write, so it counts as
+        changed.
+        """
+        stamps = await self._stat_files()
+        settled = [path for path, stamp in stamps.items() if stamp.changed_ns < self._started_ns]
+        return _Files({path: stamps[path] for path in settled}, await self._read(settled))
+
+    async def _wait(self) -> None:
+        """Wait for a request, or until files have changed and are the same in two checks in a row.
+
+        This avoids a reload in the middle of writing several files, or one file in pieces.
+        """
+        pause_s = self._config.limits.hooks.watch_poll_ms / 1000
+        last: Mapping[str, Stamp] = self._known.stamps
+        while True:
+            timeout = pause_s if self._runtime.config.watch_files else float("inf")
+            with trio.move_on_after(timeout):
+                await self._requested.wait()
+            if self._requested.is_set():
+                self._requested = trio.Event()
+                return
+            stamps = await self._stat_files()
+            if stamps == last and stamps != self._known.stamps:
+                return
+            last = stamps
+
+    async def _stat_files(self) -> Mapping[str, Stamp]:
+        runtime = self._runtime
+        config = self._config
+        own = [str(file) for file in (config.file, config.included) if file is not None]
+        files = [*own, *runtime.config.schemas, *(runtime.host.main.files if runtime.host else ())]
+        templates = [
+            handler.settings.template
+            for handler in _definitions(runtime).values()
+            if isinstance(handler.settings, FileSettings) and handler.settings.template
+        ]
+        directory = runtime.config.directory if runtime.config.enabled else None
+        return await self._blocking(file_watch.stamps, files, directory, templates)
+
+    async def _read(self, paths: Mapping[str, Stamp] | list[str]) -> Mapping[str, bytes | None]:
+        return await self._blocking(file_watch.content_digests, list(paths))
+
+    async def _reload(self, files: list[str], reporting: NodeReporter) -> bool:
+        """Load the current files or report why that failed. Return whether they were loaded."""
+        log, runtime = self._log, self._runtime
+        log.info("reloading", files=files)
+        path = self._config.file
+        assert path is not None, "there is nothing to reload otherwise"
+        before = {noun: read() for noun, read in self.definitions.items()}
+        is_loaded = False
+        try:
+            config = await self._load(path)
+            await runtime.reload(config.hooks)
+            is_loaded = True
+            for callback in self.on_reloaded:
+                callback()
+            reporting.seed_capture(config.hooks.capture)
+            problems = self._restart_warnings(config)
+        except ConfigError as error:
+            problems = [str(each) for each in error.problems]
+        except HooksRefused as error:
+            problems = [str(each) for each in located(path, error.problems).problems]
+        except HostNotStarted as error:
+            problems = [str(error)]
+        changes: list[str] = []
+        if is_loaded:
+            for noun, read in self.definitions.items():
+                changes += _changed(noun, before[noun], read())
+        for problem in problems:
+            log.error("not reloaded", reason=problem)
+        if is_loaded:
+            log.info("reloaded", changes=changes or ["code"])
+        else:
+            log.error("reload refused: the previous hooks keep running")
+            if runtime.service is not None:  # the next successful reload clears this problem
+                text = f"not reloaded, the previous hooks keep running: {'; '.join(problems)}"
+                runtime.service.report_problem(str(path), text)
+        reporting.config_reloaded(is_loaded, changes or files, problems)
+        return is_loaded
+
+    async def _load(self, path: Path) -> NodeConfig:
+        """Load the configuration without holding the event loop, or raise ConfigError."""
+        read = partial(load, path, self._environment, compiles_slow_schemas=False)
+        config = await self._blocking(read)
+        for validate in self.validators:
+            if problems := await validate(config):
+                raise located(path, problems)
+        return config
+
+    def _restart_warnings(self, config: NodeConfig) -> list[str]:
+        started = self._config
+        return [
+            f"[{section}] has changed and needs a restart"
+            for section in SECTIONS
+            if getattr(config, section) != getattr(started, section)
+        ]
+
+
+def _definitions(runtime: HookRuntime) -> dict[str, HandlerDefinition]:
+    service = runtime.service
+    return {} if service is None else {each.name: each for each in service.handlers}
+
+
+def _changed(noun: str, before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
+    """Describe each definition that a reload added, changed or removed."""
+    names = sorted({*before, *after})
+    return [
+        f"{noun} {name} {_change(before.get(name), after.get(name))}"
+        for name in names
+        if before.get(name) != after.get(name)
+    ]
+
+
+def _change(before: object, after: object) -> str:
+    if before is None:
+        return "added"
+    return "removed" if after is None else "changed"
+
+
+def _changed_files(
+    before: Mapping[str, bytes | None], after: Mapping[str, bytes | None]
+) -> list[str]:
+    return [path for path in sorted({*before, *after}) if before.get(path) != after.get(path)]

@@ -1,0 +1,148 @@
+"""The in-process client with which a node submits its own operations to the cluster.
+
+An attempt that fails, or gets no response within ATTEMPT_S, may be retried after a backoff.
+`submit` retries under one (client_id, request_seq) until the outcome is definite, so the operation
+applies once. `propose` makes one attempt without a session, for operations that the node proposes
+again for as long as the state requires them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+import trio
+
+from cluster.core.machine import operations
+from cluster.core.server.dispatch import Check, check_step
+from hooks.ports import Unavailable
+from tremula.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
+from tremula.tasks.callback_result import Done, await_callback
+from tremula.values.rejection import Rejection
+
+SYSTEM: Final = "system"
+ATTEMPT_TIMEOUT_S: Final = 2.0
+BACKOFF_MIN_S, BACKOFF_MAX_S = 0.02, 0.5
+TIMEOUT_S: Final = 30.0  # an election takes about a second
+SESSIONS_MAX: Final = 16
+
+
+class _Session:
+    """A client session: its id, and the sequence number of its last request."""
+
+    def __init__(self) -> None:
+        self.client_id = 0
+        self.seq = 0
+        self.opening = trio.Lock()
+
+
+class LocalClient:
+    """Submits through `start(operation, done)`, which replicates a packed operation."""
+
+    def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
+        self.principal = f"hooks@{name}"
+        self._start = start
+        self._random = random
+        self._sessions: dict[str, _Session] = {}  # by actor: a session has one principal
+
+    async def submit(
+        self,
+        name: str,
+        arguments: Sequence[object],
+        *,
+        actor: str | None = None,
+        check: Check | None = None,
+    ) -> Any:
+        """Apply an operation once, and return its result or a Rejection.
+
+        Raise Unavailable on timeout, in which case the operation may have been applied or may still
+        be.
+        """
+        actor = actor or self.principal
+        session = self._session_of(actor)
+        with trio.move_on_after(TIMEOUT_S):
+            while True:
+                client_id = await self._open(session, actor)
+                session.seq += 1
+                pack = partial(operations.pack, client_id, session.seq, name, [*arguments], actor)
+                result, certain = await self._retry_until_definite(pack, check)
+                if not (isinstance(result, Rejection) and result.code == "session_expired"):
+                    return result
+                session.client_id = 0
+                if not certain:
+                    raise Unavailable(f"{name}: the session ended during the request")
+        raise Unavailable(f"{name}: no answer within {TIMEOUT_S:.0f} s")
+
+    async def submit_as(self, principal: str, name: str, arguments: Sequence[object]) -> Any:
+        """Apply an operation on behalf of a client that is still allowed to, and return its result.
+
+        Raise the error to send to the client if it is rejected or times out.
+        """
+        try:
+            result = await self.submit(name, arguments, actor=principal, check=check_step.get())
+        except Unavailable:
+            raise Timeout(int(TIMEOUT_S * 1000)) from None
+        if isinstance(result, Rejection):
+            raise Rejected.of(result)
+        return result
+
+    async def open_session(self) -> int:
+        """Open a separate session, for a caller that numbers its own requests."""
+        return await self._open(_Session(), self.principal)
+
+    async def propose(
+        self, name: str, arguments: Sequence[object], *, actor: str = SYSTEM, hops: int = 0
+    ) -> object:
+        """Make one attempt, and return its result, a Rejection or a TremulaError."""
+        meta = [None, None, hops] if hops else None
+        return await self._attempt(operations.pack(0, 0, name, list(arguments), actor, meta))
+
+    def _session_of(self, actor: str) -> _Session:
+        session = self._sessions.pop(actor, None) or _Session()
+        self._sessions[actor] = session  # the most recently used one is last
+        if len(self._sessions) > SESSIONS_MAX:
+            del self._sessions[next(iter(self._sessions))]  # it expires in the cluster
+        return session
+
+    async def _open(self, session: _Session, actor: str) -> int:
+        async with session.opening:
+            if not session.client_id:
+                # Opening twice is harmless: the unused session expires.
+                result, _ = await self._retry_until_definite(
+                    partial(operations.pack, 0, 0, "session.open", [], actor)
+                )
+                if not isinstance(result, int):
+                    raise Unavailable(f"no session: {result}")
+                session.client_id, session.seq = result, 0
+        return session.client_id
+
+    async def _retry_until_definite(
+        self, pack: Callable[[Any], bytes], check: Check | None = None
+    ) -> tuple[Any, bool]:
+        """Retry until the outcome is definite.
+
+        Return it, and whether it is certain that no earlier attempt was applied.
+        """
+        backoff_s, certain, operation = BACKOFF_MIN_S, True, b""
+        while True:
+            try:
+                operation = operation or pack(check() if check else None)
+            except TremulaError:
+                if certain:
+                    raise
+                raise Unavailable("the caller lost its rights during the request") from None
+            result = await self._attempt(operation)
+            if isinstance(result, Rejection) and result.code == RIGHTS_CHANGED:
+                operation = b""  # its target has changed, so it is checked again
+            elif not isinstance(result, TremulaError):
+                return result, certain
+            certain = certain and not isinstance(result, OutcomeUnknown)
+            await trio.sleep(backoff_s * (0.5 + self._random.random()))
+            backoff_s = min(backoff_s * 2, BACKOFF_MAX_S)
+
+    async def _attempt(self, operation: bytes) -> object:
+        with trio.move_on_after(ATTEMPT_TIMEOUT_S):
+            return await await_callback(lambda done: self._start(operation, done))
+        return Timeout(int(ATTEMPT_TIMEOUT_S * 1000))

@@ -1,0 +1,101 @@
+"""The metrics whose cost grows with the state: groups, lag, and those that features collect.
+
+They are computed in a thread before each scrape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from heapq import nsmallest
+from operator import itemgetter
+from typing import Final
+
+import apsw
+
+from cluster.core.metrics.registry import NodeMetrics
+from cluster.core.node.metrics import groups
+from cluster.core.node.metrics.groups import Values
+from cluster.core.node.metrics.handlers import shown_handlers
+from cluster.core.server.node import ServedNode
+from cluster.core.server.reads import read_in_thread
+from cluster.core.storage.backlogs import backlog_counter
+from hooks.execution.runtime import HookRuntime
+from hooks.limits import HOOKS_MAX
+from tremula.errors import Overloaded
+from tremula.requests.features import load_plugins
+
+HANDLER_LAG: Final = "tremula_handler_lag_events"
+Position = tuple[str, str, int]
+"""A handler's group, its pattern, and the lowest floor of its partitions on this node."""
+Sample = tuple[str, tuple[str, ...], float]
+"""A metric, its labels and its value."""
+Collect = Callable[[apsw.Connection, int, int], Iterable[Sample]]
+"""Returns a feature's samples, given the wall clock and the elapsed clock."""
+
+
+def publish_backlog_metrics(metrics: NodeMetrics, node: ServedNode, hooks: HookRuntime) -> None:
+    """Register the source of each metric, and the refresh that computes them all."""
+    collected = (name for p in load_plugins("node_plugin") if p.collect for name in p.metrics)
+    latest: dict[str, Values] = {metric: {} for metric in (HANDLER_LAG, *groups.NAMES, *collected)}
+
+    async def refresh() -> None:
+        # The state's clocks stand still between entries, but ages must keep growing.
+        idle_ms = max(0, node.wall_ms() - node.machine.wall_ms)
+        clocks = node.machine.wall_ms + idle_ms, node.machine.elapsed_ms + idle_ms
+        collect = partial(_collect, node, _positions(node.name, hooks), *clocks)
+        # A node that is out of file descriptors repeats these values, and serves all others.
+        with suppress(Overloaded):
+            latest.update(await read_in_thread(node, collect))
+
+    metrics.refreshers.append(refresh)
+    for metric in latest:
+        metrics.sample(metric, partial(latest.__getitem__, metric))
+
+
+def _positions(node_name: str, hooks: HookRuntime) -> dict[str, list[Position]]:
+    """Return the positions of the handlers that have partitions on this node, by label."""
+    if (service := hooks.service) is None:
+        return {}
+    found: dict[str, list[Position]] = {name: [] for name in shown_handlers(service)}
+    for work in service.works:
+        definition = work.definition
+        if floors := [partition.floor for partition in work.partitions.values()]:
+            label = definition.name if definition.name in found else groups.OTHERS
+            position = definition.group_of(node_name), definition.pattern.text, min(floors)
+            found.setdefault(label, []).append(position)
+    if groups.OTHERS in found:  # counting thousands of backlogs would take seconds
+        found[groups.OTHERS] = nsmallest(HOOKS_MAX, found[groups.OTHERS], key=itemgetter(2))
+    return found
+
+
+def _collect(
+    node: ServedNode,
+    positions: dict[str, list[Position]],
+    now_ms: int,
+    elapsed_ms: int,
+    reader: apsw.Connection,
+) -> dict[str, Values]:
+    with backlog_counter(reader, node.open_index) as count_backlog:
+        lags: Values = {
+            (name,): max((count_backlog(*each).events for each in own), default=0)
+            for name, own in positions.items()
+        }
+        return {
+            HANDLER_LAG: lags,
+            **groups.collect(reader, node.name, count_backlog, now_ms),
+            **collect_features(reader, now_ms, elapsed_ms),
+        }
+
+
+def collect_features(reader: apsw.Connection, wall_ms: int, elapsed_ms: int) -> dict[str, Values]:
+    """Return the metrics of all plugins that have `collect`."""
+    found: dict[str, Values] = {}
+    for plugin in load_plugins("node_plugin"):
+        if plugin.collect is not None:
+            found |= {metric: {} for metric in plugin.metrics}
+            for metric, labels, value in plugin.collect(reader, wall_ms, elapsed_ms):
+                combine = sum if plugin.metrics[metric].is_summed else max
+                found[metric][labels] = combine((found[metric].get(labels, 0), value))
+    return found

@@ -1,0 +1,227 @@
+"""A node's replica of the cluster's state: the Raft engine, the applied state and the event index.
+
+All methods are synchronous, and are called from the trio thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import apsw
+import trio
+
+from cluster.core.config import NodeConfig
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import VERSION, VERSION_MIN
+from cluster.core.machine.results import Applied, Each
+from cluster.core.metrics.registry import NodeMetrics
+from cluster.core.raft.core import Core
+from cluster.core.raft.driver import Driver
+from cluster.core.raft.engine import Engine
+from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.raft.transport import Transport
+from cluster.core.storage.datadir import DataDir
+from cluster.core.storage.disk_space import DiskSpace
+from cluster.core.storage.divergence import Divergence
+from cluster.core.storage.indexing import AppliedLog, EventIndex, IndexView
+from cluster.core.storage.storage import Storage
+from cluster.core.system.blocking import Blocking
+from cluster.core.system.logs import NodeLog
+from pubsub.log import read_events
+from tremula.errors import Stopping
+from tremula.events.event import Event
+from tremula.tasks.callback_result import Done
+
+_NOT_OPEN = "the node does not belong to a cluster yet"
+
+
+class Replica:
+    """Exists from the node's start, but has a state only after `open`, once the node belongs to a
+    cluster."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        directory: DataDir,
+        disk_space: DiskSpace,
+        blocking: Blocking,
+        log: NodeLog,
+        metrics: NodeMetrics,
+    ) -> None:
+        self.name: str = config.node.name
+        self.directory = directory
+        self.storage: Storage | None = None
+        self.engine: Engine | None = None
+        self.index: EventIndex | None = None
+        self.divergence = Divergence()
+        self.leader_changes = 0
+        self.is_stopping = False
+        self.on_leader: list[Callable[[], None]] = []  # the leader has changed, or there is none
+        self.on_tick: list[Callable[[], None]] = []  # after each tick, before the first flush
+        self.on_applied: list[Callable[[], None]] = []  # after a tick that applied entries
+        self.on_flush: list[Callable[[], None]] = []  # responses are ready to be sent
+        self._disk_space = disk_space
+        self._blocking = blocking
+        self._log = log
+        self._metrics = metrics
+        # A new cluster begins at a held version, unless it has `[initial]`, which needs the newest.
+        held = config.cluster.hold_entry_version if config.initial is None else 0
+        self._founding_version = min(max(held, VERSION_MIN), VERSION) if held else VERSION
+        self._write_marker: Callable[[int, int], None]  # set by `open`
+        self._last_leader: str | None = None
+        self._persisted_index = 0  # of the Raft log, at the end of the last tick
+
+    def open(
+        self, transport: Transport, make_core: Callable[[SqliteLog, Machine], Core]
+    ) -> tuple[SqliteLog, Storage, Engine]:
+        """Open the Raft log and the state, and create the engine."""
+        raft_log = SqliteLog.open(self.directory.log_path)
+        self.directory.finish_installation(raft_log)
+        first, has_space_for = raft_log.first.index, self._disk_space.has_space_for
+        self.storage = Storage(
+            self.directory,
+            self._applied,
+            first,
+            self._blocking,
+            has_space_for,
+            self._founding_version,
+        )
+        marker = self.directory.marker()
+        raft_log.on_truncate = marker.lower
+        self._write_marker = marker.write
+        core = make_core(raft_log, self.storage.machine)
+        driver = Driver(
+            core,
+            self.storage,
+            transport.send,
+            trio.current_time,
+            self._metrics.raft_fsync_seconds.observe,
+            self._metrics.apply_seconds.observe,
+            self._flush,
+            self.storage.continue_entry,
+        )
+        self.engine = Engine(
+            driver,
+            after_step=partial(self._after_tick, core, self.storage, transport),
+            mark=marker.write,
+            observe_tick=self._metrics.raft_tick_seconds.observe,
+        )
+        return raft_log, self.storage, self.engine
+
+    def start_index(self) -> EventIndex:
+        """Open the event index, and have it follow the applied state."""
+        assert self.storage is not None, _NOT_OPEN
+        assert self.cluster_id is not None, _NOT_OPEN
+        followed, path = AppliedLog(self.storage), self.directory.index_path
+        self.index = EventIndex(path, self.cluster_id, followed, self._blocking, self._log)
+        self.index.may_grow = lambda: not self._disk_space.is_short
+        self.on_applied.append(self.index.applied)
+        return self.index
+
+    def close(self, raft_log: SqliteLog) -> None:
+        """Record how far the Raft log goes, and close all databases."""
+        assert self.storage is not None, _NOT_OPEN
+        assert self.index is not None, _NOT_OPEN
+        self._write_marker(raft_log.term, raft_log.persisted_index)
+        self.index.close()
+        self.storage.close()
+        raft_log.close()
+
+    @property
+    def cluster_id(self) -> str | None:
+        return self.directory.identity.cluster_id
+
+    @property
+    def core(self) -> Core | None:
+        return None if self.engine is None else self.engine.core
+
+    @property
+    def machine(self) -> Machine:
+        """The applied state. Installing a snapshot replaces this object."""
+        assert self.storage is not None, _NOT_OPEN
+        return self.storage.machine
+
+    def propose(self, operation: bytes, done: Done, is_own: bool = False) -> None:
+        """Replicate a packed operation, unless there is no disk space for it. A node that is
+        stopping accepts only its own. Hot path."""
+        assert self.engine is not None, _NOT_OPEN
+        if self.is_stopping and not is_own:
+            done(Stopping())
+        elif (refusal := self._disk_space.refusal(operation)) is None:
+            self.engine.propose(operation, done)
+        else:
+            done(refusal)
+
+    def open_reader(self) -> apsw.Connection:
+        """Open another connection to the applied state, for a long read in a thread."""
+        assert self.storage is not None, _NOT_OPEN
+        return self.storage.open_reader()
+
+    def open_index(self) -> IndexView:
+        """Open the current event index for one query in a thread. The caller closes it."""
+        return IndexView([], None) if self.index is None else self.index.open_view()
+
+    def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
+        """Return applied events from a revision on, in order; none at the end of the log."""
+        assert self.storage is not None, _NOT_OPEN
+        connect = self.storage.connect
+        return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
+
+    def _applied(self, applied: Applied) -> None:
+        # Each request of a series counts as an operation.
+        count = sum(len(one) if isinstance(one, Each) else 1 for one in applied.results)
+        self._metrics.entry_operations.observe(count)
+        batch = applied.batch
+        if batch is not None and applied.shared_terms is not None and self.index is not None:
+            self.index.record_shared_terms(batch.first_revision, batch.count, applied.shared_terms)
+
+    def _after_tick(
+        self, core: Core, storage: Storage, transport: Transport, applied: bool
+    ) -> None:
+        """Send responses first, then notify `on_applied`, and write the state last."""
+        self._disk_space.has_alarm = bool(storage.machine.alarms)
+        if core.leader != self._last_leader:
+            self._leader_changed(core)
+        for callback in self.on_tick:
+            callback()
+        self._flush()
+        if applied:
+            for callback in self.on_applied:
+                callback()
+            self._flush()
+        persisted, self._persisted_index = self._persisted_index, core.log.persisted_index
+        # A client that just got its response may send the next request soon. So a leader writes
+        # the state while its followers write new entries, just after it has written them itself.
+        if not (applied and core.is_leader and core.log.persisted_index == persisted):
+            storage.commit_if_due()
+            self._compare_digests(core, transport)
+        if storage.machine.deferred.by_revision:
+            assert self.engine is not None, _NOT_OPEN
+            self.engine.wake()
+
+    def _flush(self) -> None:
+        for callback in self.on_flush:
+            callback()
+
+    def _compare_digests(self, core: Core, transport: Transport) -> None:
+        digests = self.machine.digests
+        due = self.divergence.due(self.machine.applied_index, digests)
+        if due is not None:
+            index, digest = due
+            message = {"type": "digest", "index": index, "digest": digest}
+            for member in core.members.members:
+                if member.name != self.name:
+                    transport.send(member.name, message)
+            self.divergence.check(digests, core.members.voters, core.members.quorum)
+
+    def _leader_changed(self, core: Core) -> None:
+        self._log.term = core.term
+        if core.leader is not None:
+            self.leader_changes += 1
+            self._log.info("leader", leader=core.leader, term=core.term)
+        else:
+            self._log.info("no leader", last=self._last_leader)
+        self._last_leader = core.leader
+        for callback in self.on_leader:
+            callback()

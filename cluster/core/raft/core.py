@@ -1,0 +1,598 @@
+"""One node's Raft: consensus plus the work within a term. Sans-IO and synchronous.
+
+It batches proposals into entries (group commit), replicates them (one message per follower and
+tick), confirms reads (ReadIndex), and changes members and leadership. A tick runs in this order:
+`compensate_stall`, `receive` each message, `tick`, send `take_before_fsync`, persist the log,
+`persisted`, send `take_messages`, apply `take_committed`, report each entry with `applied`,
+`serve_reads`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from cluster.core.raft.batch_delay import BatchDelay
+from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
+from cluster.core.raft.entry_format import seal
+from cluster.core.raft.leader import Replicator
+from cluster.core.raft.log import Entry
+from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
+from cluster.core.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
+from cluster.core.raft.reads import ReadRounds
+from cluster.core.raft.stock import Message
+from cluster.core.raft.versions import EntryVersions, Support
+from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
+
+ReadDone = Callable[[object], None]
+"""Called once: with None when the local state is fresh enough, or with a TremulaError."""
+
+CATCH_UP_ENTRIES_MAX = 256
+"""A learner is promoted only if it lags by at most this many entries (thesis §4.2.1)."""
+UNAPPLIED_ENTRIES_MAX = 512
+"""With this many unapplied entries the leader stops appending, and proposals accumulate."""
+TICK_BYTES_MAX = 4 << 20
+"""The leader appends at most this much per tick, since one fsync must write it all."""
+STORE_CLOCK_EVERY_S = 0.1
+"""How often a node checks whether its wall clock has moved against the steady clock."""
+CORRECTED_SINCE = 4
+"""The first entry version that can correct the wall clock."""
+CLOCK_NOTE = "clock_ms"
+"""The key under which the log stores the clock difference for the next start (clock.py)."""
+STALL_REMEMBERED_S = 10.0
+"""How long a slow fsync keeps extending the peers' timeouts."""
+
+
+class Bounds(NamedTuple):
+    """Size limits for an entry and a message, so that a tick is much shorter than a heartbeat."""
+
+    entry_operations_max: int = 1000
+    entry_bytes_max: int = 64 << 10
+    snapshot_chunk_bytes: int = 256 << 10
+
+
+class Core(Replicator):
+    """See the module docstring for the call order. Every callback is called exactly once."""
+
+    def __init__(
+        self, *, bounds: Bounds | None = None, held_version: int | None = None, **arguments: Any
+    ) -> None:
+        now: float = arguments["now"]
+        self.bounds = bounds or Bounds()
+        weigh = arguments.pop("weigh", len)  # only the state machine knows what is costly
+        self.proposals = Proposals(arguments["random"].getrandbits(48), weigh)
+        self._leaderless_since = now
+        self._batch_delay = BatchDelay()
+        self._new_reads: list[ReadDone] = []
+        self._forwarded_reads: dict[int, tuple[str, list[ReadDone]]] = {}
+        # Ids start at a random value: a peer may still respond to those of the last process.
+        self._read_request_id: int = arguments["random"].getrandbits(48)
+        self._ready_reads: list[tuple[int, ReadDone]] = []
+        self._postponed_reads: list[ReadDone] = []  # sent to a node that no longer leads
+        self._transfer: tuple[str, float, Done] | None = None
+        self._transfer_sent = False
+        self._term_started_at = 0
+        self._membership_index = 0
+        self._stall_until = now
+        self._clock_stored_at = now
+        self.versions = EntryVersions(held_version)
+        self._handlers = {
+            "append_entries": self._receive_append_entries,
+            "append_reply": self._receive_append_reply,
+            "request_vote": self._receive_request_vote,
+            "response_vote": self._receive_response_vote,
+            "pre_vote": self._receive_pre_vote,
+            "pre_vote_reply": self._receive_pre_vote_reply,
+            "timeout_now": self._receive_timeout_now,
+            "forward": self._receive_forward,
+            "forward_reply": self._receive_forward_reply,
+            "read_index": self._receive_read_index,
+            "read_index_reply": self._receive_read_index_reply,
+            "release": self._receive_release,
+        }
+        super().__init__(**arguments)
+        self.clock.estimate_from_stored(now)
+
+    # --- public interface ---
+
+    @property
+    def role(self) -> str:
+        """leader | candidate | follower | learner | outsider (not in the configuration)."""
+        member = self.members.get(self.name)
+        if self.is_leader:
+            return "leader"
+        if member is None or member.uid != self.uid:
+            return "outsider"
+        if member.role == "learner":
+            return "learner"
+        return "candidate" if self.is_candidate else "follower"
+
+    @property
+    def ready_to_lead(self) -> bool:
+        """Whether this node leads and has applied its term's first entry, and so all older ones."""
+        return self.is_leader and self.applied_index >= self._term_started_at
+
+    def is_connected(self, name: str) -> bool:
+        """Return whether this node has a connection to a peer."""
+        return self._connected.get(name, False)
+
+    def no_leader(self) -> NoLeader:
+        """Return the error for a request that needs a leader while there is none."""
+        voters = self.members.voters
+        reached = [name for name in voters if name == self.name or self._connected.get(name)]
+        return NoLeader(len(reached), len(voters))
+
+    def deadline(self) -> float:
+        """Return the latest monotonic time at which `tick` must be called."""
+        if self.is_leader:
+            due = min(self._heartbeat_at, self._notice_at, self._deferred_until)
+            if self._batch_delay.deadline > self._now:  # otherwise the delay is already over
+                due = min(due, self._batch_delay.deadline)
+            return due if self._transfer is None else min(due, self._transfer[1])
+        watching = self.leader is not None or self._can_campaign()
+        due = self._election_deadline if watching else float("inf")
+        reads = self._new_reads or self._ready_reads or self._postponed_reads
+        waiting = self.proposals.pending or reads
+        if waiting and not self._reachable_leader():
+            due = min(due, self._leaderless_since + self.timing.election_max)
+        return due
+
+    def receive(self, now: float, sender: str, message: Message) -> None:
+        """Handle a peer's message. Unknown types come from newer releases and are ignored."""
+        handler = self._handlers.get(message["type"])
+        if handler is not None:
+            self._enter(now)
+            handler(now, sender, message)
+
+    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
+        """Handle a message that needs no tick, or else do nothing and return False. Hot path."""
+        if message["type"] == "append_reply":
+            idle = self.is_leader and self._transfer is None
+            changes_nothing = idle and self._changes_nothing(sender, message)
+        else:
+            reads = self._new_reads or self._postponed_reads
+            idle = not (self.proposals.pending or reads or self.log.dirty)
+            changes_nothing = idle and self._is_plain_heartbeat(sender, message)
+        if changes_nothing:
+            self.receive(now, sender, message)
+        return changes_nothing
+
+    def peer_connected(self, now: float, name: str) -> None:
+        """Start over with a new session to `name`; messages in flight on the old one are lost."""
+        self._connected[name] = True
+        self._send(name, self.versions.own.encode())
+        progress = self._progress.get(name)
+        if progress is not None:
+            progress.connected = True
+            progress.snapshotting = False
+            progress.restart(progress.match + 1 if progress.match else progress.next)
+
+    def peer_disconnected(self, now: float, name: str) -> None:
+        """Fail or postpone the requests that were sent to `name`, whose session broke."""
+        self._connected[name] = False
+        self.versions.forget(name)
+        if name in self._progress:
+            self._progress[name].connected = False
+        if name == self.leader:
+            self._leaderless_since = now
+            self.proposals.lost_leader(name)
+            self._postpone_forwarded_reads(name)
+
+    def delays_append(self, now: float) -> bool:
+        """Return whether proposals should wait for more. The first call starts the wait."""
+        proposals, bounds = self.proposals, self.bounds
+        return (
+            self.is_leader
+            and len(proposals.pending) < bounds.entry_operations_max
+            and proposals.pending_bytes < bounds.entry_bytes_max
+            and self._batch_delay.should_wait(now, len(proposals.pending))
+        )
+
+    def has_all_proposals(self) -> bool:
+        """Return whether all expected proposals are pending."""
+        return self.is_leader and self._batch_delay.is_complete(len(self.proposals.pending))
+
+    def read(self, done: ReadDone) -> None:
+        """Request a linearizable read: call `done(None)` once the local state is fresh enough."""
+        self._new_reads.append(done)
+
+    def take_before_fsync(self) -> list[tuple[str, Message]]:
+        """Return the leader's entries, which may be sent before the fsync (thesis §10.2.1)."""
+        early, self._before_fsync = self._before_fsync, []
+        return early
+
+    def take_messages(self) -> list[tuple[str, Message]]:
+        """Return the messages to send after the fsync: votes, acknowledgements and the rest."""
+        late, self._after_fsync = self._after_fsync, []
+        return late
+
+    def persisted(self, seconds: float) -> None:
+        """Record the duration of an fsync, which peers add to their timeouts."""
+        if seconds >= self._stall or self._now > self._stall_until:
+            self._stall = min(seconds, STALL_MAX_S)
+            self._stall_until = self._now + STALL_REMEMBERED_S
+
+    def take_committed(self, count: int, bytes_max: int) -> list[Entry]:
+        """Return the next committed entries to apply, in order."""
+        index = self.applied_index
+        ready = min(self.commit_index, self.log.persisted_index) - index
+        return self.log.slice(index + 1, min(count, ready), bytes_max) if ready > 0 else []
+
+    def applied(self, entry: Entry, results: Sequence[object]) -> None:
+        """Record that `entry` is applied, and pass the results to its waiting callers."""
+        self._mark_applied(entry.index)
+        self.proposals.applied(entry.index, entry.term, results)
+
+    def serve_reads(self) -> None:
+        """Release the reads whose index is applied. Call it after a batch of `applied`."""
+        if self._ready_reads:
+            ready = [done for index, done in self._ready_reads if index <= self.applied_index]
+            self._ready_reads = [r for r in self._ready_reads if r[0] > self.applied_index]
+            for done in ready:
+                done(None)
+
+    def has_work(self) -> bool:
+        """Return whether the next tick has work that needs neither a peer nor a timer."""
+        if self.commit_index > self.applied_index or self._after_fsync:
+            return True
+        if self.commit_index < self.log.persisted_index and self.members.voters == (self.name,):
+            return self.is_leader  # a sole voter gets no reply that would cause the committing tick
+        if not (self._new_reads or self.proposals.pending):
+            return False
+        if self.is_leader:
+            return bool(self._new_reads) or (
+                self._may_append() and not self.delays_append(self._now)
+            )
+        return self._reachable_leader() is not None
+
+    def follow_state(
+        self, steady_ms: int, elapsed_ms: int, offset_ms: int, entry_version: int
+    ) -> None:
+        """Record the applied state's clocks (the floor for new stamps), offset and version."""
+        self._stamp_floor = (steady_ms, elapsed_ms)
+        self.clock.offset_ms = offset_ms if entry_version >= CORRECTED_SINCE else None
+        self.versions.agreed = entry_version
+
+    def installed(self, now: float, index: int, term: int, members: Membership) -> None:
+        """Record an installed snapshot (Fig. 13). The entries it skips have unknown outcomes."""
+        self._enter(now)
+        self._jump_to(index, term, members)
+        self.proposals.skipped(index)
+
+    def compensate_stall(self, now: float, stalled: float) -> None:
+        """Extend the timeouts, because this process could not receive for `stalled` seconds.
+
+        Call it before receiving the delayed messages, so that they count as received now.
+        """
+        self._enter(now)
+        self._extend_timeouts(now, stalled)
+
+    def tick(self, now: float) -> None:
+        """Run elections, the commit rule, group commit and replication."""
+        self._enter(now)
+        if now > self._stall_until:
+            self._stall = 0.0
+        if now > self._clock_stored_at + STORE_CLOCK_EVERY_S:
+            self._clock_stored_at = now
+            offset_ms = self.clock.offset_to_store(now)
+            if offset_ms is not None:
+                self.log.set_meta(CLOCK_NOTE, offset_ms)
+        if self.is_leader:
+            self.clock.tick(now)
+        elif self._election_deadline <= now:
+            self._set_leader(None, now)
+            if self._can_campaign():
+                self._start_pre_vote(now)
+        self._run_stock(now)
+        if self.is_leader:
+            self._append_proposals()
+            self._open_read_round()
+            self._drive_transfer(now)
+            self._replicate(now)
+        else:
+            self._forward_proposals(now)
+            self._forward_reads(now)
+
+    # --- proposals ---
+
+    def _append_proposals(self) -> None:
+        pending = self.proposals.pending
+        if not pending or self.delays_append(self._now):
+            return
+        enough = self.proposals.pending_bytes - TICK_BYTES_MAX
+        while pending and self._may_append():
+            self._append_entry(self._take_proposals())
+            if self.proposals.pending_bytes <= enough:
+                break
+
+    def _forward_proposals(self, now: float) -> None:
+        pending = self.proposals.pending
+        if pending and (leader := self._reachable_leader()):
+            while pending:
+                request_id, payloads = self.proposals.forward(leader, self._take_proposals())
+                self._send(leader, {"type": "forward", "id": request_id, "payloads": payloads})
+        elif pending and now >= self._leaderless_since + self.timing.election_max:
+            self.proposals.fail_pending(self.no_leader())
+
+    def _take_proposals(self) -> list[Proposal]:
+        return self.proposals.take(self.bounds.entry_operations_max, self.bounds.entry_bytes_max)
+
+    def _reachable_leader(self) -> str | None:
+        """Return the leader if this node has a session with it."""
+        return self.leader if self.leader is not None and self._connected.get(self.leader) else None
+
+    def _may_append(self) -> bool:
+        return (
+            self._transfer is None
+            and self.log.last.index - self.applied_index < UNAPPLIED_ENTRIES_MAX
+            and self.clock.is_settled(self._now, self.members.voters)
+        )
+
+    def _append_entry(self, proposals: list[Proposal]) -> None:
+        wall, elapsed = self.clock.stamp(self._now, self.members.voters)
+        version = self.versions.newest(self._progress)
+        payloads, callers, origins = zip(*proposals, strict=True)
+        command = REGULAR + seal(payloads, wall, elapsed, version)
+        index = self.log.last.index + 1
+        self._append_own(command, index)
+        self.proposals.wait(index, self.term, 0, callers)
+        self._batch_delay.appended(self._now, len(proposals), self.proposals.in_flight)
+        self._record_append(self._now, len(proposals))
+        responded: Forwarded | None = None
+        for position, origin in enumerate(origins):
+            if origin is not None and origin is not responded:
+                responded = origin
+                if origin.peer in self._progress:
+                    self._progress[origin.peer].awaited = index
+                placement = {"index": index, "term": self.term, "offset": position}
+                self._send(
+                    origin.peer, {"type": "forward_reply", "id": origin.bundle_id, **placement}
+                )
+
+    def _receive_release(self, now: float, sender: str, message: Message) -> None:
+        self.versions.record(sender, Support.decode(message))
+
+    def _receive_forward(self, now: float, sender: str, message: Message) -> None:
+        if not self.is_leader:
+            self._refuse(sender, message["id"])
+            return
+        if self.proposals.is_full(sum(map(len, message["payloads"]))):
+            self._refuse(sender, message["id"], overloaded=True)
+            return
+        origin = Forwarded(sender, message["id"])
+        for payload in message["payloads"]:
+            self.proposals.add(payload, None, origin)
+
+    def _refuse(self, peer: str, request_id: int, *, overloaded: bool = False) -> None:
+        why = {"leader": self.leader, "overloaded": overloaded}
+        self._send(peer, {"type": "forward_reply", "id": request_id, **why})
+
+    def _receive_forward_reply(self, now: float, sender: str, message: Message) -> None:
+        if "index" in message:
+            placement = (message["index"], message["term"], message["offset"])
+            self.proposals.placed(message["id"], *placement, self.applied_index)
+        elif message["overloaded"]:
+            self.proposals.refused(message["id"], overloaded())
+        else:
+            self.proposals.refused(message["id"], NotLeader(message["leader"]))
+
+    # --- reads ---
+
+    def _open_read_round(self) -> None:
+        for done in self._new_reads:
+            self._rounds.add(partial(self._read_confirmed, done))
+        self._new_reads = []
+        if self._rounds.waiting and self.commit_index >= self._term_started_at:
+            self._rounds.open_round(self.commit_index)
+            self._confirm_reads()
+
+    def _forward_reads(self, now: float) -> None:
+        leader = self._reachable_leader()
+        if leader is None:
+            if now >= self._leaderless_since + self.timing.election_max:
+                self._fail_reads()
+        elif self._new_reads:
+            self._read_request_id += 1
+            self._forwarded_reads[self._read_request_id] = (leader, self._new_reads)
+            self._new_reads = []
+            self._send(leader, {"type": "read_index", "id": self._read_request_id})
+
+    def _fail_reads(self) -> None:
+        """Fail all waiting reads, which are safe to retry, because there is no leader.
+
+        Even a confirmed read may wait forever: a removed node gets no more entries.
+        """
+        waiting = self._new_reads + self._postponed_reads
+        waiting += [done for _, done in self._ready_reads]
+        self._new_reads, self._postponed_reads, self._ready_reads = [], [], []
+        for done in waiting:
+            done(self.no_leader())
+
+    def _read_confirmed(self, done: ReadDone, index: int | None) -> None:
+        if index is None:
+            self._postponed_reads.append(done)
+        else:
+            self._ready_reads.append((index, done))
+
+    def _retry_reads(self) -> None:
+        """Retry the postponed reads now that there is a leader."""
+        self._new_reads += self._postponed_reads
+        self._postponed_reads = []
+
+    def _receive_append_entries(self, now: float, sender: str, message: Message) -> None:
+        super()._receive_append_entries(now, sender, message)
+        if self._postponed_reads:
+            self._retry_reads()
+
+    def _receive_read_index(self, now: float, sender: str, message: Message) -> None:
+        reply = {"type": "read_index_reply", "id": message["id"]}
+        if not self.is_leader:
+            self._send(sender, {**reply, "index": None})
+            return
+        self._rounds.add(lambda index: self._send(sender, {**reply, "index": index}))
+
+    def _receive_read_index_reply(self, now: float, sender: str, message: Message) -> None:
+        _, waiting = self._forwarded_reads.pop(message["id"], ("", []))
+        for done in waiting:
+            self._read_confirmed(done, message["index"])
+
+    def _postpone_forwarded_reads(self, leader: str) -> None:
+        for request_id in [
+            i for i, (sent_to, _) in self._forwarded_reads.items() if sent_to == leader
+        ]:
+            self._postponed_reads += self._forwarded_reads.pop(request_id)[1]
+
+    # --- members ---
+
+    def change_members(self, change: Change, name: str, uid: str, address: str, done: Done) -> None:
+        """Append one single-server change (thesis §4.1), or refuse it with a reason."""
+        refusal = self._refusal(change, name)
+        if change in ("added_learner", "moved") and not all(map(is_member_text, (name, address))):
+            refusal = Rejected("malformed", "a name or address is empty or too long")
+        if refusal is not None:
+            done(refusal)
+            return
+        if change == "added_learner":
+            members = self.members.with_learner(name, uid, address)
+        elif change == "promoted":
+            members = self.members.with_voter(name)
+        elif change == "moved":
+            members = self.members.with_address(name, address)
+        else:
+            members = self.members.without(name)
+        affected = members.get(name) or self.members.get(name)
+        address = affected.address if affected is not None else address
+        agreed = self.versions.newest(self._progress)
+        version = agreed if agreed >= CHANGES_SINCE else HEADER_VERSION
+        fields = change, name, address, members.encode()
+        command = MEMBERSHIP + self._stamped(*fields, version=version)
+        index = self.log.last.index + 1
+        self._append_own(command, index)
+        self.proposals.wait(index, self.term, 0, [done])
+
+    def _refusal(self, change: Change, name: str) -> Exception | None:
+        member = self.members.get(name)
+        if not self.is_leader:
+            return NotLeader(self.leader)
+        if not self.ready_to_lead or self._membership_index > self.applied_index:
+            return Rejected("membership_change_pending", "another change is not yet committed")
+        if change == "added_learner" and member is not None:
+            return Rejected("member_exists", f"{name} is already a {member.role}")
+        if change != "added_learner" and member is None:
+            return Rejected("unknown_member", f"{name} is not a member of this cluster")
+        if change == "promoted":
+            return self._promotion_refusal(name)
+        if change == "moved" and self.versions.newest(self._progress) < CHANGES_SINCE:
+            return Rejected("unknown_operation", "upgrade all members before moving one")
+        return self._removal_refusal(name) if change == "removed" else None
+
+    def _removal_refusal(self, name: str) -> Exception | None:
+        if name == self.name:
+            return Rejected("member_leads", f"{name} leads: transfer leadership first")
+        remaining = self.members.without(name)
+        silent = [v for v in remaining.voters if v != self.name and not self.is_responsive(v)]
+        if name in self.members.voters and len(remaining.voters) - len(silent) < remaining.quorum:
+            # Neither the removal nor any later entry could commit.
+            detail = f"without {name} too few voters respond: {', '.join(silent)} do not"
+            return Rejected("quorum_at_risk", f"{detail}; repair or remove them first")
+        return None
+
+    def is_responsive(self, name: str) -> bool:
+        """Return whether a peer responded to this leader within an election timeout."""
+        allowance = self.timing.election_max + max(self._stall, self._peer_stall)
+        return self._now - self._progress[name].heard_at < allowance
+
+    def has_caught_up(self, name: str) -> bool:
+        """Return whether a peer is known to have nearly all of this leader's log."""
+        progress = self._progress[name]
+        lag = self.log.last.index - progress.match
+        return not (progress.snapshotting or progress.probing) and lag <= CATCH_UP_ENTRIES_MAX
+
+    def _promotion_refusal(self, name: str) -> Exception | None:
+        if name in self.members.voters:
+            return Rejected("member_exists", f"{name} is already a voter")
+        progress = self._progress[name]
+        if not (progress.connected and self.is_responsive(name) and self.has_caught_up(name)):
+            lag = self.log.last.index - progress.match
+            return Rejected("member_lags", f"{name} lacks {lag} entries, wait and try again")
+        return None
+
+    def _configuration_changed(self) -> None:
+        super()._configuration_changed()
+        self._membership_index = self._configurations[-1][0]
+        if self.is_leader:
+            for name in [n for n in self._progress if self.members.get(n) is None]:
+                del self._progress[name]
+            for member in self.members.members:
+                if member.name not in self._progress and member.name != self.name:
+                    self._track_peer(member.name, self.log.last.index + 1)
+                elif member.name in self.members.voters and member.name != self.name:
+                    self._record_match(member.name, self._progress[member.name].match)
+
+    # --- leadership ---
+
+    def transfer_leadership(self, now: float, target: str | None, done: Done) -> None:
+        """Transfer leadership to `target`, or the most up-to-date voter (thesis §3.10).
+
+        Proposals are held until it has caught up, for at most one election timeout.
+        """
+        others = [v for v in self.members.voters if v != self.name and self._connected.get(v)]
+        if not self.is_leader:
+            done(NotLeader(self.leader))
+        elif self._transfer is not None:
+            done(Rejected("transfer_pending", f"leadership is going to {self._transfer[0]}"))
+        elif target == self.name:
+            done(None)
+        elif (target is not None and target not in others) or not others:
+            done(Rejected("unknown_member", f"{target or 'the target'} is not a live voter"))
+        else:
+            chosen = target or max(others, key=lambda name: (self._progress[name].match, name))
+            allowance = max(self._stall, self._peer_stall)
+            self._transfer = (chosen, now + self.timing.election_max + allowance, done)
+            self._transfer_sent = False
+
+    def _drive_transfer(self, now: float) -> None:
+        if self._transfer is None:
+            return
+        target, until, done = self._transfer
+        if now >= until or target not in self._progress:
+            self._transfer = None
+            done(Rejected("transfer_failed", f"{target} did not take over in time"))
+        elif not self._transfer_sent and self._progress[target].match == self.log.last.index:
+            self._transfer_sent = True
+            self._send(target, {"type": "timeout_now", "term": self.term})
+
+    def _receive_timeout_now(self, now: float, sender: str, message: Message) -> None:
+        if message["term"] == self.term and sender == self.leader and self._can_campaign():
+            self._campaign(transfer=True)
+
+    # --- callbacks from consensus.py ---
+
+    def _on_elected(self, now: float) -> None:
+        self._progress = {}
+        for member in self.members.members:
+            if member.name != self.name:
+                self._track_peer(member.name, self.log.last.index)
+        self._term_started_at = self.log.last.index
+        self._heartbeat_at = now
+        self._notice_at = float("inf")
+        self._rounds = ReadRounds()
+        self._retry_reads()
+
+    def _on_deposed(self, now: float) -> None:
+        self._progress = {}
+        self._rounds.fail()
+        self.proposals.lost_leadership()
+        for bundle in self.proposals.drop_forwarded():
+            self._refuse(bundle.peer, bundle.bundle_id)
+        if self._transfer is not None:
+            (_, _, done), self._transfer = self._transfer, None
+            done(None if self._transfer_sent else LeaderChanged())
+
+    def _leader_changed(self, previous: str | None, now: float) -> None:
+        if self.leader is None:
+            self._leaderless_since = now
+        if previous is not None and previous != self.name:
+            self.proposals.lost_leader(previous)
+            self._postpone_forwarded_reads(previous)

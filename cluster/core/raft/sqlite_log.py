@@ -1,0 +1,307 @@
+"""`raft.db`: the Raft log and (term, vote) in SQLite.
+
+Each entry's checksum is chained to its predecessor's, so that a flipped byte, a gap or a foreign
+tail is detected on open. The term, the vote and the base index have a checksum too. wal_tail.py
+detects transactions that SQLite dropped from the end.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import apsw
+import msgpack
+
+from cluster.core.raft.log import LOCKED, CorruptLog, Entry, LogStore, MetaValue, StorageFailed
+from cluster.core.raft.wal_tail import check_tail
+from cluster.core.system.private_files import create_private_database
+
+FORMAT = 1
+BUSY_MS = 5_000  # a program that inspects a stopped node's file may be about to close it
+_HEADER = struct.Struct("<QQ")
+_DISK_ERRORS = (
+    apsw.FullError,
+    apsw.IOError,
+    apsw.CantOpenError,
+    apsw.ReadOnlyError,
+    apsw.PermissionsError,
+    apsw.BusyError,
+    OSError,
+)
+
+
+class SqliteLog(LogStore):
+    """`raft.db`. Not thread-safe; used by the engine's task only."""
+
+    def __init__(self, connection: apsw.Connection, path: str) -> None:
+        self._connection = connection
+        # Called with (durable term, last index) before a commit that shortens the log.
+        self.on_truncate: Callable[[int, int], None] = lambda term, last: None
+        self._path = path
+        self._meta = _read_meta(connection, path)
+        base = int(self._meta["base"] or 0)
+        entries: list[Entry] = []
+        chain = int(self._meta["chain_before"] or 0)
+        rows: Any = connection.execute(
+            "SELECT idx, term, command, chain FROM entries WHERE idx >= ? ORDER BY idx", (base,)
+        )
+        for index, term, command, stored in rows:
+            expected = entries[-1].index + 1 if entries else base
+            if index != expected:
+                raise CorruptLog(path, f"entries {expected} to {index - 1} are missing")
+            chain = _chain(chain, index, term, command)
+            if chain != stored:
+                raise CorruptLog(path, f"the checksum of entry {index} does not fit")
+            entries.append(Entry(command, index, term))
+        if not entries:
+            raise CorruptLog(path, "it has no entry at all")
+        vote = self._meta["voted_for"]
+        super().__init__(entries, int(self._meta["term"] or 0), None if vote is None else str(vote))
+        self.persisted_term = self.term
+        self._chain = chain
+        self._open = False  # whether a transaction is open
+        # Appended entries are written at commit, so that a leader can send them first.
+        self._unwritten: list[tuple[int, int, bytes, int]] = []
+        self._meta_dirty = False
+
+    @property
+    def dirty(self) -> bool:
+        return self._open or bool(self._unwritten)
+
+    @classmethod
+    def create(cls, path: Path) -> None:
+        """Create a log with the common first entry (index 1, term 0) and no vote.
+
+        Raises StorageFailed.
+        """
+        try:
+            connection = _connect(path)
+            try:
+                _initialize(connection)
+                _keep_write_ahead_file(connection, False)
+            finally:
+                connection.close()
+        except apsw.Error as error:
+            raise StorageFailed(str(path), str(error) or type(error).__name__) from error
+
+    @classmethod
+    def open(cls, path: Path) -> SqliteLog:
+        """Open and verify the log. Raises CorruptLog, or StorageFailed if it cannot be read."""
+        connection: apsw.Connection | None = None
+        try:
+            connection = _connect(path)
+            recovered, _ = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+            check_tail(path, recovered)
+            log = cls(connection, str(path))
+            # A killed process may have left unsynced data and a partial transaction. Make the
+            # former durable, and keep later transactions from mixing with the latter.
+            connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+            _keep_write_ahead_file(connection, False)
+            return log
+        except Exception as error:
+            if connection is not None:
+                connection.close(True)
+            if isinstance(error, apsw.BusyError):
+                raise StorageFailed(str(path), LOCKED) from error
+            if isinstance(error, _DISK_ERRORS):
+                raise StorageFailed(str(path), str(error)) from error
+            if isinstance(error, apsw.Error | KeyError | TypeError | ValueError):
+                raise CorruptLog(str(path), str(error) or type(error).__name__) from error
+            raise
+
+    def set_meta(self, name: str, value: MetaValue) -> None:
+        """Store a small value in the same transaction as the log."""
+        self._begin()
+        self._set(name, value)
+
+    def get_meta(self, name: str) -> MetaValue:
+        return self._meta.get(name)
+
+    def append(self, entry: Entry) -> None:
+        self._add(entry)
+        self._chain = _chain(self._chain, entry.index, entry.term, entry.command)
+        self._unwritten.append((entry.index, entry.term, entry.command, self._chain))
+
+    def truncate(self, index: int) -> None:
+        self._cut_from(index)
+        self.on_truncate(self.persisted_term, index - 1)
+        self._begin()
+        self._write("DELETE FROM entries WHERE idx >= ?", (index,))
+        self._chain = self._chain_at(index - 1)
+
+    def compact(self, index: int) -> None:
+        """Make `index` the base. `sweep` deletes the older rows in slices, to avoid a stall."""
+        if index == self.first.index:
+            return
+        self._cut_to(index)
+        self._begin()
+        self._set("chain_before", self._chain_at(index - 1))
+        self._set("base", index)
+
+    def sweep(self, rows_max: int, bytes_max: int = 1 << 20) -> bool:
+        """Delete some rows below the base; True while there are more."""
+        base = self.first.index
+        rows: Any = self._connection.execute(
+            "SELECT idx, length(command) FROM entries WHERE idx < ? ORDER BY idx LIMIT ?",
+            (base, rows_max),
+        ).fetchall()
+        if not rows:
+            return False
+        until, size = 0, 0
+        for index, length in rows:
+            size += length
+            if until and size > bytes_max:
+                break
+            until = index + 1
+        self._begin()
+        self._write("DELETE FROM entries WHERE idx < ?", (until,))
+        return until < base
+
+    def scrub(self) -> None:
+        """Rewrite the file from its rows and empty the WAL, so that neither has deleted entries.
+
+        It blocks for as long as writing the whole log takes, so compact and sweep it first.
+        """
+        assert not self.dirty, "VACUUM cannot run inside a transaction"
+        self._write("PRAGMA temp_store = MEMORY; VACUUM", ())
+        try:
+            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        except apsw.Error as error:
+            raise StorageFailed(self._path, str(error)) from error
+
+    def reset(self, base: Entry) -> None:
+        if base.index < self.last.index:
+            self.on_truncate(self.persisted_term, base.index)
+        self._restart_at(base)
+        self._begin()
+        self._write("DELETE FROM entries", ())
+        self._chain = _chain(0, base.index, base.term, base.command)
+        self._write(
+            "INSERT INTO entries VALUES(?, ?, ?, ?)",
+            (base.index, base.term, base.command, self._chain),
+        )
+        self._set("chain_before", 0)
+        self._set("base", base.index)
+
+    def set_term(self, term: int, voted_for: str | None) -> None:
+        self.term = term
+        self.voted_for = voted_for
+        self.term_dirty = True
+        self._begin()
+        self._set("term", term)
+        self._set("voted_for", voted_for)
+
+    def commit(self) -> None:
+        """Commit with one fsync. Raises StorageFailed, after which nothing may be sent."""
+        if not self.dirty:
+            return
+        self._begin()
+        if self._meta_dirty:
+            self._write(_SET_META, ("check", _meta_checksum(self._meta)))
+            self._meta_dirty = False
+        self._write("COMMIT", ())
+        self._open = False
+        self.term_dirty = False
+        self.persisted_term = self.term
+        self.persisted_index = self.last.index
+
+    def close(self) -> None:
+        """Raises StorageFailed: SQLite writes its last checkpoint here."""
+        try:
+            self._connection.close()
+        except apsw.Error as error:
+            raise StorageFailed(self._path, str(error)) from error
+
+    def _set(self, name: str, value: MetaValue) -> None:
+        self._meta[name] = value
+        self._meta_dirty = True
+        self._write(_SET_META, (name, value))
+
+    def _chain_at(self, index: int) -> int:
+        assert not self._unwritten, "what is asked for may not be written yet"
+        row: Any = self._connection.execute(
+            "SELECT chain FROM entries WHERE idx = ?", (index,)
+        ).fetchone()
+        assert row is not None, "an entry of the log, or the one before its base, is on the disk"
+        return int(row[0])
+
+    def _begin(self) -> None:
+        """Open a transaction and write the appended entries, before any other write."""
+        if not self._open:
+            self._write("BEGIN IMMEDIATE", ())
+            self._open = True
+        unwritten, self._unwritten = self._unwritten, []
+        for row in unwritten:
+            self._write("INSERT INTO entries VALUES(?, ?, ?, ?)", row)
+
+    def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
+        try:
+            self._connection.execute(statement, bindings)
+        except apsw.Error as error:
+            raise StorageFailed(self._path, str(error)) from error
+
+
+_SET_META = "INSERT OR REPLACE INTO meta VALUES(?, ?)"
+
+
+def _read_meta(connection: apsw.Connection, path: str) -> dict[str, MetaValue]:
+    rows: Any = connection.execute("SELECT name, value FROM meta")
+    meta: dict[str, MetaValue] = {str(name): value for name, value in rows}
+    check = meta.pop("check", None)
+    if meta.get("format") != FORMAT:
+        raise CorruptLog(path, f"format {meta.get('format')!r}, this version reads {FORMAT}")
+    if check != _meta_checksum(meta):
+        raise CorruptLog(path, "the checksum of its term, vote and base does not fit")
+    return meta
+
+
+def _meta_checksum(meta: dict[str, MetaValue]) -> int:
+    return zlib.crc32(msgpack.packb(sorted(meta.items())))
+
+
+def _connect(path: Path) -> apsw.Connection:
+    create_private_database(path)
+    connection = apsw.Connection(str(path))
+    connection.set_busy_timeout(BUSY_MS)
+    # Keep the WAL until the log is verified, so that the next start rejects a bad log too.
+    _keep_write_ahead_file(connection, True)
+    connection.pragma("locking_mode", "EXCLUSIVE")
+    connection.pragma("journal_mode", "WAL")
+    connection.pragma("synchronous", "FULL")
+    # An inline checkpoint every few MiB keeps each stall short.
+    connection.pragma("wal_autocheckpoint", 1000)
+    connection.pragma("journal_size_limit", 16 << 20)
+    return connection
+
+
+def _initialize(connection: apsw.Connection) -> None:
+    first = Entry(b"\x01", 1, 0)
+    meta: dict[str, MetaValue] = {
+        "format": FORMAT, "term": 0, "voted_for": None, "base": 1, "chain_before": 0,
+    }  # fmt: skip
+    with connection:
+        connection.execute(
+            "CREATE TABLE entries(idx INTEGER PRIMARY KEY, term INTEGER NOT NULL,"
+            " command BLOB NOT NULL, chain INTEGER NOT NULL)"
+        )
+        connection.execute("CREATE TABLE meta(name TEXT PRIMARY KEY, value) WITHOUT ROWID")
+        connection.executemany(
+            "INSERT INTO meta VALUES(?, ?)", [*meta.items(), ("check", _meta_checksum(meta))]
+        )
+        connection.execute(
+            "INSERT INTO entries VALUES(?, ?, ?, ?)",
+            (first.index, first.term, first.command, _chain(0, 1, 0, first.command)),
+        )
+
+
+def _keep_write_ahead_file(connection: apsw.Connection, keep: bool) -> None:
+    """Set whether closing keeps the WAL, or checkpoints and deletes it."""
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(keep))
+
+
+def _chain(previous: int, index: int, term: int, command: bytes) -> int:
+    return zlib.crc32(command, zlib.crc32(_HEADER.pack(index, term), previous))

@@ -1,0 +1,305 @@
+"""Read the requests of one client and start them.
+
+This is the hot path: one task per connection, and no task or await per request. The task decodes
+all requests that a received chunk completes and starts them. It stops reading while the client has
+too many pending requests. It does not know what a request means and decides nothing about the data.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import trio
+
+from cluster.core.machine.idempotency import KEYS_SINCE, Key, recall
+from cluster.core.machine.sessions import NEW
+from cluster.core.server.arguments import SCALARS, check_structure, is_linearizable
+from cluster.core.server.caller import Caller, Callers, pack
+from cluster.core.server.cost import check_counts
+from cluster.core.server.dispatch import Dispatcher, serve_one_way
+from cluster.core.server.handshake import Handshake, send_and_linger
+from cluster.core.server.idempotency import unwrap
+from cluster.core.server.node import ServedNode
+from cluster.core.server.proposer import Proposer
+from cluster.core.server.reads import GET, Read, ReadScheduler
+from cluster.core.server.series import Series
+from tremula import protocol
+from tremula.errors import Malformed, Stopping, TremulaError, UnknownRequest
+from tremula.protocol import (
+    ERROR,
+    IDEMPOTENT,
+    NO_REQUEST,
+    SERIES,
+    Meta,
+    ProtocolViolation,
+    Reader,
+    decode_meta,
+)
+from tremula.requests import ACTIONS, PROPOSED
+
+Deferred = tuple[int, str, list[Any], Meta, Key | None]
+
+
+class Connection:
+    """The receiving side of a client's connection. Its `Caller` is the responding side."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        callers: Callers,
+        node: ServedNode,
+        dispatcher: Dispatcher,
+        proposer: Proposer,
+        scheduler: ReadScheduler,
+    ) -> None:
+        self._caller = caller
+        self._callers = callers
+        self._contain_fault = callers.contain_fault
+        self._node = node
+        self._dispatcher = dispatcher
+        self._resolvers = dispatcher.resolvers
+        self._proposer = proposer
+        self._scheduler = scheduler
+        self._last_id = 0
+        # The requests of the current chunk that share one read barrier:
+        self._reads: list[Read] = []
+        self._gets: list[tuple[int, str]] = []  # (request id, key), to save an object for each
+        self._deferred: list[Deferred] = []  # these are authorized after the barrier
+
+    async def run(self, handshake: Handshake) -> None:
+        """Authenticate the client, then serve it until either side closes the connection."""
+        caller, counters = self._caller, self._callers.counters
+        try:
+            reader = protocol.greeting_reader()
+            try:
+                authorizer = await handshake.greet(caller, reader)
+            except Exception as raised:
+                # A variable for the error would form a cycle with its traceback, and keep the
+                # session's buffers until the next garbage collection.
+                refusal = protocol.server_refusal(self._contain_fault("greeting", raised))
+                await send_and_linger(caller.session, refusal)
+                return
+            caller.admit(authorizer)
+            valid_s = authorizer.admitted.until_s - self._node.wall_ms() / 1000
+            with trio.move_on_after(max(0.0, valid_s)):
+                await self._serve(reader.rest())
+        except ProtocolViolation as violation:
+            counters.add("violations")
+            counters.add_limit_hit(violation.error)
+            caller.flush()
+            error: list[Any] = violation.error.to_wire()
+            # The id of the bad request may be unreadable. The last good id identifies it, and
+            # tells the client that no later request was started.
+            error[3]["last_id"] = self._last_id
+            await send_and_linger(caller.session, pack((NO_REQUEST, ERROR, error)))
+        except Exception as error:  # a bug outside of any request closes only this connection
+            self._contain_fault("a connection", error)
+        finally:
+            caller.close()
+
+    async def _serve(self, chunk: bytes) -> None:
+        """Serve requests, beginning with `chunk`, which arrived together with the greeting."""
+        caller, limits = self._caller, self._callers.limits
+        bounds = limits.request_bytes_max, protocol.REQUEST_ITEMS_MAX, limits.request_values_max
+        reader = Reader(*bounds)
+        while chunk or (chunk := await caller.session.receive()):
+            reader.feed(chunk)
+            chunk = b""
+            left: list[Any] = []
+            while True:
+                capacity = await caller.wait_capacity()
+                requests = left or reader.take(capacity)
+                if not requests:
+                    break
+                try:
+                    left = self._start(requests, trio.current_time())
+                finally:
+                    self._request_barrier()
+                self._node.tick_if_ready(caller.is_alone)
+                self._callers.flush()
+
+    def _start(self, requests: list[Any], now: float) -> list[Any]:
+        """Start requests. Return those that have to wait because series used up the capacity."""
+        caller, propose = self._caller, self._proposer.propose
+        pending, authorizer = caller.pending, caller.authorizer
+        submit = self._proposer.submit_for(authorizer.admitted)
+        is_limited = authorizer.admitted.grants is not None
+        is_stopping = self._dispatcher.is_stopping or caller.is_leaving
+        untraced = authorizer.meta_of(None)
+        timeout_ms: int | None = None
+        due = caller.deadline(now, None)
+        following = iter(requests)
+        for request in following:
+            try:
+                request_id, name, args, raw_meta = request
+            except (TypeError, ValueError):
+                raise ProtocolViolation(Malformed("a request is [id, name, args, meta]")) from None
+            if type(request_id) is not int or type(name) is not str or type(args) is not list:
+                raise ProtocolViolation(Malformed("a request is [integer, string, array, meta]"))
+            if request_id <= self._last_id:
+                self._serve_one_way(request_id, name, args)
+                continue
+            if name == SERIES:
+                if not caller.has_capacity():
+                    caller.update_inflight_bytes()
+                    return [request, *following]
+                self._start_series(request_id, args, raw_meta, now)
+                continue
+            self._last_id = request_id
+            pending[request_id] = due
+            try:
+                client_id, seq, wanted_ms, trace = meta = decode_meta(raw_meta)
+                if wanted_ms != timeout_ms:  # Consecutive requests usually have the same timeout.
+                    timeout_ms, due = wanted_ms, caller.deadline(now, wanted_ms)
+                    pending[request_id] = due
+                if is_stopping:
+                    raise Stopping
+                key = None
+                if name == IDEMPOTENT:
+                    key, name, args = unwrap(caller, self._callers.limits, args)
+                is_get = name == GET and args and type(args[0]) is str
+                if not is_get and not SCALARS.issuperset(map(type, args)):
+                    check_counts(name, args, self._callers.limits.batch_operations_max)
+                    check_structure(args)
+                if (
+                    (name in self._resolvers and not self._resolve_name(name, args))
+                    or (is_limited and not authorizer.may_start(name, args))
+                    or (key is not None and self._recall(key, name) is not NEW)
+                ):
+                    self._defer(request_id, name, args, meta, key)
+                elif is_get and is_linearizable(args, 1):
+                    self._gets.append((request_id, args[0]))
+                elif name in PROPOSED:
+                    logged = untraced if trace is None else authorizer.meta_of(trace)
+                    number: Any = seq if key is None else (seq, key)
+                    propose(caller, request_id, name, args, client_id, number, logged, submit)
+                elif is_get:
+                    self._callers.counters.add("reads_local")
+                    self._scheduler.start_get(caller, request_id, args[0])
+                elif name in ACTIONS:
+                    self._defer(request_id, name, args, meta)
+                else:
+                    caller.hold(request_id, name, args)
+                    self._dispatch(request_id, name, args, meta)
+            except Exception as error:
+                caller.respond(request_id, self._contain_fault(name, error))
+        caller.update_inflight_bytes()
+        return []
+
+    def _resolve_name(self, name: str, args: list[Any]) -> bool:
+        grants = self._caller.authorizer.admitted.grants
+        return self._resolvers[name](self._node.machine.connection, name, args, grants)
+
+    def _recall(self, key: Key, name: str) -> Any:
+        """Return NEW, or the response that this node's state has for an idempotency key.
+
+        A repetition needs no log entry, so veto rules and full disks do not affect it.
+        """
+        machine = self._node.machine
+        if machine.entry_version < KEYS_SINCE:
+            return UnknownRequest(IDEMPOTENT)  # as from a node of an older release
+        return recall(machine.connection, key, name)
+
+    def _dispatch(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
+        if (read := self._dispatcher.start(self._caller, request_id, name, args, meta)) is not None:
+            self._reads.append(read)
+
+    def _serve_one_way(self, request_id: int, name: str, args: list[Any]) -> None:
+        if request_id != NO_REQUEST:
+            raise ProtocolViolation(Malformed("request ids must increase"))
+        try:
+            serve_one_way(self._caller, name, args)
+        except Exception as error:  # There is no id to respond to.
+            raise ProtocolViolation(self._contain_fault(name, error)) from None
+
+    def _start_series(self, first_id: int, args: list[Any], raw_meta: Any, now: float) -> None:
+        """Start requests that were sent as one message, as one operation if possible."""
+        try:
+            series = Series.of(first_id, args, raw_meta)
+        except Malformed as error:  # The number of ids that it uses is unknown.
+            raise ProtocolViolation(error) from None
+        caller = self._caller
+        if (
+            self._proposer.is_overloaded
+            or self._dispatcher.is_stopping
+            or caller.is_leaving
+            or not self._may_start_all(series)
+        ):
+            self._start(series.requests(), now)  # each request gets its own response
+            return
+        self._last_id = series.ids[-1]
+        caller.pending.update(dict.fromkeys(series.ids, caller.deadline(now, series.timeout_ms)))
+        self._proposer.propose_series(caller, series)
+
+    def _may_start_all(self, series: Series) -> bool:
+        authorizer = self._caller.authorizer
+        try:
+            check_structure(series.calls)
+            return authorizer.admitted.grants is None or all(
+                authorizer.may_start(series.name, call) for call in series.calls
+            )
+        except Exception:  # raised again, and reported, when each request is started separately
+            return False
+
+    # --- the read barrier ---
+
+    def _defer(
+        self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None = None
+    ) -> None:
+        """Start or refuse a request after a read barrier, by the caller's rights at that time."""
+        self._caller.hold(request_id, name, args)
+        self._deferred.append((request_id, name, args, meta, key))
+
+    def _request_barrier(self) -> None:
+        reads, gets, deferred = self._reads, self._gets, self._deferred
+        if reads or gets or deferred:
+            self._reads, self._gets, self._deferred = [], [], []
+            self._callers.counters.add("reads_linearizable", len(gets))
+            self._node.read_index(partial(self._after_barrier, reads, gets, deferred))
+
+    def _after_barrier(
+        self,
+        reads: list[Read],
+        gets: list[tuple[int, str]],
+        deferred: list[Deferred],
+        error: TremulaError | None,
+    ) -> None:
+        caller = self._caller
+        if error is not None:
+            for waiting in (reads, gets, deferred):
+                for request in waiting:
+                    caller.respond(request[0], error)
+            return
+        self._scheduler.serve_gets(caller, gets)
+        if deferred:
+            for request in deferred:
+                self._start_deferred(*request)
+            caller.update_inflight_bytes()
+            self._request_barrier()
+        if reads:
+            self._scheduler.start_all(caller, reads)
+
+    def _start_deferred(
+        self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None
+    ) -> None:
+        caller, proposer = self._caller, self._proposer
+        if request_id not in caller.pending:
+            return
+        try:
+            if name in self._resolvers:
+                self._resolve_name(name, args)
+            rights = caller.authorizer.check(name, args)
+            if self._dispatcher.is_stopping or rights is not caller.rights:
+                raise Stopping  # the connection is about to close, and the client reconnects
+            if key is not None and (known := self._recall(key, name)) is not NEW:
+                caller.respond(request_id, known, name)
+            elif name in PROPOSED:
+                client_id, seq, _, trace = meta
+                logged, submit = caller.authorizer.meta_of(trace), proposer.submit_for(rights)
+                number: Any = seq if key is None else (seq, key)
+                proposer.propose(caller, request_id, name, args, client_id, number, logged, submit)
+            else:
+                self._dispatch(request_id, name, args, meta)
+        except Exception as error:
+            caller.respond(request_id, self._contain_fault(name, error))

@@ -1,0 +1,173 @@
+"""Requests about consumer groups: a member's stream of events, and descriptions of groups.
+
+`group.consume` is to a partitioned group what `subscribe` is to the log. It starts after a read
+barrier, so this node's state is at least as new as anything that the member has received from any
+node. A partition that the stream does not mention is therefore no longer the member's.
+
+pubsub/consumption.py decides what a member gets.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import apsw
+
+from cluster.core.machine import state
+from cluster.core.server.caller import Caller
+from cluster.core.server.context import ReadContext
+from cluster.core.server.listings import page_size, unknown_group_error
+from cluster.core.server.node import ServedNode
+from cluster.core.server.streams import Stream, Streams
+from cluster.core.storage.backlogs import OpenIndex, with_lag
+from pubsub import groups, log
+from pubsub.consumption import Consumption
+from pubsub.log import SHARED_FROM_EVENTS
+from tremula.errors import Rejected, TremulaError
+from tremula.groups.failures import REPORTED_SINCE
+from tremula.limits.events import CREDITS_MAX
+from tremula.protocol import BOOKMARK, CHANGE, EVENTS, EncodedList, encode
+from tremula.values.rejection import Rejection
+
+COMPETING = "competing"
+
+
+class GroupStream(Stream):
+    """One member's stream of one group."""
+
+    REQUEST = "group.consume"
+    __slots__ = ("consumption", "packed")
+
+    def __init__(
+        self,
+        streams: Streams,
+        caller: Caller,
+        request_id: int,
+        consumption: Consumption,
+        packed: bool,
+    ) -> None:
+        super().__init__(streams, caller, request_id)
+        self.consumption = consumption
+        self.packed = packed  # whether the member accepts events in their stored form
+
+    def can_idle(self, scanned_to: int) -> bool:
+        idle, consumption = self._streams.idle_groups, self.consumption
+        consumption.idles = idle.is_available
+        if consumption.idles and not self.is_finished:
+            idle.add(consumption.group, self.wake, consumption.following())
+        return consumption.idles
+
+    def resume(self, scanned_to: int) -> None:
+        consumption = self.consumption
+        consumption.skip_to(self._streams.idle_groups.remove(consumption.group, self.wake))
+
+    def end(self) -> None:
+        self.resume(0)
+        super().end()
+
+    def grant(self, credits: int) -> None:
+        self.consumption.grant(credits)
+        self.wake()
+
+    def send_bookmark(self) -> None:
+        """See `Stream`. If the member owns no partition, this is only a sign of life."""
+        revision = self.consumption.bookmark() or 0
+        self.caller.send(self.request_id, BOOKMARK, revision)
+
+    def begin(self, node: ServedNode) -> None:
+        """Send each partition that the member owns, then a bookmark that marks the end of the
+        list."""
+        self.pump(node, 0)
+        if not self.is_finished:
+            self.send_bookmark()
+
+    def pump(self, node: ServedNode, events_max: int) -> bool:
+        consumption, machine = self.consumption, node.machine
+        lags = machine.revision - consumption.next_revision >= SHARED_FROM_EVENTS
+        batches = self._streams.split_batches if self.packed and lags else None
+        sent = consumption.pump(node, machine.connection, events_max, batches=batches)
+        items = sent.events if sent.packed is None else [sent.packed]
+        # The group may have another pattern by now, or the caller other rights. A replayed or
+        # redriven event may be of an earlier pattern, or of an earlier group with this name.
+        authorizer = self.caller.authorizer
+        if (sent.changes or items) and (
+            refusal := authorizer.refusal(self.REQUEST, [consumption.group])
+            or authorizer.refusal_of_events(each[3] for each in sent.events if len(each) > 3)
+        ):
+            self.finish(refusal)
+            return False
+        for change in sent.changes:
+            self.caller.send(self.request_id, CHANGE, change)
+        if items:
+            self.caller.send(self.request_id, EVENTS, (sent.first_number, items))
+            self.count(consumption.delivered + 1 - sent.first_number)
+        if sent.bookmark is not None:
+            self.caller.send(self.request_id, BOOKMARK, sent.bookmark)
+            self.is_silent = False
+        if sent.refusal is not None:
+            self.finish(Rejected.of(sent.refusal))
+        return sent.more
+
+
+def consume(
+    streams: Streams,
+    caller: Caller,
+    request_id: int,
+    group: str,
+    member: str,
+    credits: int,
+    packed: bool | None,
+) -> None:
+    """`group.consume`: stream the member's partitions for as long as it is a member."""
+    streams.check_limit(caller)
+    consumption = Consumption(group, member, min(credits, CREDITS_MAX))
+    stream = GroupStream(streams, caller, request_id, consumption, bool(packed))
+    streams.node.read_index(partial(_begin, streams, stream))
+
+
+def describe(context: ReadContext, group: str, connection: apsw.Connection) -> dict[str, Any]:
+    """`group.describe`: everything about one group. Counting its lag takes a thread."""
+    return describe_group(connection, context.node.open_index, group)
+
+
+def describe_group(
+    connection: apsw.Connection, open_index: OpenIndex, group: str
+) -> dict[str, Any]:
+    described = groups.describe(connection, group)
+    if described is None:
+        raise unknown_group_error(connection, group)
+    (found,) = with_lag(connection, open_index, [described])
+    # Members then send the failure history with a dead letter.
+    stores_failures = state.entry_version(connection) >= REPORTED_SINCE
+    return found | {"revision": log.last_revision(connection), "tells_failures": stores_failures}
+
+
+def list_groups(
+    context: ReadContext,
+    after: str | None,
+    limit: int | None,
+    search: str | None,
+    connection: apsw.Connection,
+) -> object:
+    """`group.list`: a page of the groups, by name. Reading and encoding a thousand groups takes
+    longer than a heartbeat, so both happen in a thread."""
+    names = groups.names(connection, after or "", page_size(limit), search or "")
+    described = [groups.describe(connection, name) for name in names]
+    return EncodedList(map(encode, with_lag(connection, context.node.open_index, described)))
+
+
+def _begin(streams: Streams, stream: GroupStream, error: TremulaError | None) -> None:
+    """Start the stream after the read barrier."""
+    caller, request_id, consumption = stream.caller, stream.request_id, stream.consumption
+    if not caller.is_pending(request_id):  # It timed out, or the client has disconnected.
+        return
+    described = groups.describe(streams.node.machine.connection, consumption.group)
+    if error is None and described is not None and described.get("mode") == COMPETING:
+        detail = f'group "{consumption.group}" is competing: its members fetch'
+        error = Rejected.of(Rejection("wrong_mode", detail))
+    if error is not None:
+        caller.respond(request_id, error)
+        return
+    caller.detach(request_id)
+    streams.add(stream)

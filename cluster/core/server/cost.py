@@ -1,0 +1,98 @@
+"""Refuse a request that would take too long to apply: every node applies it without a pause.
+
+A few bytes can ask for much work, so the size of a request does not bound its cost.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import apsw
+
+from cluster.core.machine import state
+from cluster.core.machine.nesting import Call, contents
+from cluster.core.machine.operations import unwrapped
+from cluster.core.machine.replaced import may_replace_many, overhead_bytes, replaced_bytes
+from tremula.errors import REPLACED_BYTES, LimitExceeded
+from tremula.groups.steps import (
+    DEAD_LETTER_STEPS,
+    REQUEST_STEPS_MAX,
+    SAVEPOINT_STEPS,
+    SINGLE_ACK_STEPS,
+    count_operations,
+    operation_steps,
+    verdict_steps,
+)
+from tremula.limits.events import CHECKPOINT_STEPS_MAX, REPLACED_BYTES_MAX
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.requests import REQUESTS
+
+
+def check_counts(name: str, args: list[Any], items_max: int) -> None:
+    """Refuse a request with too many nested operations or steps, before they are validated.
+    `items_max` bounds each list of a batch or a transaction."""
+    row = REQUESTS.get(name)
+    if row is None or not row.nests:
+        return
+    calls: list[Call] = [(name, args)]
+    steps = 0
+    if row.effect:
+        for arg in args:
+            if isinstance(arg, list) and len(arg) > items_max:
+                raise LimitExceeded("batch_operations_max", len(arg), items_max)
+    else:
+        # Clients fill an acknowledgement up to the first; one transaction may have the second.
+        count_max = max(CHECKPOINT_STEPS_MAX, 3 * items_max + 1)
+        calls = [call for call in contents(row, args) if type(call[1]) is list]
+        if (count := sum(count_operations(arguments) for _, arguments in calls)) > count_max:
+            raise LimitExceeded("nested_operations", count, count_max)
+        if name == "group.settle" and len(args) > 3:
+            steps = _settle_steps(args[2]) + _unit_steps(args[3])
+        elif name == "group.checkpoint" and len(args) > 3:
+            steps = DEAD_LETTER_STEPS * _count_dead_letters(args[2]) + _unit_steps(args[3])
+    steps += sum(operation_steps(*call) for call in calls)
+    if steps > (steps_max := REQUEST_STEPS_MAX * max(items_max, 1_000) // 1_000):
+        raise LimitExceeded("request_steps", steps, steps_max)
+
+
+def _unit_steps(units: Any) -> int:
+    """Estimate completing the events that have effects, without the effects themselves."""
+    if type(units) is not list:
+        return 0
+    parts = (part for unit in units if type(unit) is list for part in unit[1:3])
+    several = sum(type(part) is list and len(part) > 1 for part in parts)  # lists of operations
+    return SINGLE_ACK_STEPS * len(units) + SAVEPOINT_STEPS * several
+
+
+def _settle_steps(items: Any) -> int:
+    """Estimate the verdicts of `group.settle`."""
+    if type(items) is not list:
+        return 0
+    return sum(
+        verdict_steps(item[2], item[3])
+        for item in items
+        if type(item) is list and len(item) == 4 and (item[3] is not None or item[2] != "ack")
+    )
+
+
+def _count_dead_letters(partitions: Any) -> int:
+    """Count the dead letters of a `group.checkpoint`: the seventh item of each partition."""
+    rows = partitions if type(partitions) is list else ()
+    return sum(
+        len(row[6]) for row in rows if type(row) is list and len(row) > 6 and type(row[6]) is list
+    )
+
+
+def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]) -> None:
+    """Refuse a batch or a transaction that frees or compares too many stored bytes. The state
+    machine checks effects itself (pubsub/group_state/effect_unit.py)."""
+    name, args = unwrapped(name, args)
+    if not may_replace_many(name):
+        return
+    if sum(len(arg) for arg in args if type(arg) is list) * VALUE_BYTES_MAX <= REPLACED_BYTES_MAX:
+        return
+    if state.sizes(connection)[0] + overhead_bytes(connection) <= REPLACED_BYTES_MAX:
+        return
+    size = replaced_bytes(connection, [(name, args)])
+    if size > REPLACED_BYTES_MAX:
+        raise LimitExceeded(REPLACED_BYTES, size, REPLACED_BYTES_MAX)

@@ -1,0 +1,62 @@
+"""The types with which features extend the client port. `Server` has the lists that hold them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from typing import NamedTuple, TypeVar, cast
+
+import apsw
+
+from cluster.core.access.rules import Args, Grants
+from tremula.limits.keys import SERIES_CALLS_MAX
+from tremula.tasks.callback_result import Done
+
+T = TypeVar("T")
+
+NameResolver = Callable[[apsw.Connection, str, Args, Grants | None], bool]
+"""Rewrites the names in a request's arguments before it is authorized. It returns False if a name
+is unknown, and is then called again once the node has caught up."""
+
+
+class Components:
+    """The objects that features keep for one node, by class."""
+
+    def __init__(self) -> None:
+        self._by_class: dict[type, object] = {}
+
+    def add(self, component: T) -> T:
+        self._by_class[type(component)] = component
+        return component
+
+    def __getitem__(self, cls: type[T]) -> T:
+        return cast(T, self._by_class[cls])
+
+
+class FlushStep(NamedTuple):
+    """Responses that leave with those of a tick's writes."""
+
+    is_due: Callable[[], bool]  # hot path
+    respond: Callable[[], None]  # called after clients that lost their rights were dismissed
+
+
+class WriteGate:
+    """Decides on the writes of clients before they are proposed. This base class allows all."""
+
+    is_on = False  # otherwise, the client port bypasses the gate
+    calls_max = SERIES_CALLS_MAX  # the most requests of a series that it takes as one
+    redacted_requests: Container[str] = ()  # those whose refusal may quote stored data
+
+    def submit(self, operation: bytes, done: Done) -> None:
+        """Propose an operation, or refuse it."""
+        raise NotImplementedError
+
+    def submit_exempt(self, operation: bytes, done: Done) -> None:
+        """Propose a handler's own operation, which is never refused."""
+        raise NotImplementedError
+
+    def redact(self, name: str, args: Args, grants: Grants, done: Done, result: object) -> None:
+        """Pass the result of one of `redacted_requests` to `done`, as its caller may see it."""
+        raise NotImplementedError
+
+    async def check_member(self, name: str, address: str, actor: str, override: str | None) -> None:
+        """Raise a DefiniteError if the member may not be added."""

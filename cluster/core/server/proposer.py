@@ -1,0 +1,187 @@
+"""Turn the mutations of clients into operations and propose them to the cluster.
+
+Most mutations are not inspected here: the state machine validates them. This module is on the hot
+path.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.access.targets import targeted
+from cluster.core.machine.operations import pack as pack_operation
+from cluster.core.server.admission import Rights
+from cluster.core.server.authorizer import LoggedMeta
+from cluster.core.server.caller import Caller, Callers
+from cluster.core.server.cost import check_replaced_bytes
+from cluster.core.server.extensions import WriteGate
+from cluster.core.server.large_writes import LARGE_BYTES, LargeWriteQueue, Submit
+from cluster.core.server.node import ServedNode
+from cluster.core.server.series import Series
+from cluster.core.server.splitting import SplitRequest
+from hooks.configuration.definition import GROUP_PREFIX
+from pubsub.consumer_groups import membership
+from tremula.errors import Overloaded, Rejected, TremulaError
+from tremula.limits.events import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
+from tremula.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
+from tremula.requests import GUARDED, REQUESTS
+from tremula.tasks.callback_result import Done
+from tremula.tasks.tracing import Span
+from tremula.values.rejection import Rejection
+from tremula.values.traceparent import normalized
+
+_TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
+
+
+class Proposer:
+    """Proposes mutations, through the write gate if it is on, and responds with the result."""
+
+    def __init__(self, node: ServedNode, callers: Callers, gate: WriteGate) -> None:
+        self._node = node
+        self._callers = callers
+        self._gate = gate
+        self._targeted = targeted()
+        self._inflight_bytes_max = callers.limits.inflight_bytes_max
+        self._large = LargeWriteQueue(callers.limits.large_bytes_max)
+
+    @property
+    def is_overloaded(self) -> bool:
+        return self._callers.inflight_bytes > self._inflight_bytes_max
+
+    def submit_for(self, rights: Rights) -> Submit:
+        """Return the function that submits the operations of a client with these rights."""
+        if not self._gate.is_on:
+            return self._node.submit
+        return self._gate.submit_exempt if rights.is_handler else self._gate.submit
+
+    def propose(
+        self,
+        caller: Caller,
+        request_id: int,
+        name: str,
+        args: list[Any],
+        client_id: int,
+        seq: int,
+        meta: LoggedMeta,
+        submit: Submit,
+    ) -> None:
+        """Propose one mutation. Raise a DefiniteError if this node refuses it."""
+        if self._callers.inflight_bytes > self._inflight_bytes_max:
+            raise Overloaded("bytes of requests in flight", self._inflight_bytes_max)
+        row = REQUESTS[name]
+        if row.is_idempotent and self._node.was_paused():
+            # A renewal that waited in the socket would extend the lease of a client that has died
+            # meanwhile. A live client sends it again.
+            raise Overloaded("the backlog of a node that was paused")
+        if name in GUARDED:
+            _guard(self._node.machine.connection, name, args)
+        if type(meta) is list and (meta[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
+            detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
+            raise Rejected("hops_exceeded", detail)
+        span = None
+        if type(meta) is list and (parent := normalized(meta[_TRACEPARENT])):
+            span = Span(name, "SERVER", [parent], {"tremula.request": name})
+            if span.traceparent != parent:
+                meta = [*meta[:_TRACEPARENT], span.traceparent, *meta[_TRACEPARENT + 1 :]]
+        if name in self._targeted:
+            meta = caller.authorizer.with_preconditions(meta, name, args)
+        operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
+        size = len(operation)
+        caller.pending_bytes += size
+        done: Done = partial(caller.respond_to_mutation, request_id, size, name)
+        if (
+            name in self._gate.redacted_requests
+            and (grants := caller.authorizer.restricted_grants) is not None
+        ):
+            done = partial(self._gate.redact, name, args, grants, done)
+        if span is not None:
+            done = partial(_end_span, span, done)
+        if row.halve and not (row.nests and caller.splits_outcomes):
+            propose_part = partial(self._propose_part, caller, request_id, name, meta, submit)
+            done = SplitRequest(row, args, propose_part, done).on_result
+        if size > LARGE_BYTES:
+            self._large.submit(caller, request_id, operation, done, submit)
+        else:
+            submit(operation, done)
+
+    def _propose_part(
+        self,
+        caller: Caller,
+        request_id: int,
+        name: str,
+        meta: LoggedMeta,
+        submit: Submit,
+        args: list[Any],
+        done: Done,
+    ) -> None:
+        """Propose one part of a `SplitRequest`, unless the request has timed out."""
+        operation = pack_operation(0, 0, name, args, caller.principal, meta)
+        self._large.submit(caller, request_id, operation, done, submit)
+
+    def propose_series(self, caller: Caller, series: Series) -> None:
+        """Propose a series of mutations in as few operations as the write gate allows."""
+        authorizer = caller.authorizer
+        submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(None)
+        for part in series.parts(self._gate.calls_max):
+            operation = part.operation(caller.principal, meta)
+            size = len(operation)
+            caller.pending_bytes += size
+            done = partial(self._finish_series, caller, part, size, meta)
+            try:
+                submit(operation, done)
+            except Exception as error:
+                done(self._callers.contain_fault(series.name, error))
+
+    def _finish_series(
+        self, caller: Caller, series: Series, size: int, meta: LoggedMeta, results: object
+    ) -> None:
+        """Handle the outcome of a series: one result per request, or one error for all."""
+        caller.pending_bytes -= size
+        if isinstance(results, list):
+            caller.respond_to_series(series, results)
+        elif isinstance(results, Rejection):
+            # Nothing was applied, so propose each request separately. Either the write gate refuses
+            # one of them or did not see them, or the caller's rights have changed, or a leader
+            # of the first release wrote an entry of version 1, which has no series
+            # (cluster/core/machine/first_entries.py).
+            submit = self.submit_for(caller.authorizer.admitted)
+            for request_id, name, call, (client_id, seq, _) in series.requests():
+                try:
+                    self.propose(caller, request_id, name, call, client_id, seq, meta, submit)
+                except Exception as error:
+                    caller.respond(request_id, self._callers.contain_fault(name, error))
+        else:
+            for request_id in series.ids:
+                caller.respond(request_id, results)
+
+
+def _end_span(span: Span, done: Done, result: object) -> None:
+    span.end(result.code if isinstance(result, Rejection | TremulaError) else None)
+    done(result)
+
+
+def _guard(connection: apsw.Connection, name: str, args: list[Any]) -> None:
+    """Refuse a mutation that costs too much to apply, or that would take events from a handler.
+
+    A handler's consumer group and its members are managed by the nodes. Operators can still control
+    its position (pause, seek, skip and so on).
+    """
+    row = REQUESTS[name]
+    if row.nests:
+        check_replaced_bytes(connection, name, args)
+    if row.guard and args:
+        named = args[0][:RENEWED_MEMBERS_MAX] if type(args[0]) is list else args[:1]
+        groups = [name for name in named if type(name) is str]
+        if row.guard == "member":
+            groups = [
+                each.name for name in groups for each in membership.groups_of(connection, name)
+            ]
+        for group in groups:
+            if group.startswith(GROUP_PREFIX):
+                detail = (
+                    f'"{group}" belongs to a handler: use `cluster hook` to change or forget it'
+                )
+                raise Rejected("reserved_group", detail)

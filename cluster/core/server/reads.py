@@ -1,0 +1,163 @@
+"""Serve reads from the applied state without blocking the event loop for long.
+
+Short reads run immediately, pages run one at a time, and searches run in threads. The reads of a
+client that does not take its responses wait until it does.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+import apsw
+import trio
+
+from cluster.core.machine.key_history import deferred
+from cluster.core.server.caller import LARGE_MESSAGE_BYTES, Caller
+from cluster.core.server.context import Postponed, ReadContext
+from cluster.core.server.faults import ContainFault
+from cluster.core.server.key_rows import without_leases
+from cluster.core.server.keys import get
+from cluster.core.server.node import ServedNode
+from cluster.core.storage.storage import commit_in_steps
+from tremula.requests import REQUESTS, Kind, Request
+
+GET: Final = "get"
+GETS_PER_WRITE: Final = 32
+"""Flush after this many responses, so that the client can process them while the rest is served:
+measured a sixth faster. Responses to mutations are not split like this, because the client would
+react to the first half by sending a smaller next entry."""
+
+T = TypeVar("T")
+
+
+async def read_in_thread(node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
+    """Call `read` in a thread, with a snapshot of the applied state on its own connection.
+
+    Raise Overloaded if the node cannot open more files.
+    """
+    await commit_in_steps(node)  # in the thread, it could tear the entry being applied
+
+    def run() -> T:
+        with closing(node.open_reader()) as reader:
+            deferred.register(reader)
+            reader.execute("BEGIN")  # all reads see the same state
+            return read(reader)
+
+    return await node.blocking(run)
+
+
+class Read(NamedTuple):
+    """A read request that is ready to run."""
+
+    request_id: int
+    run: Callable[..., object]  # a search takes a database connection of its own
+    row: Request  # of kind READ, PAGE or SEARCH
+
+
+class ReadScheduler:
+    """Runs the reads of all clients."""
+
+    def __init__(
+        self, context: ReadContext, flush: Callable[[], None], contain: ContainFault
+    ) -> None:
+        self._context = context
+        self._node = context.node
+        self._flush = flush
+        self._contain_fault = contain
+        self._queue: deque[tuple[Caller, Read]] = deque()
+        self._queued = trio.Event()
+        self._parked: dict[Caller, list[Read]] = {}  # reads of slow clients
+
+    def start(self, caller: Caller, read: Read) -> None:
+        """Serve a short read now, or queue a long one."""
+        if read.row.kind is not Kind.READ or caller.is_slow:
+            self._queue.append((caller, read))
+            self._queued.set()
+        else:
+            self._serve(caller, read)
+
+    def start_all(self, caller: Caller, reads: list[Read]) -> None:
+        """Start reads that have passed a read barrier together."""
+        for read in reads:
+            self.start(caller, read)
+            # Flush a large response now, so that `is_slow` sees it before the next read.
+            if caller.responses and len(caller.responses[-1]) > LARGE_MESSAGE_BYTES:
+                caller.flush()
+
+    def start_get(self, caller: Caller, request_id: int, key: str) -> None:
+        """Start a `get`. If it is delayed or the caller's rights have changed, its result is
+        authorized again."""
+        if caller.is_slow or caller.authorizer.current_rights() is not caller.rights:
+            caller.hold(request_id, GET, [key])
+        self.start(caller, Read(request_id, partial(get, self._context, key), REQUESTS[GET]))
+
+    def serve_gets(self, caller: Caller, gets: list[tuple[int, str]]) -> None:
+        """Serve `(request id, key)` pairs without creating an object for each. Hot path."""
+        get, respond, is_slow = self._node.machine.get, caller.respond, caller.is_slow
+        has_other_rights = caller.authorizer.current_rights() is not caller.rights
+        for request_id, key in gets:
+            if is_slow or has_other_rights:
+                self.start_get(caller, request_id, key)
+                continue
+            row = get(key)
+            respond(request_id, row if caller.reads_leases else without_leases(GET, row))
+            if row is not None and len(row.value or b"") > LARGE_MESSAGE_BYTES:
+                caller.flush()
+                is_slow = caller.is_slow
+            elif len(caller.responses) >= GETS_PER_WRITE:
+                caller.flush()
+
+    async def run(self) -> None:
+        """Serve queued reads until cancelled. Yield after each, so that heartbeats are not late."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._queued.wait()
+                self._queued = trio.Event()
+                while self._queue:
+                    caller, read = self._queue.popleft()
+                    if not caller.is_slow and read.row.kind is Kind.SEARCH:
+                        nursery.start_soon(self._search, caller, read)
+                    elif not caller.is_slow:
+                        self._serve(caller, read)
+                        self._flush()
+                    elif caller in self._parked:
+                        self._parked[caller].append(read)
+                    else:
+                        self._parked[caller] = [read]
+                        nursery.start_soon(self._unpark_when_drained, caller)
+                    await trio.lowlevel.checkpoint()
+
+    def _serve(self, caller: Caller, read: Read) -> None:
+        try:
+            result = read.run()
+            if type(result) is Postponed:
+                row = read.row._replace(kind=result.kind)
+                self.start(caller, Read(read.request_id, result.run, row))
+                return
+            if not caller.reads_leases:
+                result = without_leases(read.row.name, result)
+        except Exception as error:
+            result = self._contain_fault(read.row.name, error)
+        caller.respond(read.request_id, result)
+
+    async def _search(self, caller: Caller, read: Read) -> None:
+        """Run a read whose cost grows with the store in a thread, on the current state."""
+        if caller.is_pending(read.request_id):  # a timeout would only make the client start another
+            longest_ms = self._context.limits.timeout_ms_max
+            caller.pending[read.request_id] = caller.deadline(trio.current_time(), longest_ms)
+        try:
+            result = await read_in_thread(self._node, read.run)
+            result = await caller.encode_in_steps(read.request_id, result)
+        except Exception as error:
+            result = self._contain_fault(read.row.name, error)
+        caller.respond(read.request_id, result)
+        self._flush()
+
+    async def _unpark_when_drained(self, caller: Caller) -> None:
+        await caller.session.drain()
+        self._queue.extend((caller, read) for read in self._parked.pop(caller))
+        self._queued.set()

@@ -1,0 +1,441 @@
+"""Serve subscriptions: one task reads the log for all of them, in bounded steps, round robin.
+
+A stream that has reached the end of the log is idle and costs nothing. The write path checks each
+new event once and wakes the streams that match. If there are few, it delivers the event itself,
+because another turn of the event loop would add noticeably to the latency. Otherwise it wakes the
+task.
+
+A client that has no credits left, or does not read its responses, is skipped and loses nothing: it
+later continues from its revision, from disk if necessary. No event is ever skipped, or kept in
+memory for a slow reader.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Any, ClassVar, Final
+
+import trio
+
+from cluster.core.access.redaction import redact_events
+from cluster.core.config.server_limits import ServerLimits
+from cluster.core.server.arguments import count
+from cluster.core.server.caller import Caller
+from cluster.core.server.event_store import check_history
+from cluster.core.server.faults import ContainFault
+from cluster.core.server.idle_groups import IdleGroups
+from cluster.core.server.node import ServedNode
+from pubsub import log, retention
+from pubsub.consumer_groups.split_batches import SplitBatches
+from pubsub.reader_index import ReaderIndex
+from pubsub.subscription import Subscription
+from tremula.errors import (
+    Compacted,
+    HistoryChanged,
+    LimitExceeded,
+    Malformed,
+    NoLeader,
+    Stopping,
+    TremulaError,
+)
+from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
+from tremula.events.topics import Pattern
+from tremula.limits.events import CREDITS_MAX, READ_BYTES_MAX
+from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
+
+EARLIEST: Final = "earliest"
+LATEST: Final = "latest"
+TIME: Final = "time"
+
+INLINE_STREAMS_MAX = 4
+INLINE_EVENTS_MAX = 32
+"""How much the write path may deliver itself: a fraction of a millisecond of work."""
+CHECKED_EVENTS_MAX = 1_024
+"""How many new events the write path checks for idle streams. Above that, it wakes them all."""
+
+LEADERLESS_S = 2.0
+"""How long a node keeps a subscription when it has no leader or is no longer a member.
+
+Another node may have events that this one will never get. An election takes much less time.
+"""
+
+
+class Stream(ABC):
+    """A request with many responses: events in order, until either side ends it."""
+
+    REQUEST: ClassVar[str]  # the name of its row in the request table
+    FOLLOWS_LOG: ClassVar[bool] = True
+    __slots__ = ("_streams", "caller", "is_silent", "leaderless", "request_id")
+
+    def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
+        self.caller = caller
+        self.request_id = request_id
+        self.is_silent = False  # Nothing was sent since the last round of bookmarks.
+        self.leaderless = False  # The node had no leader at the last check.
+        self._streams = streams
+
+    @abstractmethod
+    def grant(self, credits: int) -> None:
+        """Allow `credits` more events to be sent."""
+
+    @abstractmethod
+    def send_bookmark(self) -> None:
+        """Send a bookmark: the revision up to which the log has been read."""
+
+    def begin(self, node: ServedNode) -> None:
+        """Send the first response, which says where the stream starts."""
+        self.send_bookmark()
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last response has been sent."""
+        return self not in self._streams.active
+
+    @abstractmethod
+    def pump(self, node: ServedNode, events_max: int) -> bool:
+        """Send a bounded number of events. Return True if more may be ready."""
+
+    def can_idle(self, scanned_to: int) -> bool:
+        """Return whether there is nothing to send until `wake` is called, or until `Streams` finds
+        a matching event after the revision `scanned_to`."""
+        return False
+
+    def resume(self, scanned_to: int) -> None:  # noqa: B027 - only some ever rest
+        """Leave the idle state. No event up to `scanned_to` matched in the meantime."""
+
+    def wake(self) -> None:
+        """Schedule the stream, because there may be something to send."""
+        self._streams.wake(self)
+
+    def count(self, events: int) -> None:
+        """Record that events were sent."""
+        self._streams.events_delivered += events
+        self.is_silent = False
+
+    def finish(self, error: TremulaError | None) -> None:
+        """Send the last response of the subscription, and end it."""
+        if error is None:
+            self.caller.send(self.request_id, OK, None)
+        else:
+            self.caller.send(self.request_id, ERROR, error.to_wire())
+        self.end()
+
+    def end(self) -> None:
+        """Remove the stream without sending a response."""
+        self.caller.streams.pop(self.request_id, None)
+        self._streams.forget(self)
+
+
+class SubscriptionStream(Stream):
+    """A subscription to topics, or a watch of keys.
+
+    A watch gets every change of its keys. Other subscriptions follow the current `publish_topics`
+    setting, even for events that are older than the setting.
+    """
+
+    REQUEST = "subscribe"
+    __slots__ = ("is_following", "is_watch", "subscription")
+
+    def __init__(
+        self,
+        streams: Streams,
+        caller: Caller,
+        request_id: int,
+        subscription: Subscription,
+        is_watch: bool,
+    ) -> None:
+        super().__init__(streams, caller, request_id)
+        self.subscription = subscription
+        self.is_watch = is_watch
+        self.is_following = False  # It is idle at the end of the log.
+
+    def begin(self, node: ServedNode) -> None:
+        wanted = self.subscription
+        self._streams.reader_index.add(self, wanted.pattern, wanted.key_prefix)
+        super().begin(node)
+
+    def end(self) -> None:
+        if not self.is_finished:
+            wanted = self.subscription
+            self._streams.reader_index.remove(self, wanted.pattern, wanted.key_prefix)
+        super().end()
+
+    def can_idle(self, scanned_to: int) -> bool:
+        wanted = self.subscription
+        self.is_following = wanted.credits > 0 and wanted.next_revision > scanned_to
+        return self.is_following or not wanted.credits
+
+    def resume(self, scanned_to: int) -> None:
+        if self.is_following:
+            self.subscription.skip_to(scanned_to)
+            self.is_following = False
+
+    def grant(self, credits: int) -> None:
+        self.subscription.grant(credits)
+        self.wake()
+
+    def send_bookmark(self) -> None:
+        if self.is_following:
+            self.subscription.skip_to(self._streams.scanned_to)
+        revision = self.subscription.bookmark()
+        if revision is None:
+            revision = self.subscription.next_revision - 1
+        self.caller.send(self.request_id, BOOKMARK, revision)
+
+    def pump(self, node: ServedNode, events_max: int) -> bool:
+        try:  # not only at the start: a new member learns of a restore with its snapshot
+            check_history(node, self.subscription.next_revision)
+        except HistoryChanged as error:
+            self.finish(error)
+            return False
+        is_published = None if self.is_watch else node.machine.is_published
+        pumped = self.subscription.pump(node, events_max, is_published=is_published)
+        if pumped.events:
+            grants = self.caller.authorizer.restricted_grants
+            events = pumped.events if grants is None else redact_events(pumped.events, grants)
+            self.caller.send(self.request_id, EVENTS, (pumped.first_number, events))
+            self.count(len(pumped.events))
+        if pumped.bookmark is not None:
+            self.caller.send(self.request_id, BOOKMARK, pumped.bookmark)
+            self.is_silent = False
+        if pumped.compacted is not None:
+            self.finish(Compacted(pumped.compacted.first_revision))
+        return pumped.more
+
+
+class Streams:
+    """All streams of a node's client port."""
+
+    def __init__(
+        self,
+        node: ServedNode,
+        limits: ServerLimits,
+        flush: Callable[[], None],
+        contain: ContainFault,
+    ) -> None:
+        self._contain_fault = contain
+        self.active: dict[Stream, None] = {}
+        self.reader_index: ReaderIndex[SubscriptionStream] = ReaderIndex()
+        self.exempt: list[Counter[Any]] = []  # by caller, the streams that have another limit
+        self._subscriptions: dict[Stream, None] = {}  # the active streams that follow the log
+        self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
+        self.events_delivered = 0
+        self._awake: dict[Stream, None] = {}  # the active streams that are not idle
+        self.idle_groups = IdleGroups(node)
+        self.split_batches = SplitBatches()
+        self.node = node
+        self._limits = limits
+        self._flush = flush
+        self._wake = trio.Event()
+
+    @property
+    def idle_count(self) -> int:
+        """The number of streams that wait for a matching event or for credits."""
+        return len(self.active) - len(self._awake)
+
+    def check_limit(self, caller: Caller) -> None:
+        """Raise LimitExceeded if the caller may not open another stream."""
+        actual = len(caller.streams) - sum(counts[caller] for counts in self.exempt) + 1
+        maximum = self._limits.subscriptions_max
+        if actual > maximum:
+            raise LimitExceeded("subscriptions_max", actual, maximum)
+
+    def add(self, stream: Stream) -> None:
+        """Start a stream."""
+        stream.caller.streams[stream.request_id] = stream
+        self.active[stream] = None
+        if stream.FOLLOWS_LOG:
+            self._subscriptions[stream] = None
+        try:
+            stream.begin(self.node)
+        except Exception as error:
+            stream.finish(self._contain_fault(stream.REQUEST, error))
+        self.wake(stream)
+
+    def wake(self, stream: Stream) -> None:
+        """Schedule a stream that may have something to send."""
+        if stream in self.active:
+            self.activate(stream, self.scanned_to)
+            self._wake.set()
+
+    def forget(self, stream: Stream) -> None:
+        """Remove a stream that has ended."""
+        self.active.pop(stream, None)
+        self._subscriptions.pop(stream, None)
+        self._awake.pop(stream, None)
+
+    def applied(self) -> None:
+        """Deliver newly applied events: to a few streams inline, to many from the task."""
+        if not self.active:
+            self.scanned_to = self.node.machine.revision
+            return
+        self._wake_matching()
+        if len(self._awake) > INLINE_STREAMS_MAX:
+            self._wake.set()
+            return
+        more = False
+        for stream in list(self._awake):
+            if (
+                stream.FOLLOWS_LOG or not more
+            ):  # one step of any other stream may read many megabytes
+                more |= stream.caller.is_slow or self._pump(stream, INLINE_EVENTS_MAX)
+        self._flush()
+        if more:
+            self._wake.set()
+
+    def _wake_matching(self) -> None:
+        """Wake the streams that match a new event. Hot path."""
+        newest, seen = self.node.machine.revision, self.scanned_to
+        if newest == seen:
+            return
+        if self._subscriptions and self.idle_count:
+            events = self.node.read_events(seen + 1, CHECKED_EVENTS_MAX, READ_BYTES_MAX)
+            if len(events) == newest - seen:
+                matching = self.reader_index.readers_for
+                for event in events:
+                    for reader in matching(event.topic, event.key):
+                        if reader not in self._awake:
+                            self.activate(reader, event.revision - 1)
+            else:  # too many events, or retention removed some: each stream reads for itself
+                for stream in self._subscriptions:
+                    self.activate(stream, seen)
+        self.scanned_to = newest
+
+    def activate(self, stream: Stream, scanned_to: int) -> None:
+        """Include a stream in the next delivery, without starting one."""
+        stream.resume(scanned_to)
+        self._awake[stream] = None
+
+    def _pump(self, stream: Stream, events_max: int) -> bool:
+        """Call `Stream.pump`, and let a stream that has caught up become idle."""
+        try:
+            more = stream.pump(self.node, events_max)
+        except Exception as error:
+            stream.finish(self._contain_fault(stream.REQUEST, error))
+            return False
+        if not more and stream.can_idle(self.scanned_to):
+            self._awake.pop(stream, None)
+        return more
+
+    def stop(self) -> None:
+        """End all streams with `Stopping`, so that their clients continue on another node."""
+        for stream in list(self.active):
+            stream.finish(Stopping())
+
+    async def run(self) -> None:
+        """Deliver events until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._send_bookmarks)
+            nursery.start_soon(self._end_leaderless)
+            while True:
+                await self._wake.wait()
+                self._wake = trio.Event()
+                await self._deliver(nursery)
+
+    async def _deliver(self, nursery: trio.Nursery) -> None:
+        ready = deque(self._awake)
+        while ready:
+            stream = ready.popleft()
+            if stream not in self.active:
+                continue
+            if stream.caller.is_slow:
+                if not stream.caller.draining:
+                    stream.caller.draining = True
+                    nursery.start_soon(self._wake_when_drained, stream.caller)
+                continue
+            # After a wake-up, the next round includes this stream and those that were woken.
+            if self._pump(stream, self._limits.events_per_turn) and not self._wake.is_set():
+                ready.append(stream)
+            self._flush()
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    async def _wake_when_drained(self, caller: Caller) -> None:
+        await caller.session.drain()
+        caller.draining = False
+        self._wake.set()
+
+    async def _send_bookmarks(self) -> None:
+        """Send bookmarks on silent streams, so that clients can tell silence from a lost
+        connection."""
+        while True:
+            await trio.sleep(self._limits.bookmark_s)
+            for stream in list(self.active):
+                if stream.is_silent and not stream.caller.is_slow:
+                    stream.send_bookmark()
+                stream.is_silent = True
+            self._flush()
+
+    async def _end_leaderless(self) -> None:
+        """End the streams that see no leader at two checks in a row."""
+        while True:
+            await trio.sleep(LEADERLESS_S / 2)
+            is_leaderless = self.node.leader is None
+            for stream in list(self.active):
+                if is_leaderless and stream.leaderless:
+                    stream.finish(NoLeader())
+                stream.leaderless = is_leaderless
+            self._flush()
+
+
+def subscribe(
+    streams: Streams,
+    caller: Caller,
+    request_id: int,
+    pattern: str,
+    start: Any,
+    credits: int,
+    watch: bool | str | None,
+    queue: str | None,
+) -> None:
+    """`subscribe [pattern, start, credits, watch, queue]`: for a watch of keys, `watch` is true or
+    the prefix of the keys."""
+    if queue is not None and pattern != SYSTEM_TOPICS[JOB_CANCELLING]:
+        raise Malformed(f"subscribe: queue requires the pattern {SYSTEM_TOPICS[JOB_CANCELLING]}")
+    streams.check_limit(caller)
+    first, intact_from = _start_of(streams.node, start)
+    key_prefix = watch if isinstance(watch, str) else ""
+    subscription = Subscription(
+        Pattern(pattern), first, min(credits, CREDITS_MAX), intact_from, key_prefix, queue
+    )
+    caller.detach(request_id)
+    is_watch = isinstance(watch, str) or bool(watch) or queue is not None
+    streams.add(SubscriptionStream(streams, caller, request_id, subscription, is_watch))
+
+
+def credit(caller: Caller, request_id: int, credits: int) -> None:
+    """`credit`: allow more events. The stream may already have ended."""
+    if (stream := caller.streams.get(request_id)) is not None:
+        stream.grant(credits)
+
+
+def cancel(caller: Caller, request_id: int) -> None:
+    """`cancel`: end a stream."""
+    if (stream := caller.streams.get(request_id)) is not None:
+        stream.finish(None)
+
+
+def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
+    """Return the first revision of a subscription, and the revision from which no event may be
+    missing.
+
+    `start` is a revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]. A
+    subscription that starts at the earliest event or at a time accepts what retention has already
+    removed.
+    """
+    if start == LATEST:
+        first = node.machine.revision + 1
+        return first, first
+    if type(start) is int and 1 <= start < 2**63:
+        return start, start
+    connection = node.machine.connection
+    intact_from = retention.trimmed_to(connection) + 1
+    if start == EARLIEST:
+        return log.first_revision(connection), intact_from
+    if isinstance(start, list) and len(start) == 2 and count(start[1]):
+        if start[0] == TIME:
+            return log.revision_at_or_after(connection, start[1]), intact_from
+        if start[0] == EARLIEST:
+            return max(start[1], log.first_revision(connection)), intact_from
+    raise Malformed('start must be a revision >= 1, "latest", "earliest" or ["time", wall_ms]')

@@ -1,0 +1,388 @@
+"""The node's durable state for Raft: the state machine, checkpoints and snapshots.
+
+Long blocking work (checkpoints, snapshots) runs in a thread with its own connection. A lock keeps
+it from running while an installed snapshot replaces the file.
+
+This module only moves whole states, and does not decide what is replicated.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Protocol
+
+import apsw
+import msgpack
+import trio
+
+from cluster.core.machine import state
+from cluster.core.machine.corruption import CorruptState, translate_errors
+from cluster.core.machine.key_history.deferred import SLICE_BYTES
+from cluster.core.machine.machine import Machine
+from cluster.core.machine.operations import VERSION
+from cluster.core.machine.results import Applied
+from cluster.core.net import descriptors
+from cluster.core.raft.log import StorageFailed
+from cluster.core.raft.membership import Membership
+from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
+from cluster.core.storage.datadir import DataDir, replace_database
+from cluster.core.storage.large_files import freed_in_thread
+from cluster.core.system.blocking import Blocking, cancellation_check, in_thread
+from cluster.core.system.private_files import open_private
+from pubsub.log import Tail
+from tremula.errors import Overloaded
+
+VERIFIED_AT_START_BYTES_MAX = 1 << 30
+"""Up to this size a node verifies its whole state before it serves (about 1.5 s), so that it never
+serves from a damaged file. In a larger state, pages are verified when they are read."""
+
+LOOP_PAGES_MAX = 1_500
+"""Pages that a checkpoint in the event loop should move at most: about 20 ms."""
+CHECKPOINT_ROUNDS_MAX = 16
+"""If writes outrun this many checkpoints in a thread, the event loop moves the rest all the same.
+That slows the writers down, and keeps the write-ahead file bounded."""
+NO_SPACE_BACKOFF_S = 1.0
+INCOMING_SYNC_BYTES = 8 << 20
+"""A snapshot is synced as it arrives, because one fsync of gigabytes would stall the node."""
+
+
+class _HasMachine(Protocol):
+    @property
+    def machine(self) -> Machine: ...
+
+
+def _write_deferred(machine: Machine) -> bool:
+    """Write a slice of the key history's deferred values. Return False if there are none."""
+    if not machine.deferred.by_revision:
+        return False
+    try:
+        machine.deferred.write(SLICE_BYTES)
+        machine.connection.cache_flush()  # or the commit would write all slices to the file
+    except apsw.Error as error:
+        raise machine.fail(error) from error
+    return True
+
+
+async def commit_in_steps(owner: _HasMachine) -> None:
+    """Commit the applied state, and yield while it has deferred values to write."""
+    while _write_deferred(owner.machine):  # a snapshot may replace the machine meanwhile
+        await trio.lowlevel.checkpoint()
+    owner.machine.commit()
+
+
+class Storage:
+    """The driver's StateMachine. It calls `on_installed` when a snapshot has replaced the state.
+
+    `applied_index_min` is where the Raft log begins: an older state could never catch up with it.
+    """
+
+    def __init__(
+        self,
+        directory: DataDir,
+        on_applied: Callable[[Applied], None],
+        applied_index_min: int,
+        blocking: Blocking = in_thread,
+        has_space_for: Callable[[int], bool] = lambda size: True,
+        founding_version: int = VERSION,
+    ) -> None:
+        """`has_space_for` checks whether a file of some size may be created: a snapshot must not
+        use the space that the node itself needs. A new cluster begins at the entry version
+        `founding_version`."""
+        self._founding_version = founding_version
+        self._directory = directory
+        self._blocking = blocking
+        self._on_applied = on_applied
+        self._lock = threading.Lock()
+        self._nursery: trio.Nursery | None = None
+        self._creating = trio.Lock()
+        self._snapshot_count = 0
+        self._recorded: deque[tuple[int, int, bytes]] | None = None
+        self.recorded_bytes = 0  # of the entries in `recording`; its user subtracts what it takes
+        self.is_closed = False  # replacing the file failed, so the node must stop
+        self.on_installed: Callable[[], None] = lambda: None
+        self.has_space_for = has_space_for
+        for stale in directory.path.glob("*.db.copy-*"):
+            stale.unlink()
+        self.machine = self._open(applied_index_min)
+        self.tail = Tail()
+
+    def _open(self, applied_index_min: int, is_verified: bool = False) -> Machine:
+        path = self._directory.state_path
+        with translate_errors(path):
+            return self._open_at(path, applied_index_min, is_verified)
+
+    def _open_at(self, path: Path, applied_index_min: int, is_verified: bool) -> Machine:
+        connection = state.open_state(path, applied_index_min=applied_index_min)
+        # the write-ahead file has an intact copy of any page that a power cut tore
+        state.checkpoint(connection)
+        if not is_verified and path.stat().st_size <= VERIFIED_AT_START_BYTES_MAX:
+            state.verify_pages(connection)
+        meta = state.load(connection)
+        if meta.cluster_id is None:
+            identity = self._directory.identity
+            with connection:
+                connection.execute(
+                    "UPDATE meta SET cluster_id = ?, members = ?",
+                    (identity.cluster_id, msgpack.packb(identity.founders)),
+                )
+                # All members of a new cluster know this version; an existing cluster's may not.
+                if any(row[:2] == [identity.node, identity.uid] for row in identity.founders):
+                    state.store_entry_version(connection, self._founding_version)
+        elif meta.cluster_id != self._directory.identity.cluster_id:
+            raise CorruptState(str(path), f"it belongs to cluster {meta.cluster_id}")
+        return Machine(connection)
+
+    def sizes(self) -> tuple[int, int]:
+        """Return the size of the state file and its free bytes."""
+        return state.sizes(self.machine.connection)
+
+    def run_in(self, nursery: trio.Nursery) -> None:
+        """Set the nursery in which copies of the state are made."""
+        self._nursery = nursery
+
+    def start_task(self, task: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Start a task that ends before the state is closed."""
+        assert self._nursery is not None, "copies are made while the node runs"
+        self._nursery.start_soon(task, *arguments)
+
+    def stamps(self) -> tuple[int, int, int, int]:
+        machine = self.machine
+        clocks = machine.steady_ms, machine.elapsed_ms, machine.offset_ms
+        return *clocks, machine.entry_version
+
+    def apply(self, index: int, term: int, command: bytes) -> list[object]:
+        applied = self.machine.apply(index, term, command)
+        if self._recorded is not None:
+            self._recorded.append((index, term, command))
+            self.recorded_bytes += len(command)
+        if applied.trimmed_to:
+            self.tail.forget(applied.trimmed_to)
+        if applied.batch is not None:
+            self.tail.append(applied.batch)
+        self._on_applied(applied)
+        return applied.results
+
+    def connect(self) -> apsw.Connection:
+        """Return the connection that sees the whole applied state."""
+        return self.machine.connection
+
+    def commit_if_due(self) -> None:
+        """Commit if enough has been applied. Called when no client is waiting."""
+        if self.machine.is_commit_due and not self.machine.deferred.by_revision:
+            self.machine.commit()
+
+    def continue_entry(self) -> bool:
+        """See `Driver`."""
+        return _write_deferred(self.machine)
+
+    async def checkpoint(self) -> int | None:
+        """Make the applied state durable, and return the index up to which the log may be cut.
+
+        Only a checkpoint between two writes empties the write-ahead file, so the last one runs in
+        the event loop. Checkpoints in a thread go first, until little is left for it.
+        """
+        await commit_in_steps(self)
+        for _ in range(CHECKPOINT_ROUNDS_MAX):
+            self._limit_truncation()
+            written = state.pages_written(self.machine.connection)
+            done = await self._blocking(self._checkpoint_in_thread)
+            if done is None or done.wal_pages - done.moved_pages > LOOP_PAGES_MAX:
+                return None  # out of file descriptors, or a reader still needs the old pages
+            self._limit_truncation()
+            await commit_in_steps(self)
+            if state.pages_written(self.machine.connection) - written <= LOOP_PAGES_MAX:
+                break
+        return state.checkpoint(self.machine.connection).applied_index
+
+    def _limit_truncation(self) -> None:
+        """Shrink a large write-ahead file in steps. The first commit after a complete checkpoint
+        truncates it in the event loop, at 0.3 ms for each MiB."""
+        connection, step = self.machine.connection, state.WAL_FILE_BYTES_MAX
+        with suppress(FileNotFoundError):  # there is nothing to truncate
+            size = Path(connection.filename_wal).stat().st_size
+            connection.pragma("journal_size_limit", max(step, size - step))
+
+    def _checkpoint_in_thread(self) -> state.Checkpoint | None:
+        """Return None if no more files can be opened: the log keeps its entries until then."""
+        try:
+            with self._lock, state.connected(self._directory.state_path) as connection:
+                return state.checkpoint(connection)
+        except StorageFailed as failed:
+            if isinstance(failed.__cause__, apsw.CantOpenError):
+                return None
+            raise
+
+    def open_reader(self) -> apsw.Connection:
+        """Open a connection to the committed state, for a read in a thread.
+
+        Call it in that thread, because a checkpoint may block it. The caller commits first, and
+        closes the connection. Raises Overloaded if no more files can be opened.
+        """
+        with self._lock:
+            try:
+                connection = state.connect(self._directory.state_path)
+                state.load(connection)  # opens the remaining files
+            except apsw.CantOpenError:
+                raise Overloaded("the node's table of open files", descriptors.limit()) from None
+            return connection
+
+    # --- defragmentation (cluster/features/space/defrag.py) ---
+
+    @contextmanager
+    def recording(self) -> Iterator[deque[tuple[int, int, bytes]]]:
+        """Commit, and collect the arguments of each later `apply` during the block."""
+        self.machine.commit()
+        self._recorded, self.recorded_bytes = deque(), 0
+        try:
+            yield self._recorded
+        finally:
+            self._recorded = None
+
+    def replace_with(self, path: Path, finish: Callable[[], None]) -> bool:
+        """Continue with a copy, which `finish` makes current and durable. Open readers keep the
+        old file.
+
+        Call it right after a complete checkpoint: a crash may leave the old file without its
+        write-ahead file. Returns False, without calling `finish`, if a thread is in the way.
+        """
+        if not self._lock.acquire(blocking=False):
+            return False
+        old, target = self.machine, self._directory.state_path
+        try:
+            finish()
+            self.is_closed = True
+            with translate_errors(target):
+                old.connection.close()
+                replace_database(path, target)
+                self.machine = new = Machine(state.open_state(target))
+            self.is_closed = False
+        finally:
+            self._lock.release()
+        new.digests, new.operations, new.duplicates = old.digests, old.operations, old.duplicates
+        return True
+
+    # --- sending a snapshot ---
+
+    def create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
+        """Start creating a consistent snapshot. `ready` is called later, in the event loop."""
+        self.start_task(self._create_snapshot, ready)
+
+    async def _create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
+        source = None
+        async with self._creating:  # one at a time, so that each sees the space that is left
+            if self.has_space_for(state.copy_bytes(self.machine.connection)):
+                async with cancellation_check() as check:  # a shutdown must not wait for the copy
+                    # out of disk space or file descriptors: the peer waits, and the node continues
+                    with suppress(StorageFailed, OSError, Overloaded):
+                        source = await self.take_snapshot(self.snapshot_path(), check)
+        if source is None:
+            await trio.sleep(NO_SPACE_BACKOFF_S)  # then the peer's need is checked again
+        ready(source)
+
+    def snapshot_path(self) -> Path:
+        """Return an unused name for a snapshot. A node removes such files when it starts."""
+        self._snapshot_count += 1
+        return self._directory.path / f"state.db.copy-{self._snapshot_count}"
+
+    async def take_snapshot(
+        self, path: Path, on_step: Callable[[], None] = lambda: None
+    ) -> Snapshot:
+        """Copy the applied state in a thread. `path` exists only meanwhile, whatever the outcome.
+
+        See `state.backup` for `on_step`. Raises StorageFailed, CorruptState, OSError, Overloaded.
+        """
+        await commit_in_steps(self)
+        return await self._blocking(self._take_snapshot_in_thread, path, on_step)
+
+    def _take_snapshot_in_thread(self, path: Path, on_step: Callable[[], None]) -> Snapshot:
+        try:
+            with translate_errors(path), closing(self.open_reader()) as connection:
+                connection.pragma("cache_size", 100)  # each page is read once
+                state.backup(connection, path, on_step, syncs=False)
+            return Snapshot(path)
+        finally:
+            path.unlink(missing_ok=True)  # the open file is enough, and a crash leaves nothing
+
+    # --- receiving a snapshot ---
+
+    def receive_snapshot(self) -> SnapshotSink:
+        return _FileSink(self._directory.incoming_path, self._install_snapshot)
+
+    def _install_snapshot(self) -> None:
+        with self._lock, freed_in_thread(self._directory.state_path):
+            self.machine.connection.close()
+            replace_database(self._directory.incoming_path, self._directory.state_path)
+            self.machine = self._open(0, is_verified=True)  # by the sender, and by its digest
+        self.tail.clear()
+        self.on_installed()
+
+    def close(self) -> None:
+        """Close cleanly, so that the next start has nothing to recover."""
+        self.machine.commit()
+        with translate_errors(self._directory.state_path):
+            state.checkpoint(self.machine.connection)
+            self.machine.connection.close()
+
+
+class Snapshot:
+    """An open copy of the state, for a peer or a backup."""
+
+    def __init__(self, path: Path) -> None:
+        with state.connected(path) as copy:
+            self.meta = meta = state.load(copy)
+            self.entry_version = state.entry_version(copy)
+        self.index, self.term = meta.applied_index, meta.applied_term
+        self.members = Membership.decode(meta.members)
+        self._file = path.open("rb")
+        self.size = os.fstat(self._file.fileno()).st_size
+        weakref.finalize(self, self._file.close)  # a node can fail during the transfer
+
+    def read(self, offset: int, size: int) -> bytes:
+        return os.pread(self._file.fileno(), size, offset)
+
+    def close(self) -> None:
+        if not self._file.closed:
+            with freed_in_thread(self._file.fileno()):
+                self._file.close()
+
+
+class _FileSink:
+    def __init__(self, path: Path, install: Callable[[], None]) -> None:
+        self._path = path
+        self.install = install
+        self._unsynced_bytes = 0
+        with self._writing():
+            self._file = open(path, "wb", opener=open_private)  # noqa: SIM115 - until sealed
+        weakref.finalize(self, self._file.close)  # a node can fail during the transfer
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StorageFailed(str(self._path), str(error)) from error
+
+    def write(self, data: bytes) -> None:
+        with self._writing():
+            self._file.write(data)
+            self._unsynced_bytes += len(data)
+            if self._unsynced_bytes >= INCOMING_SYNC_BYTES:
+                self._unsynced_bytes = 0
+                os.fdatasync(self._file.fileno())
+
+    def seal(self) -> None:
+        with self._writing():
+            self._file.flush()
+            os.fsync(self._file.fileno())
+            self._file.close()
+
+    def discard(self) -> None:
+        self._file.close()
+        with freed_in_thread(self._path):
+            self._path.unlink(missing_ok=True)

@@ -1,0 +1,1 @@
+"""What all layers need from their host: threads, logs, files, the terminal and the manual."""

@@ -1,0 +1,69 @@
+"""Create files and directories that only their owner can access, and report those that others can.
+
+The mode is set when a file is created, so there is no moment at which another user could open it.
+The umask stays as it is, because handlers inherit it. Existing files keep their mode.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from cluster.core.system.findings import Finding
+
+
+def open_private(path: str | Path, flags: int) -> int:
+    """Open a file, which gets mode 0600 if it is new. Usable as the `opener` of `open`."""
+    return os.open(path, flags, 0o600)
+
+
+def write_private(path: Path, text: str) -> None:
+    """Write a text file, which gets mode 0600 if it is new."""
+    with open(path, "w", encoding="utf-8", opener=open_private) as file:
+        file.write(text)
+
+
+def make_private_directory(path: Path, *, exist_ok: bool = True) -> None:
+    """Create a directory and its missing parents with mode 0700."""
+    if not path.parent.exists():
+        make_private_directory(path.parent)
+    path.mkdir(0o700, exist_ok=exist_ok)
+
+
+def create_private_database(path: str | Path) -> None:
+    """Create an empty database file, unless it exists. Raise `apsw.CantOpenError` as SQLite would.
+
+    SQLite would create it with mode 0644. It gives `-wal` and `-shm` the mode of the database.
+    """
+    import apsw  # slow to load, and most commands open no database
+
+    # Closing a descriptor of an existing database would release this process's locks on it.
+    if not os.path.exists(path):
+        try:
+            os.close(open_private(path, os.O_WRONLY | os.O_CREAT))
+        except OSError as error:
+            raise apsw.CantOpenError(f"unable to create the file: {error.strerror}") from error
+
+
+def permission_findings(paths: Iterable[Path | None]) -> Iterator[Finding]:
+    """Warn about each file or directory that other users can access.
+
+    A file of another owner may be readable by its group, as in `root:tremula 0640`.
+    """
+    for path in dict.fromkeys(filter(None, paths)):
+        try:
+            status = path.stat()
+        except OSError:
+            continue  # the code that reads the file reports that
+        is_directory, is_ours = stat.S_ISDIR(status.st_mode), status.st_uid == os.geteuid()
+        is_open = status.st_mode & (0o077 if is_ours else 0o007)
+        if is_open and (is_directory or stat.S_ISREG(status.st_mode)):
+            recursive, name = "-R " if is_directory else "", shlex.quote(str(path.absolute()))
+            remedy = f"chmod {recursive}go= {name}"
+            if not is_ours and os.geteuid() != 0:  # otherwise we would lose access
+                remedy = f"chown {recursive}{os.geteuid()} {name} && {remedy}"
+            detail = f"other users can access {path} (mode {stat.S_IMODE(status.st_mode):04o})"
+            yield Finding("permissions", "warning", detail, remedy)

@@ -1,0 +1,113 @@
+"""Take backups into a directory at an interval, and keep the newest.
+
+A node touches only the files that it named for its present cluster: nodes can share a directory,
+and a new cluster never deletes the backups of the one that it replaces.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from cluster.core.config.backup import BackupSection
+from cluster.core.node.node import Node
+from cluster.core.system.private_files import make_private_directory
+from cluster.features.backup.archive import Manifest, Writer, read_passphrase
+from cluster.features.backup.atomic_file import PARTIAL_SUFFIX, AtomicFile
+from cluster.features.backup.capture import Capture, catch_up
+from cluster.features.backup.records import NEWEST, SCHEDULED, BackupRecords
+from pubsub import history
+from tremula.errors import TremulaError
+
+POLL_INTERVAL_S: Final = 1.0
+BACKOFF_S_MAX: Final = 900.0  # each failed attempt may have copied the whole state
+_TIME_PATTERN: Final = "????????T??????Z"
+
+
+class BackupSchedule:
+    """The scheduled backups of one node. `problem` says why the last attempt failed."""
+
+    def __init__(
+        self,
+        node: Node,
+        settings: BackupSection,
+        records: BackupRecords,
+        running: set[Capture],
+    ) -> None:
+        self.problem: str | None = None
+        self._node = node
+        self._settings = settings
+        self._records = records
+        self._running = running
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        node, interval_ms = self._node, self._settings.interval_ms
+        backoff_s = 1.0
+        while True:
+            await trio.sleep(POLL_INTERVAL_S)
+            last_ms, now_ms = self._records.time_ms(SCHEDULED), node.wall_ms()
+            if last_ms is not None and last_ms <= now_ms < last_ms + interval_ms:
+                continue
+            if node.readiness_problem() or history.is_paused(node.machine.connection):
+                continue
+            try:
+                path, manifest = await self._take(now_ms)
+                self._records.add(manifest, (NEWEST, SCHEDULED), file=str(path))
+                await node.blocking(self._delete_old, path)
+                self.problem, backoff_s = None, 1.0
+            except (TremulaError, OSError, ValueError) as error:
+                self.problem = str(error)
+                self._records.add_failure(error)
+                await trio.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, interval_ms / 1000, BACKOFF_S_MAX)
+
+    async def _take(self, now_ms: int) -> tuple[Path, Manifest]:
+        node = self._node
+        created = datetime.fromtimestamp(now_ms / 1000, UTC)
+        path = self._settings.directory / f"{self._prefix}{created:%Y%m%dT%H%M%SZ}.backup"
+        await catch_up(node)
+        capture = Capture(node, self._running)
+        passphrase, file = await node.blocking(self._prepare, path)
+        writer: Writer | None = None
+
+        async def store(manifest: Manifest, chunk: bytes, is_last: bool) -> None:
+            nonlocal writer
+            writer = writer or await node.blocking(Writer, file.write, manifest, passphrase)
+            await node.blocking(writer.write, chunk)
+
+        try:
+            await capture.run(store)
+            assert writer is not None, "a backup has at least one chunk"
+            await node.blocking(writer.finish)
+            await node.blocking(file.commit)
+        finally:
+            with trio.CancelScope(shield=True):
+                await node.blocking(file.close)
+        return path, writer.manifest
+
+    @property
+    def _prefix(self) -> str:
+        node = self._node
+        return f"{node.config.cluster.name}-{str(node.cluster_id)[:8]}-{node.name}-"
+
+    def _prepare(self, path: Path) -> tuple[bytes | None, AtomicFile]:
+        source = self._settings.passphrase_file
+        try:
+            passphrase = None if source is None else read_passphrase(source)
+        except ValueError as error:
+            raise ValueError(f"{source}: {error}") from None
+        make_private_directory(path.parent)
+        for partial in path.parent.glob(f".{self._prefix}{_TIME_PATTERN}.*{PARTIAL_SUFFIX}"):
+            partial.unlink()
+        return passphrase, AtomicFile(path)
+
+    def _delete_old(self, new: Path) -> None:
+        """Files with later times, from before the clock was set back, displace no others."""
+        ours = new.parent.glob(f"{self._prefix}{_TIME_PATTERN}.backup")
+        older = sorted((path for path in ours if path < new), reverse=True)
+        for path in older[self._settings.keep - 1 :]:
+            path.unlink(missing_ok=True)

@@ -1,0 +1,167 @@
+"""Decide which events hold or quote an erased value, and what replaces their data.
+
+Copies are found by their origin and never by their content: a short value also occurs in unrelated
+data, and a quotation may be encoded or cut.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final
+
+import apsw
+import msgpack
+
+from cluster.features.erasure.table import EVENT, KEY, Erasure
+from hooks.replicated.switches import FAILED_FOR_LONG
+from hooks.vetoes.rule import Operation, question_header
+from pubsub import log
+from tremula.events import event as events
+from tremula.events.addressing import REDRIVEN, REPLAYED
+from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
+
+Data = tuple[Any, ...]
+
+WRITTEN: Final = SYSTEM_TOPICS[events.KV_WRITE_COMMITTED]
+SUBMITTED: Final = SYSTEM_TOPICS[events.JOB_SUBMITTED]
+_FAILED: Final = SYSTEM_TOPICS[events.HOOK_FAILED]
+_DISABLED: Final = SYSTEM_TOPICS[events.HOOK_DISABLED]
+_DISABLING: Final = SYSTEM_TOPICS[events.WEBHOOK_DISABLING]
+_DEAD: Final = SYSTEM_TOPICS[events.JOB_DEAD]
+_REFUSED: Final = SYSTEM_TOPICS[events.VETO_REFUSED]
+_OVERRIDDEN: Final = SYSTEM_TOPICS[events.VETO_OVERRIDDEN]
+_LOCKS: Final = [topic for topic in SYSTEM_TOPICS.values() if topic.startswith("hooks.lock.")]
+
+_QUOTED_AT: Final = {
+    _FAILED: 5, _DISABLED: 1, _DISABLING: 3, _DEAD: 4, _REFUSED: 3, _OVERRIDDEN: 2,
+    **dict.fromkeys(_LOCKS, 5),
+}  # fmt: skip
+"""The position of the item that may quote a value, by topic."""
+_TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED)
+# A stored event starts with the header of a four-item array, and the code of its topic.
+_HAS_TRACED_EVENT: Final = re.compile(
+    b"\x94[%s]" % re.escape(bytes(code for code, name in SYSTEM_TOPICS.items() if name in _TRACED))
+).search
+
+
+def has_content(event: Event) -> bool:
+    """Check whether an event is of a type that holds, carries or quotes user data."""
+    return not event.is_system or event.topic in (WRITTEN, TRIGGERED, *_TRACED)
+
+
+def erased_data(topic: str, data: Sequence[Any]) -> Data:
+    """Return the data of an event without its value, in the same layout."""
+    if topic == WRITTEN:
+        return (None, *data[1:5], (ERASED, 0, None))
+    if topic == TRIGGERED:
+        return (b"", ERASED_TYPE, {TRIGGERED_TOPIC_HEADER: data[2][TRIGGERED_TOPIC_HEADER]})
+    if topic == REDRIVEN:
+        return (*data[:3], erased_data(data[2], data[3]), *data[4:])
+    if not topic.startswith("hooks."):
+        return (b"", ERASED_TYPE, None, *data[3:])
+    at = _QUOTED_AT.get(topic)
+    if at is None or not data[at]:
+        return tuple(data)
+    text = ERASED_TEXT.encode() if isinstance(data[at], bytes) else ERASED_TEXT
+    return (*data[:at], text, *data[at + 1 :])
+
+
+class Tracer:
+    """Follows the values of one erasure to their copies.
+
+    It marks the revision of each event and job that it reaches. Records that name only a revision,
+    such as the errors of attempts, are erased if that revision is marked.
+    """
+
+    def __init__(
+        self, connection: apsw.Connection, erasure: Erasure, origin: int, *, follows_rules: bool
+    ) -> None:
+        """An event's value is in the writes of its key from `origin` to its last revision. Older
+        entry versions do not follow it to all that veto rules have made of it."""
+        self.erasure = erasure
+        self._connection = connection
+        self._origin = origin
+        self._follows_rules = follows_rules
+        subject = erasure.subject
+        self._question = question_header(subject) if follows_rules and subject else None
+        self._needles: list[bytes] = [msgpack.packb(subject)] if erasure.kind == KEY else []
+        if self._question is not None:
+            self._needles.append(self._question[1].encode())
+
+    def mark(self, revision: int) -> bool:
+        """Record that the event or job at a revision has the value. Return whether that is new."""
+        self._connection.execute("INSERT OR IGNORE INTO erasure_marks VALUES(?)", (revision,))
+        return self._connection.changes() > 0
+
+    def is_marked(self, revision: object) -> bool:
+        """Check whether a revision was marked."""
+        query = "SELECT 1 FROM erasure_marks WHERE revision = ?"
+        return type(revision) is int and bool(self._connection.execute(query, (revision,)).get)
+
+    def is_after_mark(self, revision: int) -> bool:
+        """Check whether this revision or an earlier one was marked."""
+        query = "SELECT 1 FROM erasure_marks WHERE revision <= ? LIMIT 1"
+        return bool(self._connection.execute(query, (revision,)).get)
+
+    def is_target(self, revision: int, topic: str, key: object) -> bool:
+        """Check whether an event is one whose erasure was requested."""
+        erasure = self.erasure
+        is_write = topic == WRITTEN and key == erasure.subject and revision <= erasure.last_revision
+        if erasure.kind == EVENT:
+            return revision == erasure.last_revision or (is_write and revision >= self._origin)
+        return is_write
+
+    def may_be_in(self, batch: log.Batch) -> bool:
+        """Check whether a batch of the log needs decoding."""
+        erasure, blob = self.erasure, batch.blob
+        has_target = (
+            erasure.kind != KEY
+            and erasure.first_revision - batch.count < batch.first_revision <= erasure.last_revision
+        )
+        has_needle = any(needle in blob for needle in self._needles)
+        return has_target or has_needle or bool(_HAS_TRACED_EVENT(blob))
+
+    def reaches(self, event: Event) -> bool:
+        """Check whether an event holds, carries or may quote a value that is being erased."""
+        revision, topic, key, data = event[:4]
+        erasure = self.erasure
+        if self.is_target(revision, topic, key):
+            return True
+        if topic == TRIGGERED and erasure.kind == KEY:
+            imitated = data[2][TRIGGERED_TOPIC_HEADER]
+            return imitated == WRITTEN and key == erasure.subject and revision < erasure.id
+        if topic == REDRIVEN:
+            return self.reaches(event._replace(revision=data[1], topic=data[2], data=data[3]))
+        if topic == _FAILED:
+            return self.is_target(*data[1:4]) or self.is_marked(data[1])
+        if topic in (REPLAYED, _DEAD):
+            return self.is_marked(data[1])
+        if topic == SUBMITTED:
+            return self.is_marked(event.causation_id)
+        if topic in (_REFUSED, _OVERRIDDEN):
+            # A later put that would have kept the value shows it to the rules again.
+            is_put = self._follows_rules and topic == _REFUSED and data[1] == Operation.PUT
+            until = erasure.id if erasure.kind == KEY or is_put else erasure.last_revision + 1
+            about = data[2 if topic == _REFUSED else 1]
+            return about is not None and about == erasure.subject and (
+                erasure.first_revision <= revision <= until
+            )  # fmt: skip
+        if topic in _LOCKS:
+            return erasure.subject in (key, data[3]) and revision < erasure.id
+        # A webhook's last error quotes a response, and does not say to which event.
+        if topic == _DISABLING or (topic == _DISABLED and is_webhook_error(data[1])):
+            return self.is_after_mark(revision)
+        # A rule with `ask` publishes each write that it checks.
+        return (
+            self._question is not None
+            and revision < erasure.id
+            and not event.is_system
+            and self._question in event.headers.items()
+        )
+
+
+def is_webhook_error(reason: str | None) -> bool:
+    """Check whether the reason for which a handler is disabled quotes a receiver."""
+    return (reason or "").startswith(FAILED_FOR_LONG)

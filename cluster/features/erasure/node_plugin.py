@@ -1,0 +1,27 @@
+"""Erasure on a node: the timer of its steps, and the purge of the data directory."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cluster.core.node.node import Node, Stage
+from cluster.core.node.plugin import NodePlugin
+from cluster.core.node.timers import Timer
+from cluster.features.erasure import table as erasure_table
+from cluster.features.erasure.purge import Purger
+from cluster.features.space.defrag import Defragmenter
+
+
+def _install(node: Node) -> None:
+    async def rewrite() -> None:
+        await node.components[Defragmenter].run()
+
+    purger = Purger(node.replica, node.housekeeping, node.client, rewrite, node.hooks.note_erasure)
+    node.on_applied.insert(0, purger.applied)  # before the hook service starts attempts
+    node.tasks[Stage.RAFT].append(purger.run)
+    node.checks.append(purger.findings)
+
+
+PLUGIN: Final = NodePlugin(
+    timers=[Timer("erasure.step", erasure_table.next_due, False)], install=_install
+)

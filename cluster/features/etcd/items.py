@@ -1,0 +1,176 @@
+"""The shape of `etcd.txn`: validate it, and find its parts. Nothing here reads the state.
+
+    compare   [key, end, target, operator, operand]
+    item      ["put", key, value, lease, prev_kv]     a nil value or lease keeps the stored one
+              ["delete", key, end, prev_kv]
+              ["range", key, end, options]
+              ["txn", compares, success, failure]
+
+The request's own arguments are those of a nested `txn`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from operator import eq, gt, lt, ne
+from typing import Any, Final
+
+from cluster.core.machine.key_history.keys import as_text
+from tremula.limits.keys import (
+    ETCD_TXN_LIST_MAX,
+    ETCD_TXN_PARTS_MAX,
+    INTEGER_MAX,
+    KEY_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
+
+PUT, DELETE, RANGE, TXN, COMPARE = "put", "delete", "range", "txn", "compare"
+OPERATORS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
+EMPTY_KEY: Final = Rejection("empty_key", "the key must not be empty")
+_TOO_MANY: Final = Rejection(
+    "too_many_operations",
+    f"a transaction has at most {ETCD_TXN_LIST_MAX} compares or operations in a list, including"
+    f" those of the enclosing lists, and {ETCD_TXN_PARTS_MAX} in all",
+)
+_DUPLICATE: Final = Rejection("duplicate_key", "a transaction may change each key only once")
+_Range = tuple[bytes, bytes]
+
+
+def parts(args: list[Any]) -> Iterator[tuple[str, list[Any]]]:
+    """Yield each compare and each item of every branch, with its kind. A nested transaction is
+    yielded before its parts. Parts of a wrong shape or beyond the limit are skipped: apply rejects
+    the transaction."""
+    pending, parts_left = [args], ETCD_TXN_PARTS_MAX
+    while pending:
+        for position, values in enumerate(pending.pop()[:3]):
+            for part in values if values.__class__ is list else ():
+                if (parts_left := parts_left - 1) < 0:
+                    return
+                match part:
+                    case [bytes(), bytes(), _, _, _] if position == 0:
+                        yield COMPARE, part
+                    case ["put", bytes(), bytes() | None, int() | None, _]:
+                        yield PUT, part
+                    case ["delete" | "range" as kind, bytes(), bytes(), _]:
+                        yield kind, part
+                    case ["txn", _, _, _]:
+                        yield TXN, part
+                        pending.append(part[1:])
+
+
+def applied_items(args: list[Any], succeeded: bool, results: list[Any]) -> Iterator[list[Any]]:
+    """Yield the operations that a transaction has applied, given its outcome."""
+    for item, result in zip(args[2 - succeeded] if results else (), results, strict=True):
+        if item[0] == TXN:
+            yield from applied_items(item[1:], *result[1:])
+        else:
+            yield item
+
+
+def is_costly(args: list[Any]) -> bool:
+    """Check whether a transaction has a range, a past revision, or a put that keeps the value."""
+    return any(_is_costly(kind, part) for kind, part in parts(args) if kind != TXN)
+
+
+def as_native(kind: str, part: list[Any]) -> tuple[str, list[Any]]:
+    """Return the native operation that is closest to a part, for estimates of size and cost."""
+    if kind != PUT:
+        return DELETE if kind == DELETE else "get", []
+    key = part[1][: 2 * KEY_BYTES_MAX].decode(errors="replace")
+    return PUT, [key, part[2] or b"", None, None, part[3] or None]
+
+
+def problem(compares: Any, success: Any, failure: Any) -> Rejection | None:
+    """Validate a transaction, with etcd's order of checks. Hot path."""
+    found = _shape_problem(compares, success, failure, ETCD_TXN_LIST_MAX, [ETCD_TXN_PARTS_MAX])
+    for branch in () if found else (success, failure):
+        if (len(branch) > 1 or (branch and branch[0][0] == TXN)) and _changes(branch) is None:
+            return _DUPLICATE
+    return found
+
+
+def _shape_problem(
+    compares: Any, success: Any, failure: Any, list_max: int, parts_left: list[int]
+) -> Rejection | None:
+    if not (compares.__class__ is success.__class__ is failure.__class__ is list):
+        return malformed("etcd.txn: expected lists of compares and of operations")
+    longest = max(len(compares), len(success), len(failure))
+    parts_left[0] -= len(compares) + len(success) + len(failure)
+    if longest > list_max or parts_left[0] < 0:
+        return _TOO_MANY
+    for compare in compares:
+        if found := _compare_problem(compare):
+            return found
+    for item in success + failure:
+        match item:
+            case ["put", bytes(key), bytes() | None as value, int() | None as lease, bool()]:
+                found = _put_problem(key, value, lease)
+            case ["delete", bytes(key), bytes(), bool()] | ["range", bytes(key), bytes(), _]:
+                found = None if key else EMPTY_KEY
+            case ["txn", _, _, _]:
+                found = _shape_problem(item[1], item[2], item[3], list_max - longest, parts_left)
+            case _:
+                found = malformed("etcd.txn: an operation is a put, delete, range or txn")
+        if found:
+            return found
+    return None
+
+
+def _compare_problem(compare: Any) -> Rejection | None:
+    match compare:
+        case [bytes(key), bytes(), "value", str(operator), bytes()] | [
+            bytes(key), bytes(), "version" | "create" | "mod" | "lease", str(operator), int(),
+        ] if operator in OPERATORS:  # fmt: skip
+            return None if key else EMPTY_KEY
+    return malformed("etcd.txn: a compare is [key, end, target, operator, operand]")
+
+
+def _put_problem(key: bytes, value: bytes | None, lease: int | None) -> Rejection | None:
+    if not key:
+        return EMPTY_KEY
+    if len(key) > KEY_BYTES_MAX:
+        return Rejection("limit_exceeded", f"put: a key has at most {KEY_BYTES_MAX} bytes")
+    if value is not None and len(value) > VALUE_BYTES_MAX:
+        return Rejection("limit_exceeded", f"put: a value has at most {VALUE_BYTES_MAX} bytes")
+    if lease is not None and (lease.__class__ is not int or lease > INTEGER_MAX):
+        return malformed("put: the lease must be a signed 64-bit integer")
+    if as_text(key) is None:
+        return Rejection("invalid_key", "put: the key must be valid UTF-8")
+    return None
+
+
+def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
+    """Return the keys that a branch may put and the ranges that it may delete, or None if etcd
+    sees a conflict. Like etcd, it misses a range without an end, and a later nested delete."""
+    puts: set[bytes] = set()
+    deletes = [(item[1], item[2]) for item in branch if item[0] == DELETE]
+    groups: list[tuple[set[bytes], list[_Range]]] = []
+    for item in branch:
+        if item[0] == TXN:
+            then, otherwise = _changes(item[2]), _changes(item[3])
+            if then is None or otherwise is None:
+                return None
+            groups.append((then[0] | otherwise[0], then[1] + otherwise[1]))
+    groups += [({item[1]}, []) for item in branch if item[0] == PUT]
+    for written, deleted in groups:
+        if not puts.isdisjoint(written) or any(
+            start <= key < end if end else key == start for start, end in deletes for key in written
+        ):
+            return None
+        puts |= written
+        deletes += deleted
+    return puts, deletes
+
+
+def _is_costly(kind: str, part: list[Any]) -> bool:
+    if kind == PUT:
+        return part[2] is None  # its event has the stored value, however small the request is
+    if kind == COMPARE:
+        return bool(part[1])
+    return bool(part[2]) or (kind == RANGE and _has_revision(part[3]))
+
+
+def _has_revision(options: Any) -> bool:
+    return options.__class__ is dict and bool(options.get("revision"))

@@ -1,0 +1,145 @@
+"""The requests that read keys and the cluster's state for etcd's clients."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import partial
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.machine import state
+from cluster.core.machine.key_history import history
+from cluster.core.server.context import Postponed, ReadContext
+from cluster.features.etcd import items, ranges
+from tremula.errors import Rejected
+from tremula.limits.keys import INTEGER_MAX
+from tremula.requests import Kind
+from tremula.values.rejection import Rejection
+
+PASSED_ROWS_MAX: Final = 5_000
+COUNTED_KEYS_MAX: Final = 50_000
+"""A page that scans more rows, or counts more keys in the index, is read in a thread."""
+
+
+def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:
+    """Serve `etcd.range`: read a single key immediately, and queue anything else. Hot path."""
+    options = ranges.Options.parse(given)
+    if isinstance(options, Rejection):
+        return options
+    if not key:
+        return items.EMPTY_KEY
+    if end or not options.is_plain:
+        return Postponed(Kind.PAGE, partial(_page, context, key, end or b"", options))
+    machine = context.machine
+    if (bounds := machine.history_bounds) is None:
+        return history.OFF
+    found = ranges.get(machine.connection, key)
+    return (
+        bounds.head,
+        machine.applied_term,
+        [found] if found else [],
+        False,
+        int(bool(found)),
+        None,
+    )
+
+
+def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options) -> object:
+    read = partial(_read_page, context, key, end, options)
+    connection = context.machine.connection
+    in_index_order = options.sort == "key" and not (options.is_filtered or options.skip)
+    keys_max = COUNTED_KEYS_MAX if in_index_order else PASSED_ROWS_MAX
+    needed = options.positions_needed(context.limits.page_rows_max)
+    if options.skip and (order := context.orders.find(_query(key, end, options), needed)):
+        return read(connection, order)
+    is_long = (
+        options.sort == "value"
+        or _is_far_back(connection, options.revision)
+        or (
+            not (in_index_order and options.after)  # such a page counts nothing
+            and ranges.count_keys(connection, key, end, keys_max) > keys_max
+        )
+    )
+    return Postponed(Kind.SEARCH, read) if is_long else read(connection)
+
+
+def _is_far_back(connection: apsw.Connection, revision: int) -> bool:
+    return ranges.count_later(connection, revision, PASSED_ROWS_MAX) > PASSED_ROWS_MAX
+
+
+def _query(key: bytes, end: bytes, options: ranges.Options) -> Hashable:
+    """Return what the pages of one range have in common."""
+    return key, end, options._replace(skip=0, limit=0)
+
+
+def _read_page(
+    context: ReadContext,
+    key: bytes,
+    end: bytes,
+    options: ranges.Options,
+    connection: apsw.Connection,
+    order: bytes | None = None,
+) -> object:
+    """Read a page on the node's connection, or in a thread on a snapshot."""
+    bounds, limits = history.bounds(connection), context.limits
+    if bounds is None:
+        return history.OFF
+    if options.revision and (problem := bounds.problem(options.revision)):
+        return problem
+    revision = options.revision or bounds.head
+    current = options._replace(revision=0) if revision == bounds.head else options
+    query = _query(key, end, options._replace(revision=revision))
+    wanted = options.positions_needed(INTEGER_MAX)  # one scan orders this page and all later ones
+    is_new = order is None
+    if is_new and (options.skip or options.sort != "key") and not options.count_only:
+        if isinstance(found := ranges.read_order(connection, key, end, current, wanted), Rejection):
+            return found
+        order = found
+    sizes = limits.page_rows_max, limits.page_bytes_max
+    page = ranges.read(connection, key, end, current, *sizes, order)
+    if isinstance(page, Rejection):
+        return page
+    following, count = None, len(page.kvs)
+    if page.more and count != options.limit:
+        rest = options._replace(revision=revision, limit=options.limit and options.limit - count)
+        if options.sort == "key" and not (options.skip or _is_far_back(connection, revision)):
+            following = rest._replace(after=page.kvs[-1].key)._asdict()
+        else:
+            following = rest._replace(skip=options.skip + count)._asdict()
+        if order is not None and is_new:
+            context.orders.add(query, order, wanted)
+    elif options.skip:
+        context.orders.forget(query)
+    return bounds.head, context.machine.applied_term, *page, following
+
+
+def hash_keys(context: ReadContext, revision: int | None, connection: apsw.Connection) -> object:
+    """Serve `etcd.hash`."""
+    if (bounds := history.bounds(connection)) is None:
+        return history.OFF
+    if revision and (problem := bounds.problem(revision)):
+        return problem
+    return {
+        "node": context.node.name,
+        "revision": bounds.head,
+        "compact_revision": bounds.floor,
+        "hash": ranges.hash_all(connection, revision or bounds.head),
+    }
+
+
+def status(context: ReadContext) -> dict[str, Any]:
+    """Serve `etcd.status`. As in etcd it needs no grant, so it has no names or addresses."""
+    machine = context.machine
+    if (bounds := machine.history_bounds) is None:
+        raise Rejected.of(history.OFF)
+    size_bytes, free_bytes = state.sizes(machine.connection)
+    return {
+        "revision": bounds.head,
+        "term": machine.applied_term,
+        "compact_revision": bounds.floor,
+        "applied_index": machine.applied_index,
+        "size_bytes": size_bytes,
+        "used_bytes": size_bytes - free_bytes,
+        "alarms": len(machine.alarms),
+    }

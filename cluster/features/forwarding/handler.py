@@ -1,0 +1,252 @@
+"""The handler type that forwards events and keys to another cluster. It runs in the handler host.
+
+`plan` decides what to send and how to split it into transactions. Each handler's position is stored
+in a key of the target cluster, in the same transaction as the events and changes. Nothing is
+therefore applied twice, however long after a lost response it is retried.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from ssl import SSLContext
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from cluster.core.net.network import TcpNetwork
+from cluster.features.forwarding import plan
+from cluster.features.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
+from tremula.client import Client, ClientOptions
+from tremula.client.client import make_client
+from tremula.client.connector import parse_endpoints
+from tremula.effects import compare, put
+from tremula.errors import TremulaError
+from tremula.events.ancestry import ancestors_of
+from tremula.handlers.context import HookContext
+from tremula.handlers.exceptions import TryAgain
+from tremula.net.identity import CertificateError
+from tremula.net.reloading import ReloadingContext
+from tremula.net.tls import client_context
+from tremula.values.encoding import decode_secret
+
+FACTORY: Final = "cluster.features.forwarding.handler:open_forwards"
+ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
+_TARGET: Final = (
+    "target_cluster", "target_token_file", "target_ca", "target_certificate", "target_key",
+)  # fmt: skip
+PAGE_KEYS: Final = 256  # keys per copied page; a node may allow far fewer operations than our limit
+
+
+def open_forwards(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Forwarder:
+    """Create the forwarder. The handler host calls this factory."""
+    return Forwarder(TargetClients(nursery).get, lambda: int(time.time() * 1000))
+
+
+class Forwarder:
+    """Runs the attempts of all forwarding handlers."""
+
+    def __init__(
+        self, client_of: ClientOf, wall_ms: Callable[[], int], page_keys: int = PAGE_KEYS
+    ) -> None:
+        """Use `client_of` to get the client for the target in a handler's settings."""
+        self._client_of = client_of
+        self._wall_ms = wall_ms
+        self._page_keys = page_keys
+
+    async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
+        """Send the attempt's deliveries that the target does not have yet."""
+        client = await self._client_of(settings)
+        name = _position_key(context.cluster_id, context.handler)
+        with _retry_target_errors():
+            position = ForwardPosition.of(name, await client.get(name))
+            if not position.revision:
+                position = await _inherited_position(client, context)
+        target = _Target(client, name, position)
+        if (target_id := client.cluster_id) is None:
+            raise ConnectionError("the connection to the other cluster broke")
+        prefix: str | None = settings["keys"]
+        if prefix is not None:
+            await _mirror(context, prefix, target, target_id, self._wall_ms, self._page_keys)
+            return
+        await target.apply_items(
+            plan.publish_item(each, context.cluster_id, target_id, settings["target_topic"])
+            for each in plan.unforwarded(context.deliveries, target.position)
+        )
+
+
+def _position_key(cluster_id: str, handler: str) -> str:
+    return f"{POSITION_PREFIX}{cluster_id}/{handler}"
+
+
+async def _inherited_position(client: Client, context: HookContext) -> ForwardPosition:
+    """Start a restored cluster after the restored events that its ancestors have forwarded.
+
+    Raises Closed if the target has closed itself to them.
+    """
+    for ancestor in reversed(ancestors_of(context.cluster_id)):
+        name = _position_key(ancestor.cluster_id, context.handler)
+        position = ForwardPosition.of(name, await client.get(name))
+        if position.revision:
+            return ForwardPosition(min(position.done, ancestor.last_revision))
+    return ForwardPosition()
+
+
+class _OpenClient(NamedTuple):
+    """An open client and the credentials that it was created with."""
+
+    client: Client
+    tls: SSLContext | None
+    credentials: tuple[object, ...]
+    nursery: trio.Nursery
+
+
+class TargetClients:
+    """Keeps one client per target, and replaces it when its token or certificates change.
+
+    A renewed certificate thus takes effect without a restart, and no client keeps retrying with an
+    old token. Unusable TLS files leave the previous ones in use.
+    """
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._lock = trio.Lock()
+        self._open: dict[tuple[object, ...], _OpenClient] = {}
+
+    async def get(self, settings: Mapping[str, Any]) -> Client:
+        """Return the target's client. Raise TryAgain if a credential file is missing or invalid."""
+        target = tuple(settings[name] for name in _TARGET)
+        async with self._lock:
+            known = self._open.get(target)
+            try:
+                tls = known.tls if known else None
+                if tls is None and target[2] is not None:
+                    tls = client_context(*target[2:])
+                credentials = _credentials(settings, tls)
+                if known is not None and known.credentials == credentials:
+                    return known.client
+            except (OSError, ValueError, CertificateError) as error:
+                raise TryAgain(str(error)) from error
+            nursery: trio.Nursery = await self._nursery.start(_cancellable_nursery)
+            client = make_client(
+                nursery,
+                parse_endpoints(settings["target_cluster"]),
+                network=TcpNetwork(nursery),
+                tls=tls,
+                options=ClientOptions(token=credentials[0]),
+            )
+            self._open[target] = _OpenClient(client, tls, credentials, nursery)
+            if known is not None:
+                known.nursery.cancel_scope.cancel()  # its requests in flight will be retried
+            return client
+
+
+def _credentials(settings: Mapping[str, Any], tls: SSLContext | None) -> tuple[Any, ...]:
+    """Return the token, and the newest usable version of the TLS files."""
+    file = settings["target_token_file"]
+    token = None if file is None else decode_secret(Path(file).read_bytes()).strip()
+    return token, tls.current() if isinstance(tls, ReloadingContext) else None
+
+
+async def _cancellable_nursery(*, task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """Provide a nursery that can be cancelled on its own."""
+    async with trio.open_nursery() as nursery:
+        task_status.started(nursery)
+        await trio.sleep_forever()
+
+
+class _Target:
+    """The target cluster, and one handler's position in it."""
+
+    def __init__(self, client: Client, name: str, position: ForwardPosition) -> None:
+        self.client = client
+        self.position = position
+        self._name = name
+
+    async def apply_items(self, items: Iterable[Item]) -> None:
+        """Apply the items to the target, advancing the position with each transaction."""
+        for step in plan.plan_steps(items):
+            await self.commit_step(step, ForwardPosition(step.done))
+
+    async def commit_step(self, step: Step, position: ForwardPosition) -> None:
+        """Commit a step with its new position, unless another writer has moved the position."""
+        unchanged = [compare(self._name, "mod_revision", "=", self.position.revision)]
+        then = [*step.effects, put(self._name, position.text)]
+        with _retry_target_errors():
+            result = await self.client.with_meta(causation_id=step.cause).txn(unchanged, then)
+        if not result.succeeded:
+            raise RuntimeError(f"{self._name} has changed meanwhile: another node forwards as well")
+        self.position = position._replace(revision=result.results[-1])
+
+
+@contextmanager
+def _retry_target_errors() -> Iterator[None]:
+    """Convert errors from the target cluster to TryAgain, since they are not bugs here."""
+    try:
+        yield
+    except TremulaError as error:
+        raise TryAgain(f"the other cluster: {error}") from error
+
+
+async def _mirror(
+    context: HookContext,
+    prefix: str,
+    target: _Target,
+    target_id: str,
+    wall_ms: Callable[[], int],
+    page_keys: int,
+) -> None:
+    """Forward key changes. Copy all keys on the first run, and at each manual trigger."""
+    if target.position.revision == 0 or target.position.copied is not None:
+        await _copy(context, prefix, target, wall_ms, page_keys)
+    items: list[Item] = []
+    for each in plan.unforwarded(context.deliveries, target.position):
+        if each.triggered:
+            await target.apply_items(items)
+            items = []
+            # The position passes the trigger, so that a retry resumes this copy, whereas another
+            # trigger starts at the first key again.
+            await target.commit_step(
+                Step([], "", each.revision), ForwardPosition(each.revision, "")
+            )
+            await _copy(context, prefix, target, wall_ms, page_keys)
+            continue
+        path = plan.path_of_change(each)
+        if plan.has_passed(path, target_id) or not plan.is_mirrored(each, prefix):
+            continue
+        key = str(each.event.key)
+        read = {} if plan.has_new_state(each) else {key: await context.client.get(key)}
+        effect = plan.mirror_effect(each, read, wall_ms())
+        items.append(Item(each.revision, effect, " ".join([*path, context.cluster_id])))
+    await target.apply_items(items)
+
+
+async def _copy(
+    context: HookContext, prefix: str, target: _Target, wall_ms: Callable[[], int], page_keys: int
+) -> None:
+    """Copy the keys that are missing or different in the target, page by page.
+
+    Resume where an earlier attempt stopped. Keys that change during the copy produce events after
+    the stored position, so they are forwarded afterwards.
+    """
+    done, copied, more = target.position.done, target.position.copied or "", True
+    while more:
+        page = await context.client.range(prefix=prefix, after=copied or None, limit=page_keys)
+        if target.position.revision == 0:
+            done = page.revision
+        more, target_entries, last = page.more, {}, copied
+        if page.entries:
+            last = page.entries[-1].key
+            with _retry_target_errors():
+                found = await target.client.range(page.entries[0].key, f"{last}\0", limit=page_keys)
+            target_entries = {each.key: each for each in found.entries}
+        writes = plan.missing_effects(page.entries, target_entries, wall_ms())
+        *steps, final = plan.plan_steps(
+            Item(done, effect, context.cluster_id) for effect in writes
+        ) or [Step([], "", done)]
+        for step in steps:
+            await target.commit_step(step, ForwardPosition(done, copied))
+        copied = last
+        await target.commit_step(final, ForwardPosition(done, copied if more else None))

@@ -1,0 +1,33 @@
+"""The state machine plugin for handlers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+
+from cluster.core.machine.access.preconditions import Values, dead_letters
+from cluster.core.machine.plugins import MachinePlugin
+from hooks.configuration.definition import group_name
+from hooks.replicated import handler_groups, registrations
+
+
+def _handler_view(connection: apsw.Connection, name: str) -> Values:
+    for group in handler_groups.of_handler(connection, name):
+        yield from dead_letters(connection, group, None)
+
+
+def _inherit_groups(connection: apsw.Connection, node: str, names: list[str]) -> None:
+    """Let a node that replaces a single node continue that node's own groups."""
+    for handler, own in handler_groups.by_handler(connection).items():
+        if len(names) == 1 and (old := group_name(handler, names[0])) in own:
+            rename = "UPDATE OR IGNORE consumer_groups SET name = ? WHERE name = ?"
+            connection.execute(rename, (group_name(handler, node), old))
+
+
+PLUGIN: Final = MachinePlugin(
+    schemas=(registrations.SCHEMA,),
+    on_node_removed=(registrations.remove_node,),
+    on_members_replaced=(_inherit_groups,),
+    views={"handler": _handler_view},
+)

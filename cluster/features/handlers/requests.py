@@ -1,0 +1,187 @@
+"""Requests about the handlers of a node, which `hooks.control` serves.
+
+Requests that change the cluster, such as enabling a handler, are ordinary mutations and are not
+handled here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import apsw
+import trio
+
+from cluster.core.node.local_client import TIMEOUT_S
+from cluster.core.server import event_store
+from cluster.core.server.listings import page_size
+from cluster.core.server.reads import read_in_thread
+from cluster.core.storage.backlogs import with_lag
+from hooks.configuration.definition import handler_of
+from hooks.control import backtest, waiting
+from hooks.control import explain as explanations
+from hooks.control import queries as control_queries
+from hooks.execution.service import HookService
+from hooks.ports import Unavailable
+from pubsub import groups
+from pubsub.consumer_groups import sleeping
+from tremula.errors import NoLeader, Overloaded, Timeout
+from tremula.events import catalogue
+from tremula.events.event import Event
+from tremula.values.rejection import Rejection
+
+if TYPE_CHECKING:
+    from cluster.core.node.node import Node
+
+T = TypeVar("T")
+_ROWS_PER_STEP: Final = 20  # of handlers: about 5 ms
+PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request examines
+
+
+async def list_(
+    node: Node, omit_quiet: bool | None, after: str | None, limit: int | None, search: str | None
+) -> object:
+    """`hooks.list [omit_quiet, after, limit, search]`."""
+    service, size = require_hook_service(node), page_size(limit) if limit else None
+    names = control_queries.handler_names(
+        service, after or "", size, search or "", omit_quiet=bool(omit_quiet)
+    )
+    lags = await _count_lags(node, set(names))
+    return await _collect(control_queries.list_handlers(require_hook_service(node), lags, names))
+
+
+async def info(node: Node, handler: str) -> object:
+    """`hooks.info [handler]`."""
+    lags = await _count_lags(node, {handler})
+    return control_queries.handler_info(require_hook_service(node), handler, lags)
+
+
+async def metrics(node: Node, handler: str | None) -> object:
+    """`hooks.metrics [handler or nil]`."""
+    lags = await _count_lags(node, None if handler is None else {handler})
+    rows = control_queries.handler_metrics(require_hook_service(node), handler, lags)
+    return rows if isinstance(rows, Rejection) else await _collect(rows)
+
+
+async def history(node: Node, handler: str, limit: int | None) -> object:
+    """`hooks.history [handler, limit]`."""
+    return control_queries.handler_history(require_hook_service(node), handler, limit)
+
+
+async def settings(node: Node) -> object:
+    """`hooks.settings`."""
+    return control_queries.cluster_settings(require_hook_service(node))
+
+
+async def events(node: Node) -> object:
+    """`hooks.events`: the catalogue."""
+    return catalogue.document()
+
+
+async def explain(node: Node, question: dict[str, Any]) -> object:
+    """`hooks.explain [question]`."""
+    return await explanations.explain(
+        require_hook_service(node), question, partial(_published, node)
+    )
+
+
+async def wait(node: Node, handler: str, revision: int, timeout_ms: int | None) -> object:
+    """`hooks.wait [handler, revision, timeout_ms]`."""
+    limit_ms = node.config.limits.hooks.wait_ms_max
+    wait_ms = min(timeout_ms or limit_ms, limit_ms)
+    published = partial(_published, node)
+    with _slot(node.hooks.waits, "hooks.wait"):
+        return await waiting.wait(
+            require_hook_service(node), node.hooks.waiters, handler, revision, wait_ms, published
+        )
+
+
+async def test(
+    node: Node,
+    principal: str,
+    handler: str,
+    first: int,
+    last: int | None,
+    options: dict[str, Any] | None,
+) -> object:
+    """`hooks.test [handler, first revision, last, options]`."""
+    with _slot(node.hooks.backtests, "hooks.test"):
+        return await backtest.run_backtest(
+            require_hook_service(node), handler, first, last, options or {}
+        )
+
+
+async def trigger(
+    node: Node,
+    principal: str,
+    topic: str,
+    payload: object,
+    key: str | None,
+    content_type: str | None,
+) -> object:
+    """`hooks.trigger [topic, payload, key, content type]`."""
+    service = require_hook_service(node)
+    try:
+        return await control_queries.trigger(
+            service, topic, payload, key, content_type, actor=principal
+        )
+    except Unavailable as problem:
+        node.log.warning("a trigger timed out", reason=str(problem))
+        raise Timeout(int(TIMEOUT_S * 1000)) from None
+
+
+def require_hook_service(node: Node) -> HookService:
+    """Return the hook service, or raise NoLeader if the node is not a member."""
+    if not node.peering.is_member:
+        raise NoLeader  # this makes a client try another node
+    service = node.hooks.runtime.service
+    assert service is not None, "requests come after the start"
+    return service
+
+
+async def _count_lags(node: Node, handlers: set[str] | None) -> control_queries.Lags:
+    """Count the backlogs of the groups of some handlers, or of all, in a thread."""
+
+    def count(reader: apsw.Connection) -> dict[str, int]:
+        awake = {
+            name: handler_of(name) for name in (*groups.patterns(reader), *sleeping.awake(reader))
+        }
+        names = [name for name, of in awake.items() if of and (handlers is None or of in handlers)]
+        described = [groups.describe(reader, name, slowest_only=True) for name in names]
+        return {each["name"]: each["lag"] for each in with_lag(reader, node.open_index, described)}
+
+    return await read_in_thread(node, count) if handlers != set() else {}
+
+
+async def _collect(rows: Iterator[T]) -> list[T]:
+    """Build the rows of handlers, and let the event loop run between the steps."""
+    collected: list[T] = []
+    while step := list(islice(rows, _ROWS_PER_STEP)):
+        collected += step
+        await trio.lowlevel.checkpoint()
+    return collected
+
+
+async def _published(node: Node, topic: str, revision: int) -> list[Event]:
+    """Return the events of a topic from a revision on, oldest first."""
+    fields = {"pattern": topic, "from_revision": revision}
+    return await read_in_thread(
+        node, lambda reader: event_store.find_events(node, reader, fields, PUBLISHED_READ_MAX)
+    )
+
+
+@contextmanager
+def _slot(limiter: trio.CapacityLimiter, what: str) -> Iterator[None]:
+    """Take a slot of `limiter`, or raise Overloaded if none is free."""
+    borrower = object()
+    try:
+        limiter.acquire_on_behalf_of_nowait(borrower)
+    except trio.WouldBlock:
+        raise Overloaded(what, int(limiter.total_tokens)) from None
+    try:
+        yield
+    finally:
+        limiter.release_on_behalf_of(borrower)

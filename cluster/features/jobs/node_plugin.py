@@ -1,0 +1,74 @@
+"""Jobs on a node: permissions, the timer, metrics, a check, and the workers of handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import apsw
+import trio
+
+from cluster.core.metrics.registry import Sampled
+from cluster.core.node.metrics.backlogs import Sample
+from cluster.core.node.metrics.groups import label_at
+from cluster.core.node.node import Node
+from cluster.core.node.plugin import NodePlugin
+from cluster.core.node.timers import Timer
+from cluster.features.jobs.findings import JobFindings
+from cluster.features.jobs.node_worker import LocalJobStream, LocalRequests
+from cluster.features.jobs.permissions import RULES
+from pubsub.group_state import job_tables as tables
+from pubsub.jobs import changes, queues
+
+_METRICS: Final = {
+    "tremula_queue_jobs": Sampled(
+        "Jobs by state: scheduled, ready, held, running or dead.",
+        ("queue", "state"),
+        is_summed=True,
+    ),
+    "tremula_queue_oldest_seconds": Sampled(
+        "Longest wait of a ready or held job, without its delay or backoff; 0 if there is none.",
+        ("queue",),
+    ),
+    "tremula_queue_workers": Sampled("Workers of the queue.", ("queue",), is_summed=True),
+    "tremula_queue_paused": Sampled("1 while the queue is paused.", ("queue",)),
+}
+
+
+def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iterator[Sample]:
+    found: list[dict[str, Any]] = []
+    while page := queues.listing(connection, found[-1]["queue"] if found else ""):
+        found += page
+    for position, queue in enumerate(found):
+        label = label_at(position, queue["queue"])
+        backlog = tables.backlog_of(connection, queue["queue"], wall_ms)
+        counts = {
+            "scheduled": queue["waiting"] - backlog.ready - backlog.held,
+            "ready": backlog.ready, "held": backlog.held,
+            "running": queue["running"], "dead": queue["dead"],
+        }  # fmt: skip
+        for state, count in counts.items():
+            yield "tremula_queue_jobs", (label, state), count
+        yield "tremula_queue_oldest_seconds", (label,), backlog.oldest_ms / 1000
+        yield "tremula_queue_workers", (label,), queue["workers"]
+        yield "tremula_queue_paused", (label,), int(queue["paused"])
+
+
+def _install(node: Node) -> None:
+    def open_jobs(queue: str, concurrency: int, nursery: trio.Nursery) -> LocalJobStream:
+        assert node.server is not None, "the node has a state"
+        fetches = node.server.fetches
+        requests = LocalRequests(node.replica, node.client, fetches, node.random, nursery)
+        return LocalJobStream(requests, node.name, queue, concurrency)
+
+    node.hooks.open_jobs = open_jobs
+    node.checks.append(JobFindings(lambda: node.machine, lambda: node.clocks.stamps() is not None))
+
+
+PLUGIN: Final = NodePlugin(
+    access=RULES,
+    timers=[Timer("job.due", changes.next_due, True)],
+    metrics=_METRICS,
+    collect=_collect,
+    install=_install,
+)

@@ -1,0 +1,79 @@
+"""The grants that jobs require, and the redaction of jobs that contain an event."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.access.event_permissions import needs_for_job, needs_for_submitter
+from cluster.core.access.permissions import as_list, as_text, needs_for_content_type, optional
+from cluster.core.access.redaction import Row, needs_for_job_name, without
+from cluster.core.access.rules import AccessRules, Args, Needs, Redacting
+from cluster.core.machine.access.grants import Need, concealed
+from hooks.replicated import registrations
+from pubsub.group_state import job_tables as tables
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.values.arguments import is_count
+
+
+def _submit(args: Args, connection: apsw.Connection) -> Needs:
+    return Need("jobs.submit", as_text(args[0])), *needs_for_content_type(optional(args, 3))
+
+
+def _define_queue(args: Args, connection: apsw.Connection) -> Needs:
+    """A worker may create its queue, but not set any option."""
+    alternative = "" if optional(args, 1) else "jobs.work"
+    yield Need("jobs.manage", as_text(args[0]), alternative=alternative)
+
+
+def _move_jobs(args: Args, connection: apsw.Connection) -> Needs:
+    """Moving jobs requires managing both the source and the target queue."""
+    yield Need("jobs.manage", as_text(args[0]))
+    yield Need("jobs.manage", as_text(args[2]))
+
+
+def _current_queues(action: str, queue: str, job_ids: Any, connection: apsw.Connection) -> Needs:
+    """A moved job can still be found through its old queue, but belongs to its current one."""
+    current_queues = tables.moved_to(connection, queue, [*filter(is_count, as_list(job_ids))])
+    return concealed(Need(action, current_queue) for current_queue in current_queues)
+
+
+def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
+    """A filter would confirm guesses at the redacted fields of jobs that contain events."""
+    if {"key", "error", "search"}.intersection(optional(args, 1) or ()):
+        for handler in registrations.load_resident(connection).values():
+            if handler.policy.get("queue") == args[0]:
+                yield from concealed(needs_for_submitter(handler.policy))
+
+
+def _listed_job(job: Row, request: Redacting) -> Row:
+    if job["order_key"] is None or request.allows(needs_for_job_name(job["name"], request)):
+        return job
+    return without(job, "order_key", "held_by")
+
+
+def _job(job: Row, request: Redacting) -> Row:
+    current_queue = tables.locate(request.connection, *request.args[:2])
+    event = current_queue and tables.event_of(
+        request.connection, QUEUE_PREFIX + current_queue[1], request.args[1]
+    )
+    if not event or request.allows(needs_for_job(event)):
+        return job
+    return without(job, "order_key", "held_by", "payload", "log", "result", "error", "failures")
+
+
+RULES: Final = AccessRules(
+    needs={
+        "jobs.submit": _submit,
+        "queue.define()": _define_queue,
+        "job.move()": _move_jobs,
+        "moved job": lambda args, state: _current_queues("jobs.read", args[0], args[1:2], state),
+        "moved jobs": lambda args, state: _current_queues("jobs.manage", args[0], args[1], state),
+        "job filter": _job_filter,
+    },
+    targets={
+        "moved jobs": lambda args, grants: [("moved jobs", [args[0], [*filter(is_count, args[1])]])]
+    },
+    redactions={"job": _job, "listed_job": _listed_job},
+)

@@ -1,0 +1,180 @@
+"""Schedule requests that need time zone data, which the node applies before proposing them.
+
+Nothing fires here; the leader's timers do that.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+
+from cluster.core.server.context import ReadContext
+from cluster.core.server.listings import page_size
+from cluster.features.vetoes.gate import VetoGate
+from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_of
+from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
+from hooks.schedules import state as schedule_state
+from hooks.schedules.firing import MISSED, next_times
+from hooks.schedules.timing import Timing, from_stored, parse, upcoming
+from tremula.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
+from tremula.tasks.callback_result import await_callback
+
+if TYPE_CHECKING:
+    from cluster.core.node.node import Node
+
+OPTIONS: Final = ("missed", "times", "pause_after")
+NEXT_DEFAULT: Final = 5
+NEXT_MAX: Final = 1_000
+
+
+async def add(
+    node: Node,
+    principal: str,
+    name: str,
+    timing: dict[str, Any],
+    effects: object,
+    options: dict[str, Any] | None,
+) -> object:
+    """`schedule.add [name, timing, effects, options]` -> whether it is new."""
+    parsed, now_ms = _parse_timing(timing, name), _now_ms(node)
+    if starts_now := parsed.every_ms is not None and not parsed.from_ms:
+        parsed = _parse_timing({**timing, "from_ms": now_ms}, name)
+    given = {key: value for key, value in (options or {}).items() if value is not None}
+    if unknown := [key for key in given if key not in OPTIONS]:
+        raise Malformed(f"{unknown[0]}: the options are {', '.join(OPTIONS)}")
+    if given.get("missed", MISSED[0]) not in MISSED:
+        raise Malformed(f"missed: one of {', '.join(MISSED)}")
+    times = next_times(name, parsed, now_ms)
+    definition = {"timing": parsed.to_wire(), "effects": effects, **given}
+    if times[0] is None:
+        await _catch_up(node)
+        known = schedule_state.find(node.machine.connection, name)
+        if known is not None and schedule_state.is_identical(known.definition, definition, False):
+            return False  # it was added before its time
+        raise Malformed("the time is in the past: it would never fire")
+    try:
+        items = list(effects_of(effects, node.machine))
+    except RequestNotApplied:
+        raise Malformed("effects: there is no such request") from None
+    except (TypeError, ValueError, LookupError):
+        raise Malformed("effects: expected a list of [name, arguments]") from None
+    await node.components[VetoGate].evaluate_action(items, principal)
+    arguments: list[object] = [name, definition, *times]
+    if node.machine.entry_version >= schedule_state.IDEMPOTENT_SINCE:
+        arguments.append(starts_now)
+    return await node.client.submit_as(principal, "schedule.define", arguments)
+
+
+async def resume(node: Node, principal: str, name: str) -> object:
+    """`schedule.resume [name]` -> whether it was paused."""
+    known, now_ms = _require_schedule(node, name), _now_ms(node)
+    times = next_times(name, _stored_timing(known), now_ms)
+    arguments = [name, *times, *_digest(node, known)]
+    return await node.client.submit_as(principal, "schedule.restart", arguments)
+
+
+async def coming(node: Node, name: str, number: int | None) -> list[int]:
+    """`schedule.next [name, number]` -> the next slots, by this node's time zone data."""
+    await _catch_up(node)
+    known = _require_schedule(node, name)
+    if known.slot_ms is None:
+        return []
+    number = min(number or NEXT_DEFAULT, NEXT_MAX)
+    if (times := known.definition.get("times")) is not None:
+        number = min(number, times - known.fired)
+        if number <= 0:  # it was resumed after its last firing
+            return []
+    timing = _stored_timing(known)
+    # Rare slots, such as every 29 February, take a while to find.
+    more = await node.blocking(upcoming, timing, known.slot_ms, number - 1, known.shown_ms)
+    return [known.slot_ms, *more]
+
+
+async def run(
+    node: Node, principal: str, name: str, from_ms: int | None, to_ms: int | None
+) -> object:
+    """`schedule.run [name, from_ms, to_ms]` -> how often the effects were applied.
+
+    It runs once now, or for each slot from `from_ms` up to but excluding `to_ms`.
+    """
+    known, now_ms = _require_schedule(node, name), _now_ms(node)
+    slots_ms = [now_ms]
+    if from_ms is not None:
+        timing = _stored_timing(known)
+        end_ms = min(to_ms or now_ms, now_ms)
+        slots_ms = upcoming(timing, max(0, from_ms - 1), FIRINGS_MAX + 1, before_ms=end_ms)
+        if len(slots_ms) > FIRINGS_MAX:
+            raise Malformed(f"more than {FIRINGS_MAX} slots: use a shorter period")
+    batch_size = max(1, FIRED_DEFINITIONS_BYTES_MAX // len(msgpack.packb(known.definition)))
+    done, digest, refusal = 0, _digest(node, known), None
+    for batch in (slots_ms[at : at + batch_size] for at in range(0, len(slots_ms), batch_size)):
+        try:
+            done += await node.client.submit_as(principal, "schedule.act", [name, batch, *digest])
+        except Rejected as error:
+            refusal = error
+        except DefiniteError:
+            with partly_applied_if(done > 0):
+                raise
+    if refusal is not None and not done:  # after a run, an error would say that nothing happened
+        raise refusal
+    return done
+
+
+async def _catch_up(node: Node) -> None:
+    """Wait until this node has applied all commits: another may just have added the schedule."""
+    refusal = await await_callback(node.read_index)
+    if isinstance(refusal, TremulaError):
+        raise refusal
+
+
+def _parse_timing(timing: dict[str, Any], name: str) -> Timing:
+    try:
+        return parse(timing, name)
+    except ValueError as problem:
+        raise Malformed(str(problem)) from None
+
+
+def _stored_timing(schedule: schedule_state.Schedule) -> Timing:
+    try:
+        return from_stored(schedule.definition)
+    except ValueError as problem:
+        raise Malformed(str(problem)) from None
+
+
+def _digest(node: Node, known: schedule_state.Schedule) -> list[bytes]:
+    """Return the argument that makes an operation fail if the effects are replaced before it."""
+    return (
+        [known.digest] if node.machine.entry_version >= schedule_state.AUTHENTICATED_SINCE else []
+    )
+
+
+def _require_schedule(node: Node, name: str) -> schedule_state.Schedule:
+    known = schedule_state.find(node.machine.connection, name)
+    if known is None:
+        raise Rejected.of(schedule_state.unknown(name))
+    return known
+
+
+def _now_ms(node: Node) -> int:
+    """Return the current time. The cluster's clock only advances with new entries."""
+    return max(node.machine.wall_ms, node.wall_ms())
+
+
+def page(
+    context: ReadContext, after: str | None, limit: int | None, search: str | None
+) -> list[dict[str, Any]]:
+    """`schedule.list` -> maps, by name."""
+    found = schedule_state.page(
+        context.machine.connection, after or "", page_size(limit), search or ""
+    )
+    return [schedule._asdict() for schedule in found]
+
+
+def show(context: ReadContext, name: str) -> dict[str, Any]:
+    """`schedule.show` -> a map, with the nodes whose files have it."""
+    connection = context.machine.connection
+    found = schedule_state.find(connection, name)
+    if found is None:
+        raise Rejected.of(schedule_state.unknown(name))
+    return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}

@@ -1,0 +1,38 @@
+"""The state machine plugin for schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.machine.access.preconditions import Values
+from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.nesting import inner_lists
+from cluster.core.machine.plugins import Call, MachinePlugin, Nesting
+from hooks.schedules import file_state, state
+
+
+def _schedule_view(connection: apsw.Connection, name: str) -> Values:
+    known = state.find(connection, name)
+    return () if known is None else (known.digest,)
+
+
+def _observe_jobs(apply: Entry) -> None:
+    apply.job_ended = state.job_ended
+
+
+def _effects(args: list[Any]) -> Iterable[Call]:
+    return ((each[0], each[-1]) for each in inner_lists(args[2:3]))
+
+
+PLUGIN: Final = MachinePlugin(
+    schemas=(state.SCHEMA,),
+    owner_columns=(("schedules", "actor"),),
+    payer_columns=(("schedules", "actor"),),
+    on_open=(_observe_jobs,),
+    on_node_removed=(lambda apply, node: file_state.forget_node(apply.connection, node),),
+    views={"schedule": _schedule_view},
+    nestings={"schedule": Nesting(_effects)},
+)

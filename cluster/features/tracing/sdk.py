@@ -1,0 +1,71 @@
+"""Set up the OpenTelemetry SDK, which reads the OTEL_* variables itself. Needs the extra `otel`.
+
+Spans wait in a bounded queue for the SDK's own thread, so a slow collector only loses spans.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from typing import Final
+
+from opentelemetry import trace
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
+
+from cluster.features.tracing import sockets
+from tremula.version import VERSION
+
+FLUSH_S_MAX: Final = 1.0
+"""How long a stopping process waits for the collector to take its last spans."""
+OnExport = Callable[[int, bool], None]
+
+
+def install(
+    protocol: str, attributes: Mapping[str, str], on_export: OnExport
+) -> Callable[[], None]:
+    """Set the global tracer provider, and return the function that shuts it down."""
+    # The SDK logs a line for each dropped span, and its lines quote URLs and malformed headers.
+    logging.getLogger("opentelemetry").setLevel(logging.CRITICAL + 1)
+    transport = protocol.partition("/")[0]
+    module = import_module(f"opentelemetry.exporter.otlp.proto.{transport}.trace_exporter")
+    if transport == "http":  # gRPC staggers its attempts itself
+        sockets.install()
+    own = {"service.name": "tremula", "service.version": VERSION, **attributes}
+    resource = Resource.create(own).merge(OTELResourceDetector().detect())  # the variables win
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    provider.add_span_processor(
+        BatchSpanProcessor(_Reporting(module.OTLPSpanExporter(), on_export))
+    )
+    trace.set_tracer_provider(provider)
+
+    def shut_down() -> None:
+        flush = threading.Thread(target=provider.shutdown, daemon=True)  # it may wait for 30 s
+        flush.start()
+        flush.join(FLUSH_S_MAX)
+
+    return shut_down
+
+
+class _Reporting(SpanExporter):
+    """An exporter that reports the result of each export."""
+
+    def __init__(self, exporter: SpanExporter, on_export: OnExport) -> None:
+        self._exporter = exporter
+        self._on_export = on_export
+
+    def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
+        result = SpanExportResult.FAILURE
+        token = sockets.is_exporting.set(True)
+        try:
+            result = self._exporter.export(spans)
+        finally:
+            sockets.is_exporting.reset(token)
+            self._on_export(len(spans), result is SpanExportResult.SUCCESS)
+        return result
+
+    def shutdown(self) -> None:
+        self._exporter.shutdown()

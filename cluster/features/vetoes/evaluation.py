@@ -1,0 +1,184 @@
+"""Evaluate the conditions and schemas of veto rules, and select the code that must be called.
+
+The work is written as generators. They yield None after each small step, so that the caller can let
+other tasks run, and they yield each evaluation that is too costly for the event loop; the caller
+runs it before it continues. Pure code, no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from cluster.features.vetoes.key_states import KeyStates
+from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, Item, delivery_of
+from hooks.conditions.clauses import Read
+from hooks.conditions.condition import Condition, ConditionFailed, condition
+from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.schema import schema
+from hooks.conditions.variables import TooCostly
+from hooks.limits import VETO_NOTES_MAX
+from hooks.vetoes.rule import LOCAL_TYPES, Mode, OnFailure, Rule, Scope
+from hooks.vetoes.state import ActiveRules, Objection
+from tremula.handlers.delivery import Delivery
+
+Steps = Iterator[Evaluation | None]
+
+_SCOPES_PER_STEP: Final = 8  # with so few rules, an out-of-scope write does not yield
+_KEY_STATE_FIELDS: Final = frozenset(
+    ("is_create", "version", "create_revision", "previous_revision", "existed")
+)
+"""Payload fields that depend on the key's state. A rule that reads one is tied to a revision."""
+
+
+class Verdict:
+    """The evaluation state of writes that are rejected together.
+
+    These are the writes of a request, or the effects of one event.
+    """
+
+    __slots__ = (
+        "actor", "code", "deadline_s", "is_refused_for_listed_key", "items", "keys", "notes",
+        "now_ms", "refusal", "seen", "times",
+    )  # fmt: skip
+
+    def __init__(self, items: list[Item], keys: KeyStates, actor: str | None, now_ms: int) -> None:
+        self.items = items
+        self.keys = keys
+        self.actor = actor  # the caller
+        self.now_ms = now_ms
+        self.refusal: Objection | None = None
+        self.is_refused_for_listed_key = False  # see `Item.is_listed`
+        self.notes: list[tuple[str, ...]] = []  # the mode and the objection
+        self.seen: dict[str, int] = {}  # key -> the revision that the rules saw
+        self.code: dict[str, list[int]] = {}  # rule with code -> indexes of the items in its scope
+        self.deadline_s = 0.0  # the deadline for all rule code; 0 until the first call
+        self.times: list[str] = []  # the time that each rule took
+
+    def delivery_of(self, item: Item, reads_key: bool) -> Delivery:
+        """Build an item's event. With `reads_key` it shows the state of the key, and the verdict
+        holds only while the key stays in that state. Hot path."""
+        before = ABSENT
+        if reads_key and item.operation in KEY_OPERATIONS:
+            stored = self.keys.stored(item.about)
+            self.seen[item.about] = stored.mod_revision
+            before = item.before or stored
+        return delivery_of(item, before, self.actor, self.now_ms)
+
+    def record_objection(self, rule: Rule, item: Item, reason: str) -> bool:
+        """Record an objection, and return whether it ends the request."""
+        found = Objection(rule.name, item.operation, item.about, reason)
+        if rule.mode is Mode.ENFORCE:
+            self.refusal, self.is_refused_for_listed_key = found, item.is_listed
+            return True
+        if len(self.notes) < VETO_NOTES_MAX:
+            self.notes.append((str(rule.mode), *found))
+        return False
+
+    def record_failure(self, rule: Rule, item: Item, reason: str) -> bool:
+        """Record that a rule gave no result, and return whether that ends the request."""
+        if rule.on_failure is OnFailure.ALLOW:
+            return False
+        return self.record_objection(rule, item, reason)
+
+
+class _Condition:
+    """A rule with a condition or a schema."""
+
+    __slots__ = ("decide", "kind", "reads_key", "rule", "scope", "text")
+
+    def __init__(self, rule: Rule) -> None:
+        self.rule = rule
+        self.scope = Scope(rule)
+        self.text = str(rule.schema or rule.require)
+        self.kind = Kind.SCHEMA if rule.schema else Kind.CONDITION
+        compiled = schema(self.text) if rule.schema else condition(self.text)
+        self.decide: Callable[[Delivery, bool], bool | str | ConditionFailed] = (
+            (lambda *_: compiled) if isinstance(compiled, ConditionFailed) else compiled.decide
+        )
+        self.reads_key = isinstance(compiled, Condition) and any(
+            _reads_key_state(read) for reads in compiled.reads() for read in reads
+        )
+
+    def record_objection(
+        self, verdict: Verdict, item: Item, found: bool | str | ConditionFailed
+    ) -> bool:
+        """Record a result other than True. Returns whether it ends the request."""
+        if isinstance(found, ConditionFailed):
+            problem = f"the rule cannot be evaluated: {found.text}"
+            return verdict.record_failure(self.rule, item, problem)
+        reason = self.rule.fixed_reason
+        if isinstance(found, str):  # the location of the schema violation
+            reason = f"{reason}: {found}" if reason else found
+        return verdict.record_objection(self.rule, item, reason)
+
+
+class Rules:
+    """One version of the active rules. The first request compiles them."""
+
+    def __init__(self, active: ActiveRules) -> None:
+        self.active = active
+        self._uncompiled = [rule for rule in reversed(active.rules) if rule.type in LOCAL_TYPES]
+        self._conditions: list[_Condition] = []
+        self._code = [(rule, Scope(rule)) for rule in active.rules if rule.type not in LOCAL_TYPES]
+        self.has_code = self._reads_keys = bool(self._code)
+
+    def begin(self, verdicts: list[Verdict]) -> Steps:
+        """Select the code that must be called. If there is none, reach the verdicts. Hot path."""
+        while self._uncompiled:
+            self._conditions.append(each := _Condition(self._uncompiled.pop()))
+            self._reads_keys |= each.reads_key
+            yield None
+        if self._code:
+            for verdict in verdicts:
+                yield from self._select_code(verdict)
+            if any(verdict.code for verdict in verdicts):
+                return
+        for verdict in verdicts:
+            is_ordered = self._reads_keys and (len(verdicts) > 1 or len(verdict.items) > 1)
+            if is_ordered:
+                yield from verdict.keys.link_earlier_changes(verdict.items)
+            yield from self.evaluate(verdict)
+            if is_ordered and verdict.refusal is None:
+                verdict.keys.accept_changes()
+
+    def evaluate(self, verdict: Verdict) -> Steps:
+        """Evaluate all conditions and schemas, up to the first refusal. Hot path."""
+        for item in verdict.items:
+            operation, about = item.operation, item.about
+            delivery: Delivery | None = None
+            shows_key = False
+            for each in self._conditions:
+                if not each.scope.covers(operation, about):
+                    continue
+                if delivery is None or (each.reads_key and not shows_key):
+                    delivery, shows_key = verdict.delivery_of(item, each.reads_key), each.reads_key
+                try:
+                    found = each.decide(delivery, True)
+                except TooCostly:
+                    yield (evaluation := Evaluation(each.kind, each.text, delivery))
+                    found = evaluation.result
+                yield None
+                if found is not True and each.record_objection(verdict, item, found):
+                    return
+            if delivery is None and len(self._conditions) > _SCOPES_PER_STEP:
+                yield None
+
+    def code_for(
+        self, verdict: Verdict, *, transforms: bool = False
+    ) -> Iterator[tuple[Rule, list[Item]]]:
+        """Yield the rules whose code must be called, in order, each with its items."""
+        for rule, _ in self._code:
+            if rule.transform is transforms and rule.name in verdict.code:
+                yield rule, [verdict.items[index] for index in verdict.code[rule.name]]
+
+    def _select_code(self, verdict: Verdict) -> Steps:
+        for index, item in enumerate(verdict.items):
+            for rule, scope in self._code:
+                if scope.covers(item.operation, item.about):
+                    verdict.code.setdefault(rule.name, []).append(index)
+            yield None
+
+
+def _reads_key_state(read: Read) -> bool:
+    return read.variable == "data" and (read.field is None or read.field in _KEY_STATE_FIELDS)

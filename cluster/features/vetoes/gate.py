@@ -1,0 +1,485 @@
+"""Evaluate veto rules for requests on their way from the client port to the log.
+
+A request is proposed with its verdict (cluster/features/vetoes/operations.py). If a rule rejects
+it, the rejection is proposed in its place. If a rule or a key has changed in the meantime, the
+rules are evaluated again. If the request is a retry of one that was applied, the client gets the
+first result.
+
+Most requests are evaluated immediately. One that outlasts the time slice, or needs the worker
+process or a rule's code, continues in its own task.
+
+Without rules, the server bypasses the gate (`is_on`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import msgpack
+import trio
+
+from cluster.core.access.rules import Args, Grants
+from cluster.core.machine.operations import EACH, is_text, pack
+from cluster.core.server.extensions import WriteGate
+from cluster.core.server.node import ServedNode
+from cluster.features.etcd import vetoes as etcd_vetoes
+from cluster.features.vetoes.evaluation import Rules, Steps, Verdict
+from cluster.features.vetoes.key_states import KeyStates
+from cluster.features.vetoes.operations import (
+    LEASE_KEYS_SINCE,
+    OPERATIONS,
+    REFUSE,
+    WITH_EFFECTS,
+    WITH_VERDICT,
+    RuleCache,
+    lease_digest,
+    may_apply,
+)
+from cluster.features.vetoes.ordering import Ticket, WriteOrder
+from cluster.features.vetoes.permissions import SHOWS_STORED_DATA, redact_veto
+from cluster.features.vetoes.proposed_changes import (
+    KEY_OPERATIONS,
+    Item,
+    RequestNotApplied,
+    items_of,
+)
+from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluator import Evaluator, TimeSlice
+from hooks.limits import VETO_NOTES_MAX, VETO_PENDING_MAX, VETO_ROUNDS_MAX
+from hooks.vetoes.rule import NO_REASON, Operation
+from hooks.vetoes.state import ActiveRules, Objection
+from pubsub.group_state.effect_unit import replace_operations
+from tremula.errors import (
+    VETO_REEVALUATE_CODES,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    TremulaError,
+    Vetoed,
+    unwrap_single,
+)
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.limits.keys import SERIES_CALLS_MAX
+from tremula.tasks.callback_result import Done, await_callback
+from tremula.values.rejection import Rejection
+
+VETO_EVALUATION_MS_MAX: Final = 30_000  # for all conditions and schemas of one request
+VETO_DELAYED_MAX: Final = 16_384  # requests per node that continue in a task; a few KiB each
+RETRY_CHECK_S: Final = 1.0  # how often a slow request checks whether another attempt was applied
+
+SPLIT: Final = Rejection(
+    VETO_REEVALUATE_CODES[0], "one of them is refused: each is asked for itself"
+)
+_CALLS_WITH_CODE_MAX: Final = 32
+"""With rule code, series are short, so the next is evaluated while this one is being committed."""
+_NO_OBJECTION: Final = Objection("", "", "", "")
+"""An empty objection, which changes nothing. It carries a verdict that has no operation."""
+_NO_VERSION: Final = 0  # a verdict with this rules version is always outdated
+_FINISHED: Final = Evaluation(Kind.CONDITION, "")  # marks the end of `Steps`
+_unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
+
+
+class OwnRules:
+    """The rules in a node's configuration file. This base class has none."""
+
+    has_undeclared = False
+    """Whether the cluster lacks some of these rules.
+
+    The node accepts no writes until it has them.
+    """
+    evaluator = Evaluator()
+
+    def note_rules_changed(self) -> None:
+        """React to a change of the cluster's active rules."""
+
+    async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+        """Call the rules' code within its time limits, and record the results in `verdict`.
+
+        Rules that transform are called separately, before all others.
+        """
+        for rule, items in rules.code_for(verdict, transforms=transforms):
+            if verdict.record_failure(rule, items[0], "this node does not have its code"):
+                return
+
+
+class _Request(NamedTuple):
+    operation: bytes  # the packed request
+    client_id: int
+    seq: int
+    name: str
+    args: list[Any]
+    actor: str | None
+    meta: Any
+
+
+@dataclass(slots=True)
+class _PendingRequest:
+    """A request that is being evaluated."""
+
+    request: _Request
+    done: Done
+    rules: Rules
+    verdicts: list[Verdict]  # one, or one for the effects of each event
+    rounds: int = 0  # the number of earlier evaluation rounds
+    spent_s: float = 0.0  # on conditions and schemas, in all rounds
+    checked_at: float = 0.0  # when it was last known not to be applied
+
+
+class _Applied(Exception):
+    """Another attempt of the request was applied; the argument is its result."""
+
+
+class VetoGate(WriteGate):
+    """Evaluates veto rules for the requests of a node's clients."""
+
+    redacted_requests = SHOWS_STORED_DATA
+
+    def __init__(
+        self,
+        node: ServedNode,
+        begin_task: Callable[..., None],
+        flush: Callable[[], None],
+        contain: Callable[[str, Exception], TremulaError],
+    ) -> None:
+        self._node = node
+        self._machine = partial(attrgetter("machine"), node)
+        self.own = OwnRules()
+        self._begin_task = begin_task
+        self._flush = flush
+        self._contain_fault = contain
+        self._rules: Rules | None = None
+        self._calling = 0  # requests that wait for the code of rules
+        self._delayed = 0  # requests that have a task
+        self._order = WriteOrder()
+        # Two slices, so that delayed requests cannot use up the time of new ones.
+        self._new_slice, self._delayed_slice = TimeSlice(), TimeSlice()
+
+    def refresh(self) -> None:
+        """Refresh the gate after entries were applied, because the rules may have changed."""
+        active = self._node.machine.states[RuleCache].active
+        self.is_on = bool(active and active.operations) or self.own.has_undeclared
+        calls_code = active is not None and self._rules_of(active).has_code
+        self.calls_max = _CALLS_WITH_CODE_MAX if calls_code else SERIES_CALLS_MAX
+        self._new_slice.renew()
+
+    def submit(self, operation: bytes, done: Done) -> None:
+        """Evaluate the rules for an operation, and propose it or its rejection. Hot path."""
+        self._evaluate(_Request(operation, *_unpack(operation)), done, 0, 0.0)
+
+    def submit_exempt(self, operation: bytes, done: Done) -> None:
+        """Propose a handler's own operation, which is exempt from veto rules."""
+        request = _Request(operation, *_unpack(operation))
+        active = self._node.machine.states[RuleCache].active
+        if active is None or not may_apply(active, request.name, request.args):
+            self._node.submit(operation, done)
+        else:
+            self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
+
+    def redact(self, name: str, args: Args, grants: Grants, done: Done, result: object) -> None:
+        done(redact_veto(result, name, args, grants, self._node.machine.states[RuleCache].active))
+
+    async def check_member(self, name: str, address: str, actor: str, override: str | None) -> None:
+        if override is None:
+            await self.evaluate_action([Item(Operation.MEMBER, name, [name, address], [])], actor)
+        elif not override or not is_text(override, NAME_BYTES_MAX):
+            raise Malformed(NO_REASON)
+
+    async def evaluate_action(self, items: Sequence[Item], actor: str) -> None:
+        """Evaluate the rules for a request that is not a log operation. Raises Vetoed.
+
+        The port starts such a request after a read barrier, so no rule is missed.
+        """
+        request = _Request(b"", 0, 0, REFUSE, list(_NO_OBJECTION), actor, None)
+        originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
+        spent_s = 0.0
+        for _ in range(VETO_ROUNDS_MAX + 1):
+            if self.own.has_undeclared:
+                raise _not_declared()
+            if (active := self._node.machine.states[RuleCache].active) is None:
+                return
+            pending = self._prepare(request, lambda result: None, active, list(items), spent_s)
+            await self._run(pending, pending.rules.begin(pending.verdicts))
+            await self._call_code(pending)
+            (verdict,), spent_s = pending.verdicts, pending.spent_s
+            if (
+                not (verdict.refusal or verdict.notes)
+                and self._node.machine.states[RuleCache].active is active
+            ):
+                return
+            result = await await_callback(partial(self._node.submit, _with_verdict(pending)))
+            if isinstance(result, TremulaError):
+                raise result
+            if not _is_outdated(result):
+                if verdict.refusal is not None:
+                    raise Vetoed(verdict.refusal.rule, verdict.refusal.reason)
+                return
+            for part, original in originals:  # a rule may have rewritten a value
+                part[:] = original
+        raise _too_many_rounds()
+
+    def _rules_of(self, active: ActiveRules) -> Rules:
+        if self._rules is None or self._rules.active is not active:
+            self._rules = Rules(active)
+            self.own.note_rules_changed()
+        return self._rules
+
+    def _prepare(
+        self,
+        request: _Request,
+        done: Done,
+        active: ActiveRules,
+        items: list[Item],
+        spent_s: float,
+    ) -> _PendingRequest:
+        """Start a round of evaluation. Hot path."""
+        node, keys = self._node, KeyStates(self._machine)
+        now_ms = max(node.machine.wall_ms, node.wall_ms())  # an idle cluster's clock stands still
+        if request.name in WITH_EFFECTS:
+            units = groupby(items, attrgetter("unit"))
+            verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
+        else:
+            verdicts = [Verdict(items, keys, request.actor, now_ms)]
+        for key in etcd_vetoes.inputs(request.args) if request.name == "etcd.txn" else ():
+            is_range = key == etcd_vetoes.ANY_NEW_KEY
+            verdicts[0].seen[key] = node.machine.revision if is_range else keys.stored(key)[1]
+        if request.name == "lease.revoke" and node.machine.entry_version >= LEASE_KEYS_SINCE:
+            digest = lease_digest(node.machine.connection, active, request.args[0])
+            verdicts[0].seen[etcd_vetoes.ANY_NEW_KEY] = digest
+        return _PendingRequest(request, done, self._rules_of(active), verdicts, 0, spent_s)
+
+    def _evaluate(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
+        """Run one round of evaluation. Hot path."""
+        node, order = self._node, self._order
+        if self.own.has_undeclared:
+            done(_not_declared())
+            return
+        active, name, args = node.machine.states[RuleCache].active, request.name, request.args
+        if active is None or not (
+            may_apply(active, name, args) or (order.last and (name in OPERATIONS or name == EACH))
+        ):
+            node.submit(request.operation, done)
+            return
+        try:
+            items = list(items_of(name, args, node.machine))
+            pending = self._prepare(request, done, active, items, spent_s)
+            pending.rounds = rounds
+            steps = pending.rules.begin(pending.verdicts)
+            if order.last and order.must_wait(request.client_id, items):
+                self._delay(pending, items, steps, None)
+            elif (step := _advance(pending, steps, self._new_slice)) is not _FINISHED:
+                self._delay(pending, items, steps, step)
+            elif pending.rules.has_code and any(verdict.code for verdict in pending.verdicts):
+                self._delay(pending, (), None, None)
+            else:
+                self._propose(pending)
+        except RequestNotApplied:
+            if rounds:  # this node has caught up meanwhile
+                done(_unknown_request_result(name))
+                return
+            # Without a verdict it is rejected, and the rejection arrives once this node has caught
+            # up.
+            pending = self._prepare(request, done, active, [], spent_s)
+            node.submit(request.operation, partial(self._on_result, pending))
+        except Exception as error:
+            self._fail(request, done, error)
+
+    def _delay(
+        self,
+        pending: _PendingRequest,
+        items: Sequence[Item],
+        steps: Steps | None,
+        step: Evaluation | None,
+    ) -> None:
+        if self._delayed >= VETO_DELAYED_MAX:
+            raise Overloaded("requests that wait for veto rules", VETO_DELAYED_MAX)
+        self._delayed += 1
+        pending.checked_at = trio.current_time()
+        ticket = self._order.enter(pending.request.client_id, items)
+        self._begin_task(self._finish, pending, ticket, steps, step)
+
+    async def _finish(
+        self, pending: _PendingRequest, ticket: Ticket, steps: Steps | None, step: Evaluation | None
+    ) -> None:
+        """Continue a delayed request from `step`, and propose it."""
+        self._new_slice.renew()
+        try:
+            await ticket.wait()
+            if steps is not None:
+                await self._run(pending, steps, step)
+            if any(verdict.code for verdict in pending.verdicts):
+                ticket.release()  # code is called for many requests at a time
+                await self._call_code(pending)
+                self._propose(pending)
+            else:
+                await self._order.in_place(partial(self._propose, pending))
+        except _Applied as applied:
+            pending.done(applied.args[0])
+        except Exception as error:
+            await self._order.in_place(partial(self._fail, pending.request, pending.done, error))
+        finally:
+            ticket.release()
+            self._delayed -= 1
+        self._flush()
+
+    async def _run(
+        self, pending: _PendingRequest, steps: Steps, step: Evaluation | None = None
+    ) -> None:
+        """Run steps to their end, in time slices and in the worker."""
+        while step is not _FINISHED:
+            if (spent_ms := int(pending.spent_s * 1000)) > VETO_EVALUATION_MS_MAX:
+                raise LimitExceeded("veto_evaluation_ms_max", spent_ms, VETO_EVALUATION_MS_MAX)
+            if trio.current_time() - pending.checked_at >= RETRY_CHECK_S:
+                await self._check_not_applied(pending)
+            if step is not None:
+                await self.own.evaluator.evaluate(step)
+                pending.spent_s += step.cpu_s
+            if self._delayed_slice.left_s <= 0:
+                await self._delayed_slice.wait()
+            step = _advance(pending, steps, self._delayed_slice)
+
+    async def _check_not_applied(self, pending: _PendingRequest) -> None:
+        """Raise _Applied if the client's session has a result for the request.
+
+        A client retries a slow request, perhaps at another node. Without this check, no attempt
+        would finish before the next one starts.
+        """
+        request = pending.request
+        if request.client_id and request.name != EACH:
+            probe = _wrapped(request, [_NO_VERSION, [], [], REFUSE, _NO_OBJECTION])
+            result = await await_callback(partial(self._node.submit, probe))
+            if not (_is_outdated(result) or isinstance(result, TremulaError)):
+                raise _Applied(result)
+        pending.checked_at = trio.current_time()
+
+    async def _call_code(self, pending: _PendingRequest) -> None:
+        """Reach the verdicts of a request for which `Rules.begin` has selected code."""
+        verdicts = pending.verdicts
+        if not any(verdict.code for verdict in verdicts):
+            return
+        if self._calling >= VETO_PENDING_MAX:
+            raise Overloaded("requests that wait for veto rules", VETO_PENDING_MAX)
+        self._calling += 1
+        try:
+            if len(verdicts) == 1 or _share_keys(verdicts):
+                for verdict in verdicts:
+                    await self._evaluate_verdict(pending, verdict)
+                return
+            async with trio.open_nursery() as nursery:
+                for verdict in verdicts:
+                    nursery.start_soon(self._evaluate_verdict, pending, verdict)
+                    await trio.lowlevel.checkpoint()
+        except ExceptionGroup as errors:
+            raise unwrap_single(errors.exceptions[0]) from None
+        finally:
+            self._calling -= 1
+
+    async def _evaluate_verdict(self, pending: _PendingRequest, verdict: Verdict) -> None:
+        """Run the transforming rules, then the conditions and schemas, then the remaining code."""
+        rules = pending.rules
+        await self._run(pending, verdict.keys.link_earlier_changes(verdict.items))
+        await self.own.call_rules(rules, verdict, transforms=True)
+        if verdict.refusal is None:
+            await self._run(pending, rules.evaluate(verdict))
+        if verdict.refusal is None:
+            await self.own.call_rules(rules, verdict)
+        if verdict.refusal is None:
+            verdict.keys.accept_changes()
+
+    def _propose(self, pending: _PendingRequest) -> None:
+        """Propose the request with its verdict, or split a rejected series. Hot path."""
+        if pending.request.name == EACH and pending.verdicts[0].refusal is not None:
+            pending.done(SPLIT)
+        else:
+            self._node.submit(_with_verdict(pending), partial(self._on_result, pending))
+
+    def _fail(self, request: _Request, done: Done, raised: Exception) -> None:
+        """Report an error. One request of a series must not make the others fail."""
+        error = self._contain_fault(request.name, raised)
+        done(SPLIT if request.name == EACH and not isinstance(error, Overloaded) else error)
+
+    def _on_result(self, pending: _PendingRequest, result: object) -> None:
+        if _is_outdated(result):
+            if pending.rounds < VETO_ROUNDS_MAX:
+                operation = pending.request.operation  # the original, before any rule rewrote it
+                request = _Request(operation, *_unpack(operation))
+                self._evaluate(request, pending.done, pending.rounds + 1, pending.spent_s)
+                return
+            result = _too_many_rounds()
+        pending.done(result)
+
+
+def _advance(pending: _PendingRequest, steps: Steps, time: TimeSlice) -> Evaluation | None:
+    """Run steps until they are _FINISHED, an evaluation is costly, or the slice ends. Hot path."""
+    if time.left_s <= 0:
+        return None
+    clock = time.clock
+    now = started = clock()
+    end = started + time.left_s
+    for step in steps:
+        now = clock()
+        if step is not None or now >= end:
+            break
+    else:
+        step = _FINISHED
+    time.left_s = end - now
+    pending.spent_s += now - started
+    return step
+
+
+def _with_verdict(pending: _PendingRequest) -> bytes:
+    """Pack a request, or its refusal, with the state that the verdict depends on. Hot path."""
+    request, version = pending.request, pending.rules.active.version
+    seen: dict[str, int] = {}
+    notes: list[tuple[str, ...]] = []
+    for verdict in pending.verdicts:
+        if (refusal := verdict.refusal) is not None:
+            if request.name not in WITH_EFFECTS:
+                if verdict.is_refused_for_listed_key and not pending.rounds:
+                    # A lagging node may list a key that is gone. By the next round it knows.
+                    version = _NO_VERSION
+                # The rejection holds whatever happens to the request's other keys.
+                key = refusal.about
+                cause = [(key, verdict.seen[key])] if key in verdict.seen else []
+                return _wrapped(request, [version, cause, [], REFUSE, refusal])
+            # None of the effects is applied, and the event becomes a dead letter with the reason.
+            replace_operations(request.args[3][verdict.items[0].unit], [[REFUSE, refusal]])
+        seen |= verdict.seen
+        notes += verdict.notes
+    del notes[VETO_NOTES_MAX:]
+    return _wrapped(request, [version, list(seen.items()), notes, request.name, request.args])
+
+
+def _wrapped(request: _Request, args: list[Any]) -> bytes:
+    return pack(request.client_id, request.seq, WITH_VERDICT, args, request.actor, request.meta)
+
+
+def _share_keys(verdicts: list[Verdict]) -> bool:
+    """Check whether the effects of one event change a key that those of another one change."""
+    keys = [
+        {item.about for item in each.items if item.operation in KEY_OPERATIONS} for each in verdicts
+    ]
+    return sum(map(len, keys)) > len(set().union(*keys))
+
+
+def _is_outdated(result: object) -> bool:
+    return isinstance(result, Rejection) and result.code in VETO_REEVALUATE_CODES
+
+
+def _not_declared() -> Overloaded:
+    return Overloaded("requests that wait for this node's veto rules")
+
+
+def _too_many_rounds() -> Overloaded:
+    return Overloaded("changes of the key while the veto rules are evaluated")
+
+
+def _unknown_request_result(name: str) -> object:
+    """Return the result of replying to a request that does not exist."""
+    if name == EACH:
+        return SPLIT
+    return False if name == "respond" else Malformed(f"{name}: there is no such request")

@@ -1,0 +1,76 @@
+"""The state of the keys of one request, as veto rules see it.
+
+Each key is read once, so that all rules see the revision that the verdict names, however long they
+take. A write also sees the earlier writes of its request. Pure code, no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from cluster.core.machine.machine import Machine
+from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, Item, KeyState
+from hooks.vetoes.rule import Operation
+
+
+class KeyStates:
+    """The keys that one request reads and changes."""
+
+    __slots__ = ("_changed", "_kept", "_machine", "_stored")
+
+    def __init__(self, machine: Callable[[], Machine]) -> None:
+        """`machine` returns the current state: a snapshot may replace it during the request."""
+        self._machine = machine
+        self._stored: dict[str, KeyState] = {}
+        self._kept: dict[str, Item] = {}  # the last change by the effects of earlier events
+        self._changed: dict[str, Item] = {}  # the last change by the items that were ordered last
+
+    def stored(self, key: str) -> KeyState:
+        """Return the applied state of a key, as it was when the request first read it."""
+        found = self._stored.get(key)
+        if found is None:
+            revisions = self._machine().revisions(key)
+            found = self._stored[key] = ABSENT if revisions is None else KeyState(*revisions)
+        return found
+
+    def link_earlier_changes(self, items: list[Item]) -> Iterator[None]:
+        """Set `before` in each item whose key an earlier item changes, so that a key that may be
+        written once cannot be written twice in one request. Yields after each read of a key.
+
+        The branches of a transaction do not see each other. Either may be taken, so what follows
+        the transaction sees the puts of both and the deletes of neither.
+        """
+        changed = self._changed = {}
+        in_branch: dict[tuple[object, str], Item] = {}
+        transaction: int | None = None
+        for index, item in enumerate(items):
+            if item.operation not in KEY_OPERATIONS:
+                continue
+            key, branch = item.about, item.branch
+            if transaction != (transaction := None if branch is None else branch[0]):
+                changed |= _puts(in_branch)
+                in_branch = {}
+            if last := in_branch.get((branch, key)) or changed.get(key) or self._kept.get(key):
+                items[index] = item = item._replace(before=self._after(last))
+                yield None
+            if branch is None:
+                changed[key] = item
+            else:
+                in_branch[branch, key] = item
+        if in_branch:
+            changed |= _puts(in_branch)
+
+    def accept_changes(self) -> None:
+        """Make the items that were ordered last visible to later ones. No rule rejected them."""
+        self._kept |= self._changed
+
+    def _after(self, item: Item) -> KeyState:
+        """Return the state of a key after an item, whose revision is not known yet."""
+        if item.operation == Operation.DELETE:
+            return ABSENT
+        before, now = item.before or self.stored(item.about), self._machine().revision + 1
+        return KeyState(before.create_revision or now, now, before.version + 1)
+
+
+def _puts(in_branch: dict[tuple[object, str], Item]) -> dict[str, Item]:
+    return {item.about: item for item in in_branch.values() if item.operation == Operation.PUT}

@@ -1,0 +1,197 @@
+"""Call the code of veto rules within their time limits.
+
+Each rule has its own timeout, and all rules of a request share a budget. When time runs out, the
+caller gets a response whatever the code is doing, so a hung process blocks no request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, Protocol
+
+import trio
+
+from cluster.core.machine.machine import Machine
+from cluster.features.vetoes.evaluation import Rules, Verdict
+from cluster.features.vetoes.proposed_changes import Item, value_of
+from hooks.attempts.attempt import Attempt, Failed, Outcome, Succeeded
+from hooks.attempts.runner import OnEnd, Runner, Tasks
+from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.sections import HooksConfig
+from hooks.configuration.shell_settings import ShellSettings
+from hooks.limits import VETO_BUDGET_MS, VETO_REASON_BYTES_MAX
+from hooks.vetoes.rule import SUBSCRIBER, Rule
+from pubsub import history
+from tremula.effects import Effect
+from tremula.events.topics import Pattern
+from tremula.handlers.context import Log
+from tremula.values.encoding import keep_tail
+
+_EXTERNAL: Final = (HandlerType.SHELL, HandlerType.WEBHOOK)
+_TOKEN: Final = 1  # a placeholder: rules have no partition
+_STARTS_PER_TURN: Final = 32  # attempts of one request that start before other tasks get to run
+
+
+class Runtime(Protocol):
+    """The hooks of this node."""
+
+    @property
+    def config(self) -> HooksConfig: ...
+
+    @property
+    def runners(self) -> Mapping[HandlerType, Runner]: ...
+
+
+class RuleCaller:
+    """Calls the rule code that is configured on this node."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        machine: Callable[[], Machine],
+        nursery: trio.Nursery,
+        log: Log,
+        subscribers: Callable[[str], Runner],
+    ) -> None:
+        """Attempts run in `nursery`, and may outlast the call that started them.
+
+        `subscribers` returns a runner that queries the subscribers of a topic.
+        """
+        self._subscribers = subscribers
+        self._log = log
+        self._runtime = runtime
+        self._machine = machine
+        self._nursery = nursery
+
+    async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+        """Call the rules in order until one rejects, and record the results in `verdict`."""
+        end = verdict.deadline_s = verdict.deadline_s or trio.current_time() + VETO_BUDGET_MS / 1000
+        times = verdict.times
+        for rule, items in rules.code_for(verdict, transforms=transforms):
+            if trio.current_time() >= end:
+                problem = f"not asked: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"
+                if verdict.record_failure(rule, items[0], problem):
+                    return
+                continue
+            if await self._call_rule(rule, items, verdict, end, times):
+                return
+
+    async def _call_rule(
+        self, rule: Rule, items: Sequence[Item], verdict: Verdict, end: float, times: list[str]
+    ) -> bool:
+        """Call one rule for all items concurrently, and return whether it ends the request."""
+        code = self._code_of(rule)
+        if rule.type in _EXTERNAL and history.is_paused(self._machine().connection):
+            code = "it is not called until `cluster backup resume`"
+        if isinstance(code, str):
+            return verdict.record_failure(rule, items[0], code)
+        runner, handler = code
+        cluster_id = self._machine().cluster_id
+        attempts = (
+            Attempt(
+                handler=handler,
+                deliveries=(verdict.delivery_of(item, reads_key=True),),
+                number=1,
+                token=_TOKEN,
+                cluster_id=cluster_id,
+            )
+            for item in items
+        )
+        started = trio.current_time()
+        deadline = min(end, started + rule.timeout_ms / 1000)
+        outcomes = await self._outcomes(runner, attempts, len(items), deadline)
+        times.append(f"{rule.name} {(trio.current_time() - started) * 1000:.0f} ms")
+        for item, outcome in zip(items, outcomes, strict=True):
+            if isinstance(outcome, Succeeded):
+                problem = _apply_rewrite(item, outcome.effects) if rule.transform else None
+                if problem is not None and verdict.record_failure(rule, item, problem):
+                    return True
+                continue
+            if isinstance(outcome, Failed) and (outcome.final or outcome.did_not_run):
+                if verdict.record_objection(rule, item, reason_of(rule, outcome)):
+                    return True
+                continue
+            # log the error, because the caller must not see source locations
+            if isinstance(outcome, Failed):
+                self._log.warning("veto rule failed", rule=rule.name, error=outcome.error)
+            if verdict.record_failure(rule, item, _failure(outcome, rule, deadline >= end, times)):
+                return True
+        return False
+
+    async def _outcomes(
+        self, runner: Runner, attempts: Iterable[Attempt], count: int, deadline: float
+    ) -> list[Outcome | None]:
+        """Return the outcome of each attempt, or None for those unfinished at the deadline."""
+        found: list[Outcome | None] = [None] * count
+        left = count
+        is_done = trio.Event()
+
+        def ends(index: int) -> OnEnd:
+            def on_end(outcome: Outcome | None) -> None:
+                nonlocal left
+                found[index] = outcome
+                left -= 1
+                if not left:
+                    is_done.set()
+
+            return on_end
+
+        tasks = Tasks(self._nursery)
+        stops: list[Callable[[], None]] = []
+        try:
+            with trio.move_on_at(deadline):
+                for index, attempt in enumerate(attempts):
+                    stops.append(runner.begin(attempt, tasks, ends(index)))
+                    if len(stops) % _STARTS_PER_TURN == 0:
+                        await trio.lowlevel.checkpoint()
+                await is_done.wait()
+            return list(found)
+        finally:
+            if left:
+                for stop, outcome in zip(stops, found, strict=False):
+                    if outcome is None:
+                        stop()
+
+    def _code_of(self, rule: Rule) -> tuple[Runner, HandlerDefinition] | str:
+        """Return the runner and handler for a rule on this node, or why there are none."""
+        if rule.type == SUBSCRIBER:
+            return self._subscribers(str(rule.ask)), HandlerDefinition(
+                name=rule.name,
+                pattern=Pattern(">"),
+                type=HandlerType.IN_PROCESS,
+                timeout_ms=rule.timeout_ms,
+            )
+        config = self._runtime.config
+        local = next((veto for veto in config.vetoes if veto.rule.name == rule.name), None)
+        if local is None or local.code is None or local.rule.type != rule.type:
+            return "this node does not have its code"
+        settings = local.code.settings
+        if isinstance(settings, ShellSettings) and (refusal := config.shell.refusal(settings)):
+            return refusal
+        runner = self._runtime.runners.get(local.code.type)
+        return "the hooks of this node are off" if runner is None else (runner, local.code)
+
+
+def reason_of(rule: Rule, outcome: Failed) -> str:
+    """Return a rule's reason without internal details: a receiver's URL or an exit status."""
+    text = outcome.quoted if rule.type in _EXTERNAL else outcome.error
+    reason = keep_tail(text.strip(), VETO_REASON_BYTES_MAX)
+    return reason or rule.reason or "it gives no reason"
+
+
+def _apply_rewrite(item: Item, effects: Sequence[Effect]) -> str | None:
+    """Rewrite an item with the effects that a rule returned. Return the problem, if any."""
+    for effect in effects:
+        value = value_of(item, effect)
+        if value is None:
+            return f"it may rewrite {item.about} and nothing else"
+        item.rewrite(value)
+    return None
+
+
+def _failure(outcome: Outcome | None, rule: Rule, is_budget: bool, times: list[str]) -> str:
+    if isinstance(outcome, Failed):
+        return "it failed; see the node's log"
+    if not is_budget:
+        return f"no answer within {rule.timeout_ms} ms"
+    return f"no answer: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"

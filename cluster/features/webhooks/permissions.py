@@ -1,0 +1,82 @@
+"""The grants that operators need for webhooks, and the redaction of deliveries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+import msgpack
+
+from cluster.core.access.event_permissions import ALL_DATA, needs_for_pattern
+from cluster.core.access.permissions import as_text
+from cluster.core.access.redaction import Row, without, without_reason
+from cluster.core.access.rules import AccessRules, Args, Needs, Quote, Redacting
+from cluster.core.access.targets import named_target
+from cluster.core.machine.access.grants import ALL_TOPICS, Need
+from cluster.features.webhooks.owner_permissions import (
+    OWNER_RULES,
+    READ,
+    needs_as_owner,
+    needs_for_change,
+)
+from hooks.replicated import owners, registrations
+
+
+def _change_webhook(args: Args, connection: apsw.Connection) -> Needs:
+    """A caller that configures a webhook must be able to read its events, including past ones."""
+    yield Need("handlers")
+    yield from needs_for_change(args, connection)
+
+
+def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("handlers")
+    yield from needs_for_pattern(as_text(args[0].get("pattern", ALL_TOPICS)))
+
+
+def _webhook_response(args: Args, connection: apsw.Connection) -> Needs:
+    """A receiver's response may be confidential, even from those who operate the cluster."""
+    yield Need("webhooks.answers")
+
+
+def _test_webhook(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("handlers")
+    yield Need("webhooks.answers")
+
+
+def _delivery(delivery: Row, request: Redacting, webhook: str | None = None) -> Row:
+    """Hide the error and the receiver's headers unless the caller may read what was sent."""
+    webhook = webhook or request.args[0]
+    if _is_own(owners.find(request.connection, webhook), request):
+        return delivery  # its own receiver got the request, and wrote the response
+    handler = registrations.find(request.connection, webhook)
+    needs: Needs = ALL_DATA
+    if handler is not None and delivery["revision"] > handler.revision:  # under this pattern
+        needs = needs_for_pattern(msgpack.unpackb(handler.policy)["pattern"])
+    return delivery if request.allows(needs) else without(delivery, "topic", "error", "headers")
+
+
+def _webhook(webhook: Row, request: Redacting) -> Row:
+    last = webhook["last"] and _delivery(webhook["last"], request, webhook["webhook"])
+    if not _is_own(webhook["owner"], request):
+        return {**without_reason(webhook), "last": last}
+    if not request.allows(needs_for_pattern(webhook["events"])):
+        webhook = without_reason(webhook)
+    return webhook if request.allows([Need("observe")]) else {**webhook, "actor": None}
+
+
+def _is_own(owner: str | None, request: Redacting) -> bool:
+    return owner is not None and request.allows([Need(READ, owner)])
+
+
+RULES: Final = AccessRules(
+    needs={
+        "webhook()": _change_webhook,
+        "webhook.create()": _create_webhook,
+        "webhook.answer()": _webhook_response,
+        "webhook.test()": _test_webhook,
+    },
+    targets=dict.fromkeys(("webhook()", "own", "send"), named_target("webhook")),
+    redactions={"delivery": _delivery, "webhook": _webhook},
+    quotes={"hooks.webhook.disabling": Quote((3,), lambda e: ALL_DATA)},
+    owner_rules=dict.fromkeys(OWNER_RULES, needs_as_owner),
+)
