@@ -64,8 +64,9 @@ __all__ = [
     "completions",
     "dead_letters",
     "define",
+    "delete_dead_letters",
+    "delete_group",
     "describe",
-    "discard",
     "expire",
     "floor_min",
     "has_session",
@@ -85,7 +86,6 @@ __all__ = [
     "protected_floors",
     "rebalance",
     "release",
-    "remove",
     "resume",
     "seek",
     "skip",
@@ -192,7 +192,7 @@ def define(
     return _floor_of(apply.connection, row)
 
 
-def remove(apply: Apply, group: Any) -> bool | Rejection:
+def delete_group(apply: Apply, group: Any) -> bool | Rejection:
     """Delete a group and all its state, so that it no longer holds back retention."""
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -202,11 +202,11 @@ def remove(apply: Apply, group: Any) -> bool | Rejection:
     if sleeping.status(apply.connection, row.name) is not None:
         detail = f'group "{row.name}" belongs to a webhook: use `cluster webhook delete`'
         return Rejection("handler_in_use", detail)
-    forget(apply, row)
+    delete_group_rows(apply, row)
     return True
 
 
-def forget(apply: Apply, row: Group) -> None:
+def delete_group_rows(apply: Apply, row: Group) -> None:
     """Delete the rows of a group."""
     for table in _TABLES_BY_GROUP:
         apply.connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (row.id,))
@@ -248,7 +248,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
     return floor
 
 
-def discard(apply: Apply, group: Any, revisions: Any) -> int | Rejection:
+def delete_dead_letters(apply: Apply, group: Any, revisions: Any) -> int | Rejection:
     """Delete dead letters and return how many. Events that waited for free slots then take them."""
     row = tables.load_group(apply.connection, group)
     if row is None:

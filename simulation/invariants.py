@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from cluster.core.raft.core import Core
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.stock import Message
 from simulation.true_time import TrueTime
 from simulation.violation import Violation
@@ -64,7 +64,7 @@ class Invariants:
         self._votes: dict[tuple[int, str], str] = {}  # (term, uid) -> candidate
         self._written: dict[tuple[int, int], tuple[bytes, int]] = {}
         """(index, term) -> command, and the term of the entry before it."""
-        self._ends: dict[str, tuple[object, Entry]] = {}  # node -> its log, how far it was read
+        self._ends: dict[str, tuple[object, LogEntry]] = {}  # node -> its log, how far it was read
         self.applied: dict[int, tuple[int, bytes]] = {}  # index -> (term, command)
         self._committed: dict[int, int] = {}  # index -> term, once a leader has announced it
         self._committed_in: dict[int, int] = {}  # index -> the term of that leader
@@ -188,13 +188,13 @@ class Invariants:
             before = entry.term
         self._ends[node.name] = (log, last)
 
-    def check_truncation(self, node: ObservedNode, removed: Sequence[Entry]) -> None:
+    def check_truncation(self, node: ObservedNode, removed: Sequence[LogEntry]) -> None:
         """Check that no truncated entry is committed (§5.4)."""
         for entry in removed:
             if self._committed.get(entry.index) == entry.term:
                 raise Violation(f"{node.name} drops the committed entry {entry.index}")
 
-    def check_apply(self, node: ObservedNode, entry: Entry) -> None:
+    def check_apply(self, node: ObservedNode, entry: LogEntry) -> None:
         """Only what is committed is applied, and it is the same everywhere (§5.4.3)."""
         applied = (entry.term, entry.command)
         if self.applied.setdefault(entry.index, applied) != applied:

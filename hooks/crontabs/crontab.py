@@ -52,7 +52,7 @@ _VARIABLE_REMARKS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class CronJob:
     """A line that becomes a schedule."""
 
     line: int
@@ -102,7 +102,7 @@ class Remark:
 class Crontab:
     """The parsed lines of a crontab."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[CronJob, ...]
     remarks: tuple[Remark, ...]
     has_users: bool
 
@@ -131,7 +131,7 @@ class _Reader:
     def __init__(
         self, zone: str, queue: str, has_users: bool, is_program: Callable[[str], bool]
     ) -> None:
-        self.entries: list[Entry] = []
+        self.entries: list[CronJob] = []
         self.remarks: list[Remark] = []
         self._zone = self._default_zone = zone
         self._is_program = is_program
@@ -178,7 +178,7 @@ class _Reader:
         self._environment = {**self._environment, name: value}
         return _VARIABLE_REMARKS.get(name, f"{name}: for the commands below")
 
-    def _entry(self, number: int, text: str) -> Entry:
+    def _entry(self, number: int, text: str) -> CronJob:
         when, rest = _split(text)
         user = None
         if self._has_users:
@@ -203,7 +203,7 @@ class _Reader:
         word, _, arguments = _words(command, 1)
         if user is None and arguments and _is_unknown(word, self._is_program):
             notes.append(f'"{word}" is not a program here; if it is a user, pass --users')
-        return Entry(
+        return CronJob(
             line=number,
             timing=timing,
             queue=self._queue,

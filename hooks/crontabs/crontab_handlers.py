@@ -19,7 +19,7 @@ from hooks.configuration.config import parse_hooks
 from hooks.configuration.discovery import FILE_BYTES_MAX
 from hooks.configuration.sections import SHELL_PROGRAM
 from hooks.configuration.terms import Problem
-from hooks.crontabs.crontab import Crontab, Entry, Remark
+from hooks.crontabs.crontab import CronJob, Crontab, Remark
 from hooks.jobs.commands import POSTPONE_EXIT_CODE
 from hooks.limits import HookLimits
 from tremula.values.durations import format_duration
@@ -34,7 +34,7 @@ export HOME LOGNAME USER="$LOGNAME" PATH="$PATH:/usr/sbin:/sbin"\
 """The variables that cron sets for every command."""
 
 
-def handlers_text(entries: Iterable[Entry], timeout_ms: int) -> str:
+def handlers_text(entries: Iterable[CronJob], timeout_ms: int) -> str:
     """Return a `[[hooks.handlers]]` file for the hooks directory, an include or `cluster dev`."""
     entries = list(entries)
     programs = sorted({_shell(entry) or SHELL_PROGRAM for entry in entries})
@@ -70,7 +70,7 @@ def _problems(text: str, limits: HookLimits) -> list[Problem]:
     return parse_hooks(tomli.loads(text).get("hooks", {}), limits=limits)[1]
 
 
-def _handler(entry: Entry, timeout_ms: int) -> Iterator[str]:
+def _handler(entry: CronJob, timeout_ms: int) -> Iterator[str]:
     shell, text = _shell(entry), _literal(script(entry))
     yield ""
     yield "[[hooks.handlers]]"
@@ -89,7 +89,7 @@ def _handler(entry: Entry, timeout_ms: int) -> Iterator[str]:
     yield f'timeout = "{format_duration(timeout_ms)}"'
 
 
-def is_handler_of(entry: Entry, definition: Mapping[str, Any]) -> bool:
+def is_handler_of(entry: CronJob, definition: Mapping[str, Any]) -> bool:
     """Return whether a handler definition of `hooks.info` runs exactly the command of `entry`.
 
     The first release wrote its scripts without cron's defaults and without MAILTO.
@@ -101,7 +101,7 @@ def is_handler_of(entry: Entry, definition: Mapping[str, Any]) -> bool:
     return list(definition.get("command") or ()) in [[*prefix, text] for text in scripts]
 
 
-def script(entry: Entry) -> str:
+def script(entry: CronJob) -> str:
     """Return a script that runs the command in the environment that cron would give it."""
     variables = {"SHELL": "/bin/sh", **entry.environment}
     lines, command = [_DEFAULTS], entry.command
@@ -124,7 +124,7 @@ def _setup(variables: Mapping[str, str], stdin: str | None) -> list[str]:
     return [*lines, f"exec << '{end}'", stdin.removesuffix("\n"), end]
 
 
-def _shell(entry: Entry) -> str | None:
+def _shell(entry: CronJob) -> str | None:
     """Return the shell that runs the line's script, or None for plain `sh`."""
     shell = entry.environment.get("SHELL", SHELL_PROGRAM)
     return shell if _POSIX_SHELL.fullmatch(shell) and shell not in _PLAIN_SHELLS else None

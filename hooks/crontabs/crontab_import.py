@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from hooks.crontabs.crontab import Entry, Labels, program_of
+from hooks.crontabs.crontab import CronJob, Labels, program_of
 from hooks.schedules.state import HEADERS
 from tremula import effects
 
@@ -41,7 +41,7 @@ class Imported:
 class Step:
     """A line with its final label, and the schedule that it updates."""
 
-    entry: Entry
+    entry: CronJob
     previous: Imported | None
     is_name_taken: bool  # by a schedule that no import created
 
@@ -77,7 +77,7 @@ def is_imported_job(job: Mapping[str, Any]) -> bool:
 
 
 def plan_import(
-    entries: Sequence[Entry], schedules: Sequence[Mapping[str, Any]], queue: str, source: str
+    entries: Sequence[CronJob], schedules: Sequence[Mapping[str, Any]], queue: str, source: str
 ) -> Plan:
     """Plan the import of the crontab `source`, given the rows of `schedule.list`.
 
@@ -105,9 +105,9 @@ def plan_import(
     return Plan(steps, list(own.values()), list(others.values()))
 
 
-def _match(entries: Sequence[Entry], known: list[Imported]) -> dict[int, str]:
+def _match(entries: Sequence[CronJob], known: list[Imported]) -> dict[int, str]:
     """Return the label of the schedule with the same command, by line. The closest match wins."""
-    keys: list[Callable[[Entry | Imported], object]] = [
+    keys: list[Callable[[CronJob | Imported], object]] = [
         lambda each: (each.digest, _timing(each)),
         lambda each: (each.payload, _timing(each)),
         lambda each: each.digest,
@@ -125,7 +125,7 @@ def _match(entries: Sequence[Entry], known: list[Imported]) -> dict[int, str]:
     return matches
 
 
-def _timing(each: Entry | Imported) -> dict[str, Any]:
+def _timing(each: CronJob | Imported) -> dict[str, Any]:
     return each.timing if isinstance(each, Imported) else each.timing.to_wire()
 
 

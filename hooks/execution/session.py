@@ -17,7 +17,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.group_state.group_tables import load_group
-from tremula.groups.lease import Lease
+from tremula.groups.lease import MemberLease
 from tremula.values.rejection import Rejection
 
 RESIDENT_JOINS_MAX: Final = 32  # in flight: an entry takes 0.5 ms for each
@@ -53,7 +53,7 @@ class MemberSession:
         self._groups: dict[str, None] = {}
         self._memberships = 0  # counts joins, to recognize a stale keepalive rejection
         self._has_sent_join = False  # whether a join was ever sent
-        self._lease = Lease(limits.member_ttl_ms - limits.lease_margin_ms)
+        self._lease = MemberLease(limits.member_ttl_ms - limits.lease_margin_ms)
         self._renewed = trio.Event()
         self._joins = trio.Semaphore(RESIDENT_JOINS_MAX)
         self._scope = trio.CancelScope()

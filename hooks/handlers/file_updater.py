@@ -17,7 +17,7 @@ from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
 from hooks.handlers import managed_file
 from hooks.handlers.managed_file import Target
 from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
-from hooks.handlers.renderers import Entry, Rendering, render
+from hooks.handlers.renderers import NamedValue, Rendering, render
 from hooks.handlers.shell import KEEP_VARIABLE, OutputTail
 from hooks.limits import HookLimits
 from hooks.processes.command import Command, describe_status
@@ -107,7 +107,7 @@ class FileUpdater:
         query = Query(MEMBERS) if settings.source == MEMBERS else Query(PREFIX, settings.source)
         rows = (await file.store.read([query]))[query]
         skipped = len(query.argument)
-        rendering = render(handler, [Entry(name[skipped:], value) for name, value in rows])
+        rendering = render(handler, [NamedValue(name[skipped:], value) for name, value in rows])
         size, bytes_max = len(rendering.content), self._limits.rendered_bytes_max
         if size > bytes_max:
             raise RenderError(f"{settings.path}: {size} bytes; at most {bytes_max}")

@@ -29,7 +29,7 @@ _EXCERPT_CHARS: Final = 60  # how many characters of a value an error message sh
 T = TypeVar("T")
 
 
-class Entry(NamedTuple):
+class NamedValue(NamedTuple):
     """A member or a key, with its value. A key's name is the part after the prefix."""
 
     name: str
@@ -48,7 +48,7 @@ class _InvalidEntry(ValueError):
     """An entry is invalid. The message has the reason."""
 
 
-def render(handler: HandlerDefinition, entries: Iterable[Entry]) -> Rendering:
+def render(handler: HandlerDefinition, entries: Iterable[NamedValue]) -> Rendering:
     """Render a file handler's content from its entries."""
     settings = FileSettings.of(handler.settings)
     if settings.renderer is Renderer.HOSTS:
@@ -57,7 +57,7 @@ def render(handler: HandlerDefinition, entries: Iterable[Entry]) -> Rendering:
 
 
 def _split_valid(
-    entries: Sequence[Entry], read: Callable[[Entry], T]
+    entries: Sequence[NamedValue], read: Callable[[NamedValue], T]
 ) -> tuple[list[T], tuple[tuple[str, str], ...]]:
     """Return the entries that `read` accepts, and the name and reason for each of the others."""
     valid: list[T] = []
@@ -70,7 +70,7 @@ def _split_valid(
     return valid, tuple(omitted)
 
 
-def _hosts(handler: str, settings: FileSettings, entries: Sequence[Entry]) -> Rendering:
+def _hosts(handler: str, settings: FileSettings, entries: Sequence[NamedValue]) -> Rendering:
     """Render `ADDRESS NAME...` lines as in /etc/hosts, by name. A block gets an end marker."""
     name = _one_line(handler)
     lines = [f"{MARK.decode()}{name}: changes are overwritten."]
@@ -104,7 +104,7 @@ def with_block(text: bytes, block: bytes) -> bytes:
     return b"".join([*lines[: first[0]], block, *lines[last[0] + 1 :]])
 
 
-def _host(settings: FileSettings, entry: Entry) -> tuple[str, list[str]]:
+def _host(settings: FileSettings, entry: NamedValue) -> tuple[str, list[str]]:
     address: object
     names: object = [entry.name]
     if settings.source == MEMBERS:
@@ -130,7 +130,7 @@ def _host_name(name: object, suffix: str) -> str:
     return whole
 
 
-def _file_sd(settings: FileSettings, entries: Sequence[Entry]) -> Rendering:
+def _file_sd(settings: FileSettings, entries: Sequence[NamedValue]) -> Rendering:
     """Render Prometheus targets as JSON, with one group per label set, sorted by labels."""
     groups: dict[tuple[tuple[str, str], ...], list[str]] = {}
     valid, omitted = _split_valid(entries, partial(_targets, settings))
@@ -159,7 +159,9 @@ def is_bare_file_sd(content: bytes) -> bool:
         return False
 
 
-def _targets(settings: FileSettings, entry: Entry) -> tuple[list[str], tuple[tuple[str, str], ...]]:
+def _targets(
+    settings: FileSettings, entry: NamedValue
+) -> tuple[list[str], tuple[tuple[str, str], ...]]:
     targets: object
     labels: object = {}
     if settings.source == MEMBERS:
@@ -220,14 +222,14 @@ def _plain_address(text: str) -> str | None:
     return None if zone is not None and not _ZONE.fullmatch(zone) else str(found)
 
 
-def _text(entry: Entry) -> str:
+def _text(entry: NamedValue) -> str:
     try:
         return entry.value.decode()
     except UnicodeDecodeError:
         raise _InvalidEntry("its value is not text") from None
 
 
-def _json(entry: Entry, keys: tuple[str, ...]) -> dict[str, Any] | None:
+def _json(entry: NamedValue, keys: tuple[str, ...]) -> dict[str, Any] | None:
     """Parse a value as a JSON object, or return None if it is plain text."""
     if not entry.value.lstrip().startswith(b"{"):
         return None

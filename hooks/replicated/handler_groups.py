@@ -112,7 +112,7 @@ def remove_of_node(apply: Apply, node: str) -> None:
     """Remove a node's groups for node-scoped handlers."""
     for group in groups.patterns(apply.connection):
         if group.startswith(GROUP_PREFIX) and group.partition(NODE_SEPARATOR)[2] == node:
-            groups.remove(apply, group)
+            groups.delete_group(apply, group)
 
 
 def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -> int | Rejection:

@@ -100,7 +100,7 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
     if node is not None:
         return Rejection("handler_in_use", f'node "{node}" has handler "{handler}"')
     for group in handler_groups.of_handler(connection, handler):
-        groups.remove(apply, group)
+        groups.delete_group(apply, group)
     for table in ("hooks", "failing_handlers"):
         connection.execute(f"DELETE FROM {table} WHERE name = ?", (handler,))
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))

@@ -62,6 +62,7 @@ IDEMPOTENT_SINCE: Final = 10
 SCOPE_CHANGES_SINCE: Final = 10
 """From this entry version, retention does not wait for the groups of an earlier scope."""
 
+# The table `endpoints` holds the webhooks. Its name is part of the stored format.
 SCHEMA: Final = f"""{owners.SCHEMA}
 CREATE TABLE IF NOT EXISTS endpoints(
     id TEXT PRIMARY KEY,             -- also the name of its handler
@@ -211,7 +212,7 @@ def delete(apply: Apply, webhook_id: Any) -> bool | Rejection:
     for group in handler_groups.of_handler(connection, webhook_id):
         if (row := load_group(connection, group)) is not None:
             sleeping.withdraw(apply, row)
-        groups.remove(apply, group)
+        groups.delete_group(apply, group)
     for table, column in _TABLES:
         connection.execute(f"DELETE FROM {table} WHERE {column} = ?", (webhook_id,))
     attempt_log.forget(connection, webhook_id)

@@ -1,4 +1,4 @@
-"""List, show, edit and redrive dead letters. `groups.discard` deletes them.
+"""List, show, edit and redrive dead letters. `groups.delete_dead_letters` deletes them.
 
 A dead letter is stored under the revision of the event that failed. A redrive emits an event that
 is addressed to the group and carries the original or edited content. The same entry deletes the

@@ -31,7 +31,7 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
         tables.delete_queue(connection, found.id)
         row = group_tables.load_group(connection, found.name)
         assert row is not None, "loaded above"
-        groups.forget(apply, row)
+        groups.delete_group_rows(apply, row)
         return 0
     if not rows:
         return Rejection(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgpack
 
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from simulation.violation import Violation
 
 
@@ -19,7 +19,7 @@ class Checker:
         self._refused: dict[str, str] = {}  # value -> the definite error that its writer got
         self._newest_write: dict[str, int] = {}  # key -> newest index returned to any client
 
-    def on_applied(self, entry: Entry) -> None:
+    def on_applied(self, entry: LogEntry) -> None:
         """Check that no value is applied twice, or after its writer got a definite error.
 
         `Invariants.applies` checks that all nodes apply the same entries.

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cluster.core.raft.log import Entry, LogStore
+from cluster.core.raft.log import LogEntry, LogStore
 
-FIRST_ENTRY = Entry(b"\x01", 1, 0)
+FIRST_ENTRY = LogEntry(b"\x01", 1, 0)
 
 
 class DurableLog:
     """The durable data, shared by the logs of one node's successive processes."""
 
     def __init__(self) -> None:
-        self.entries: list[Entry] = [FIRST_ENTRY]
+        self.entries: list[LogEntry] = [FIRST_ENTRY]
         self.term = 0
         self.voted_for: str | None = None
         self.notes: dict[str, str | int | None] = {}
@@ -40,7 +40,7 @@ class SimulatedLog(LogStore):
         self,
         platter: DurableLog,
         on_commit: Callable[[], bool] = lambda: True,
-        on_cut: Callable[[list[Entry]], None] = lambda removed: None,
+        on_cut: Callable[[list[LogEntry]], None] = lambda removed: None,
     ) -> None:
         super().__init__(list(platter.entries), platter.term, platter.voted_for)
         self._durable = platter
@@ -52,7 +52,7 @@ class SimulatedLog(LogStore):
     def dirty(self) -> bool:
         return bool(self._unsynced)
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LogEntry) -> None:
         self._add(entry)
         self._unsynced.append(lambda platter: platter.entries.append(entry))
 
@@ -74,7 +74,7 @@ class SimulatedLog(LogStore):
 
         self._unsynced.append(cut)
 
-    def reset(self, base: Entry) -> None:
+    def reset(self, base: LogEntry) -> None:
         self._restart_at(base)
 
         def restart(platter: DurableLog) -> None:

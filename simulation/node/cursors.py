@@ -14,7 +14,7 @@ import apsw
 
 from cluster.core.machine import operations
 from cluster.core.machine.operations import MEMBERSHIP
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.group_tables import ACTIVE
@@ -87,7 +87,7 @@ class CursorChecker:
         self._newest_id = 0
         self._sleepers = SleeperChecker()
 
-    def advance(self, index: int, entries: Sequence[Entry], connection: apsw.Connection) -> None:
+    def advance(self, index: int, entries: Sequence[LogEntry], connection: apsw.Connection) -> None:
         """Check the step to `index`.
 
         `entries` led there, and `connection` shows the resulting state.
@@ -136,7 +136,7 @@ def read_groups(connection: apsw.Connection) -> dict[int, Group]:
     return groups
 
 
-def step_of(entries: Sequence[Entry]) -> Step:
+def step_of(entries: Sequence[LogEntry]) -> Step:
     """Collect the changes to groups that `entries` request."""
     moves: list[str] = []
     claims: list[Claim] = []
@@ -159,7 +159,7 @@ def step_of(entries: Sequence[Entry]) -> Step:
     return Step(frozenset(moves), claims, answers, skips, _removed_members(entries), advances)
 
 
-def _removed_members(entries: Iterable[Entry]) -> frozenset[str]:
+def _removed_members(entries: Iterable[LogEntry]) -> frozenset[str]:
     """Return the members that were removed."""
     changes = [
         operations.unseal(entry.command[1:]) or []
@@ -169,7 +169,7 @@ def _removed_members(entries: Iterable[Entry]) -> frozenset[str]:
     return frozenset(change[4] for change in changes if change[3:4] == ["removed"])
 
 
-def _affects_groups(entry: Entry) -> bool:
+def _affects_groups(entry: LogEntry) -> bool:
     is_membership = entry.command[:1] == bytes((MEMBERSHIP,))
     return is_membership or any(operation in entry.command for operation in _OPERATIONS)
 
@@ -183,7 +183,7 @@ def as_settle(name: str, args: Any) -> tuple[str, Any]:
     return "group.settle", [group, member, items, []]
 
 
-def _operations(entries: Iterable[Entry]) -> Iterator[tuple[str, list]]:  # type: ignore[type-arg]
+def _operations(entries: Iterable[LogEntry]) -> Iterator[tuple[str, list]]:  # type: ignore[type-arg]
     for entry in entries:
         if entry.command[:1] == b"\x00" and _affects_groups(entry):
             for payload in (operations.unseal(entry.command[1:]) or [0, 0, 0, []])[3]:

@@ -19,7 +19,7 @@ import trio
 
 from cluster.core.node.node import Node
 from cluster.core.raft.core import Core
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.raft.stock import Message
 from pubsub.log import Batch
@@ -267,7 +267,7 @@ class Observer:
             cuts(index)
             truncate(index)
 
-        def watched_reset(base: Entry) -> None:
+        def watched_reset(base: LogEntry) -> None:
             cuts(base.index + 1)
             reset(base)
 

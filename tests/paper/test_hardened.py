@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.replication import BATCH_BYTES, Progress
 from cluster.core.raft.sqlite_log import SqliteLog
 from tests.paper import schedules
@@ -139,7 +139,7 @@ def test_f_a_kill_during_compaction_loses_no_entry(tmp_path: Path) -> None:
     SqliteLog.create(path)
     log = SqliteLog.open(path)
     for index in range(2, 61):
-        log.append(Entry(b"\x00" + b"write" * 40, index, 1))
+        log.append(LogEntry(b"\x00" + b"write" * 40, index, 1))
     log.commit()
     kept = log.slice(50, 11, 1 << 30)
     checked = 0

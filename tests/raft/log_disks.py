@@ -6,12 +6,12 @@ import shutil
 from abc import ABC, abstractmethod
 from pathlib import Path
 
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from simulation.core.disk import DurableLog, SimulatedLog
 
 Log = SqliteLog | SimulatedLog
-Content = tuple[int, str | None, list[Entry]]
+Content = tuple[int, str | None, list[LogEntry]]
 
 
 class LogDisk(ABC):
@@ -68,4 +68,4 @@ def content(log: Log) -> Content:
 def fill(log: Log, first: int, last: int, term: int = 1) -> None:
     """Append entries, each with a distinct command."""
     for index in range(first, last + 1):
-        log.append(Entry(b"\x00command %d of term %d" % (index, term), index, term))
+        log.append(LogEntry(b"\x00command %d of term %d" % (index, term), index, term))

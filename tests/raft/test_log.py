@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from simulation.core.disk import FIRST_ENTRY
 from tests.raft.log_disks import LogDisk, SimulatedDisk, SqliteDisk, content, fill
 
@@ -37,7 +37,7 @@ def test_an_entry_is_persisted_by_the_commit_after_it(disk: LogDisk) -> None:
     assert (log.last.index, log.persisted_index, log.dirty) == (4, 1, True)
     log.commit()
     assert (log.persisted_index, log.dirty) == (4, False)
-    assert disk.lose_power().last == Entry(b"\x00command 4 of term 1", 4, 1)
+    assert disk.lose_power().last == LogEntry(b"\x00command 4 of term 1", 4, 1)
     assert disk.log.persisted_index == 4
 
 
@@ -126,7 +126,7 @@ def test_a_reset_replaces_the_log_with_a_new_base(disk: LogDisk) -> None:
     log = disk.log
     fill(log, 2, 4)
     log.commit()
-    for base in (Entry(b"", 100, 7), Entry(b"", 50, 8)):
+    for base in (LogEntry(b"", 100, 7), LogEntry(b"", 50, 8)):
         log.reset(base)
         assert (log.first, log.last, log.persisted_index, log.kept_bytes) == (
             base,
@@ -144,7 +144,7 @@ def test_slices_are_bounded(disk: LogDisk) -> None:
     """A slice is bounded by count and bytes, but returns an oversized entry on its own."""
     log = disk.log
     for index in range(2, 8):
-        log.append(Entry(bytes(100), index, 1))
+        log.append(LogEntry(bytes(100), index, 1))
     assert [entry.index for entry in log.slice(3, 2, 1 << 20)] == [3, 4]
     assert [entry.index for entry in log.slice(3, 9, 250)] == [3, 4]
     assert [entry.index for entry in log.slice(3, 9, 1)] == [3]
@@ -156,7 +156,7 @@ def test_index_before_respects_count_and_bytes(disk: LogDisk) -> None:
     bytes."""
     log = disk.log
     for index in range(2, 12):
-        log.append(Entry(bytes(100), index, 1))
+        log.append(LogEntry(bytes(100), index, 1))
     assert log.index_before(4, 1 << 20) == 7
     assert log.index_before(100, 300) == 8
     assert log.index_before(100, 1 << 20) == 1
@@ -203,7 +203,7 @@ def test_both_logs_behave_like_a_list(kind: str, steps: list[tuple[str, int]]) -
             first, last = entries[0].index, entries[-1].index
             inside = min(first + number, last)
             if step == "append":
-                entry = Entry(b"\x00" + bytes([number]) * number, last + 1, number)
+                entry = LogEntry(b"\x00" + bytes([number]) * number, last + 1, number)
                 log.append(entry)
                 entries = [*entries, entry]
             elif step == "truncate" and inside > first:
@@ -213,7 +213,7 @@ def test_both_logs_behave_like_a_list(kind: str, steps: list[tuple[str, int]]) -
                 log.compact(inside)
                 entries = [e for e in entries if e.index >= inside]
             elif step == "reset":
-                entries = [Entry(b"", first + 2 * number, number)]
+                entries = [LogEntry(b"", first + 2 * number, number)]
                 log.reset(entries[0])
             elif step == "term":
                 term += 1

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.core.machine import state
 from cluster.core.raft import sqlite_log
-from cluster.core.raft.log import CorruptLog, Entry, StorageFailed
+from cluster.core.raft.log import CorruptLog, LogEntry, StorageFailed
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir, DataDirError
 from tests.raft.log_disks import Content, SqliteDisk, content, fill
@@ -110,7 +110,7 @@ def member_directory(folder: Path) -> tuple[Path, Content]:
     state.open_state(directory.state_path).close()
     log = SqliteLog.open(directory.log_path)
     for index in range(2, ENTRIES):
-        log.append(Entry(bytes([index]) * 150, index, 1))
+        log.append(LogEntry(bytes([index]) * 150, index, 1))
         if index % 30 == 0:
             log.set_term(index // 30, "b")
             log.commit()
@@ -224,7 +224,7 @@ def test_a_sweep_is_bounded_in_bytes(tmp_path: Path) -> None:
     """A sweep deletes large rows one at a time, so that a tick stays short."""
     disk = SqliteDisk(tmp_path)
     for index in range(2, 8):
-        disk.log.append(Entry(bytes(1000), index, 1))
+        disk.log.append(LogEntry(bytes(1000), index, 1))
     disk.log.compact(7)
     assert disk.log.sweep(100, bytes_max=1500)
     assert rows(disk.log, disk.path) == 5
@@ -247,9 +247,9 @@ def test_on_shorter_is_called_before_the_log_shrinks(tmp_path: Path) -> None:
     log.truncate(6)
     assert calls == [(1, 5)]
     log.commit()
-    log.reset(Entry(b"", 3, 2))
+    log.reset(LogEntry(b"", 3, 2))
     assert calls == [(1, 5), (2, 3)]
-    log.reset(Entry(b"", 300, 2))
+    log.reset(LogEntry(b"", 300, 2))
     assert len(calls) == 2
     disk.close()
 

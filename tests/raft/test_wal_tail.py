@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from cluster.core.raft.log import CorruptLog, Entry
+from cluster.core.raft.log import CorruptLog, LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from tests.raft.log_disks import Content, SqliteDisk, content, fill
 
@@ -32,7 +32,7 @@ def written(folder: Path, sizes: list[int], *, used_before: bool = False) -> tup
     for size in sizes:
         last = disk.log.last.index
         for index in range(last + 1, last + 1 + size):
-            disk.log.append(Entry(bytes([index % 251]) * 700, index, 1))
+            disk.log.append(LogEntry(bytes([index % 251]) * 700, index, 1))
         disk.log.commit()
     killed = folder / "killed"
     shutil.copytree(disk.path.parent, killed)

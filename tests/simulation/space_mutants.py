@@ -8,7 +8,7 @@ import pytest
 
 from cluster.core.machine import growth, publishing
 from cluster.core.machine.access import quotas
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.space import defrag
 from tests.simulation.mutant import Mutant, edit
 
@@ -19,13 +19,13 @@ MISCHARGED = "are charged|beyond the quota|although it fits|were charged"
 
 def a_restart_forgets_quotas(patch: pytest.MonkeyPatch) -> None:
     """A node knows only the quotas that were set since it opened its state."""
-    initialize = Entry.__init__
+    initialize = ApplyContext.__init__
 
-    def forgetful(self: Entry, *arguments: Any) -> None:
+    def forgetful(self: ApplyContext, *arguments: Any) -> None:
         initialize(self, *arguments)
         self.quotas = frozenset()
 
-    patch.setattr(Entry, "__init__", forgetful)
+    patch.setattr(ApplyContext, "__init__", forgetful)
 
 
 SPACE_MUTANTS = [

@@ -6,7 +6,7 @@ import apsw
 import pytest
 
 from cluster.core.machine import operations
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from pubsub import groups
 from pubsub.consumer_groups import competing
 from simulation.node.cursors import CursorChecker, read_groups, step_of
@@ -48,7 +48,7 @@ class CheckedGroup:
     def check_tables(self, operation: Any, *arguments: Any) -> None:
         """Check the tables as if the operation had produced them."""
         payload = operations.pack(0, 0, NAMES[operation], list(arguments))
-        entry = Entry(b"\x00" + operations.seal([payload], 0, 0), 2, 1)
+        entry = LogEntry(b"\x00" + operations.seal([payload], 0, 0), 2, 1)
         self.cursors.check(step_of([entry]), read_groups(self.connection))
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.core.machine import operations
 from cluster.core.raft.core import Core
-from cluster.core.raft.log import Entry, MemoryTail
+from cluster.core.raft.log import LogEntry, MemoryTail
 from cluster.core.raft.membership import Member, Membership
 from pubsub import groups
 from simulation.invariants import Invariants
@@ -44,8 +44,8 @@ class FakeNode:
         self.name = name
         self.uid = f"uid-{name}"
         self.skew_ms = 0
-        entries = [Entry(b"\x01", 1, 0)]
-        entries += [Entry(b"\x00%d" % i, i, term) for i, term in enumerate(terms, 2)]
+        entries = [LogEntry(b"\x01", 1, 0)]
+        entries += [LogEntry(b"\x00%d" % i, i, term) for i, term in enumerate(terms, 2)]
         self.log = MemoryTail(entries, entries[-1].term, None)
         self.disk = cluster.disks[self.uid] = FakeDisk(self.log)
         self.raft = SimpleNamespace(
@@ -53,7 +53,7 @@ class FakeNode:
         )
         self.core = cast(Core, self.raft)
 
-    def entry(self, index: int) -> Entry:
+    def entry(self, index: int) -> LogEntry:
         entry = self.log.get(index)
         assert entry is not None
         return entry
@@ -95,7 +95,7 @@ def test_correct_behaviour_passes() -> None:
     b.log.voted_for = "b"
     cluster.checks.check_send(b, "c", {"type": "request_vote", "term": 2})
     cluster.checks.check_leader(b)
-    cluster.checks.check_truncation(c, [Entry(b"\x00other", 3, 0)])
+    cluster.checks.check_truncation(c, [LogEntry(b"\x00other", 3, 0)])
     cluster.checks.check_restart(b, 2, 4, 1)
     cluster.checks.check_clocks(a, EPOCH_MS + 100_000, 100_000)
 
@@ -180,14 +180,14 @@ def test_acknowledgement_before_sync_is_found(kind: str, key: str) -> None:
     )
 
 
-@pytest.mark.parametrize("other", [Entry(b"\x00other", 3, 1), None], ids=["command", "before"])
-def test_an_index_and_a_term_name_one_entry_and_one_log_before_it(other: Entry | None) -> None:
+@pytest.mark.parametrize("other", [LogEntry(b"\x00other", 3, 1), None], ids=["command", "before"])
+def test_an_index_and_a_term_name_one_entry_and_one_log_before_it(other: LogEntry | None) -> None:
     """Log matching (§5.3) is checked for uncommitted entries too."""
     cluster = FakeCluster([1, 2], [0, 2], [1])
     a, b, _ = cluster.nodes
     cluster.checks.check_append(a)
     if other is not None:
-        b.log._entries[1:] = [Entry(b"\x002", 2, 1), other._replace(term=2)]
+        b.log._entries[1:] = [LogEntry(b"\x002", 2, 1), other._replace(term=2)]
     assert_violation("another entry 3 of term 2", lambda: cluster.checks.check_append(b))
 
 
@@ -208,7 +208,7 @@ def test_a_log_is_read_again_where_it_was_cut() -> None:
     cluster.checks.check_append(a)
     cluster.checks.check_append(b)
     b.log._cut_from(3)
-    b.log._add(Entry(b"\x00other", 3, 1))
+    b.log._add(LogEntry(b"\x00other", 3, 1))
     assert_violation("another entry 3 of term 1", lambda: cluster.checks.check_append(b))
 
 
@@ -218,7 +218,7 @@ def test_another_entry_applied_at_an_index_is_found() -> None:
     a, b, _ = cluster.nodes
     cluster.commit(2)
     cluster.checks.check_apply(a, a.entry(2))
-    other = Entry(b"\x00other", 2, 1)
+    other = LogEntry(b"\x00other", 2, 1)
     assert_violation("b applied another entry 2", lambda: cluster.checks.check_apply(b, other))
 
 
@@ -279,18 +279,18 @@ def test_majority_of_wrong_clocks_is_tolerated() -> None:
 BEFORE = Group("g", 5, (10, 0), {0: Partition(4, "ann", 70, 1), 1: Partition(5, "bob", 80, 0)})
 
 
-def entry_of(*wanted: tuple[str, list[Any]]) -> Entry:
+def entry_of(*wanted: tuple[str, list[Any]]) -> LogEntry:
     payloads = [operations.pack(0, 0, name, args) for name, args in wanted]
-    return Entry(b"\x00" + operations.seal(payloads, 0, 0), 2, 1)
+    return LogEntry(b"\x00" + operations.seal(payloads, 0, 0), 2, 1)
 
 
-def checkpoint_of(member: str, token: int, floor: int) -> Entry:
+def checkpoint_of(member: str, token: int, floor: int) -> LogEntry:
     """Build a checkpoint entry for partition 0."""
     item = [0, token, floor, [], False, 1, []]
     return entry_of(("group.checkpoint", ["g", member, [item], []]))
 
 
-def check_cursors(after: Group | None, *entries: Entry) -> None:
+def check_cursors(after: Group | None, *entries: LogEntry) -> None:
     cursors = CursorChecker()
     cursors.check(step_of([]), {1: BEFORE})
     cursors.check(step_of(entries), {} if after is None else {1: after})
@@ -320,7 +320,7 @@ KEEPALIVE = entry_of(("group.keepalive", ["ann"]))
         (None, entry_of(("group.remove", ["g"]))),
     ],
 )
-def test_legal_group_changes_pass(after: Group | None, entry: Entry) -> None:
+def test_legal_group_changes_pass(after: Group | None, entry: LogEntry) -> None:
     """Checkpoints by owners, moves with a new token, seeks and removals pass the checks."""
     check_cursors(after, entry)
 
@@ -343,7 +343,7 @@ def test_legal_group_changes_pass(after: Group | None, entry: Entry) -> None:
         ("without a request", None, KEEPALIVE),
     ],
 )
-def test_illegal_group_changes_are_found(what: str, after: Group | None, entry: Entry) -> None:
+def test_illegal_group_changes_are_found(what: str, after: Group | None, entry: LogEntry) -> None:
     """Violations are detected in the tables, regardless of the responses."""
     assert_violation(what, lambda: check_cursors(after, entry))
 
@@ -359,7 +359,7 @@ def test_a_group_id_is_used_once() -> None:
 def test_member_removal_removes_only_its_own_groups() -> None:
     """Removing a member may remove its per-node groups, but no others."""
     change = [operations.VERSION, 0, 0, "removed", "c", "", []]
-    removal = Entry(bytes((operations.MEMBERSHIP,)) + msgpack.packb(change), 9, 1)
+    removal = LogEntry(bytes((operations.MEMBERSHIP,)) + msgpack.packb(change), 9, 1)
     for name, problem in (("hook.h@c", None), ("hook.h@b", "without a request")):
         cursors = CursorChecker()
         cursors.check(step_of([]), {1: BEFORE._replace(name=name)})

@@ -61,7 +61,7 @@ def test_a_seed_is_clean(name: str, seed: int, monkeypatch: Patch) -> None:
 def refused_transactions_leave_traces(patch: Patch) -> None:
     """Plant a bug: a rejected transaction keeps its earlier writes."""
     patch.setattr(
-        cluster.core.machine.apply_context.Entry, "atomically", lambda self, steps: steps()
+        cluster.core.machine.apply_context.ApplyContext, "atomically", lambda self, steps: steps()
     )
 
 
@@ -70,7 +70,7 @@ def values_are_not_compared(patch: Patch) -> None:
     holds = cluster.core.machine.transactions._evaluate_compare
 
     def careless(
-        apply: cluster.core.machine.apply_context.Entry, compare: list[Any], budget: Any
+        apply: cluster.core.machine.apply_context.ApplyContext, compare: list[Any], budget: Any
     ) -> bool:
         return compare[1] == "value" or holds(apply, compare, budget)
 
@@ -82,7 +82,7 @@ def keys_expire_early(patch: Patch) -> None:
     store = cluster.core.machine.kv.store
 
     def keep(
-        apply: cluster.core.machine.apply_context.Entry, key: str, *rest: Any
+        apply: cluster.core.machine.apply_context.ApplyContext, key: str, *rest: Any
     ) -> int | Rejection:
         before = cluster.core.machine.kv.get_cached(apply, key, 0)
         result = store(apply, key, *rest)
@@ -98,7 +98,9 @@ def batch_revision_is_off_by_one(patch: Patch) -> None:
     """Plant a bug: a batch reports a first revision that is one too high."""
     operation = OPERATIONS["publish_batch"]
 
-    def tell(apply: cluster.core.machine.apply_context.Entry, items: Any) -> list[int] | Rejection:
+    def tell(
+        apply: cluster.core.machine.apply_context.ApplyContext, items: Any
+    ) -> list[int] | Rejection:
         result = operation.function(apply, items)
         return result if isinstance(result, Rejection) else [result[0] + 1, result[1]]
 

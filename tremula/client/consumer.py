@@ -26,7 +26,7 @@ from tremula.client.call import RETRY_WINDOW_REASONS, is_permanent
 from tremula.client.delivery import Delivery
 from tremula.client.requesting import Requesting, in_ms
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
-from tremula.groups.lease import Lease
+from tremula.groups.lease import MemberLease
 from tremula.limits.events import RENEWED_MEMBERS_MAX
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class Consumer:
         self._auto_ack = auto_ack
         self._intake: Intake | None = None
         self._last: Delivery | None = None
-        self._lease = Lease(0.0)
+        self._lease = MemberLease(0.0)
         self._set_ttl(in_ms("ttl", ttl, ttl_ms) or MEMBER_TTL_MS)
         self._ended: TremulaError | None = None
         self._changed = trio.Event()

@@ -31,7 +31,7 @@ QueuedVerdict = tuple[list[Any], Verdict | None, W | None]
 caller that waits for the result."""
 
 
-class Lease:
+class MemberLease:
     """The time for which a member may work."""
 
     __slots__ = ("length", "until")
@@ -52,7 +52,7 @@ class Lease:
         self.until = 0.0
 
 
-class EventsLease(Lease):
+class EventsLease(MemberLease):
     """The events of one fetch that are still in flight."""
 
     __slots__ = ("is_extending", "revisions")

@@ -62,7 +62,7 @@ def group_define(
 @Request(
     "group.remove",
     MUTATION,
-    "pubsub.groups:remove",
+    "pubsub.groups:delete_group",
     "group.manage()",
     BOUNDED,
     revocable=True,
@@ -300,7 +300,7 @@ def group_skip(group: str, revision: Count) -> Changed:
 @Request(
     "group.discard",
     MUTATION,
-    "pubsub.groups:discard",
+    "pubsub.groups:delete_dead_letters",
     "group.manage()",
     BOUNDED,
     revocable=True,

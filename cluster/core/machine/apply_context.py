@@ -29,7 +29,7 @@ StoredRow = tuple[int, int, int, int, int | None, int | None, bytes]
 """`(id, create_revision, mod_revision, version, expires_ms, lease, value)`."""
 Admitted = tuple[str, Any, Callable[[], None] | None]
 """The operation to apply, its arguments, and what to do first unless the request is a retry."""
-Gate = Callable[["Entry", str, list[Any]], Admitted | Rejection]
+Gate = Callable[["ApplyContext", str, list[Any]], Admitted | Rejection]
 """Checks and unwraps each operation. Its rejection is not remembered, so a retry may pass."""
 _State = TypeVar("_State")
 
@@ -48,7 +48,7 @@ class FeatureStates(dict[type, object]):
         def __getitem__(self, kind: type[_State]) -> _State: ...
 
 
-class Entry(Apply):
+class ApplyContext(Apply):
     """`Apply` with a reusable cursor and a cache of recently used keys.
 
     Reusing the cursor saves a fifth of the cost of a small statement. A result that is still being

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.publishing import publish_problem
 from pubsub.consumer_groups import dead_letters
 from tremula.values.rejection import Rejection
@@ -13,7 +13,7 @@ _ANY_TOPIC: Final = "t"  # an edit changes neither topic nor key
 
 
 def edit(
-    apply: Entry,
+    apply: ApplyContext,
     group: Any,
     revision: Any,
     payload: Any,

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from cluster.core.machine import publishing, transactions
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from hooks.replicated.trigger import trigger
 from pubsub import groups
 from pubsub.consumer_groups.checkpoint import checkpoint
@@ -60,23 +60,23 @@ def _invalidate_overlong(items: Any, length_max: int, first: str | None = None) 
     ]
 
 
-def _txn(apply: Entry, compares: Any, *branches: Any) -> Any:
+def _txn(apply: ApplyContext, compares: Any, *branches: Any) -> Any:
     return transactions.txn(
         apply, compares, *(_invalidate_overlong(b, 6, "publish") for b in branches)
     )
 
 
-def _publish_batch(apply: Entry, items: Any) -> Any:
+def _publish_batch(apply: ApplyContext, items: Any) -> Any:
     return publishing.publish_batch(apply, _invalidate_overlong(items, 5))
 
 
 def _define(
-    apply: Entry, group: Any, pattern: Any, partitions: Any, start: Any, version: Any
+    apply: ApplyContext, group: Any, pattern: Any, partitions: Any, start: Any, version: Any
 ) -> Any:
     return groups.define(apply, group, pattern, partitions, _start(start), version)
 
 
-def _seek(apply: Entry, group: Any, start: Any) -> Any:
+def _seek(apply: ApplyContext, group: Any, start: Any) -> Any:
     return groups.seek(apply, group, _start(start))
 
 
@@ -84,11 +84,11 @@ def _start(start: Any) -> Any:
     return None if isinstance(start, list) else start  # a time was not a valid start yet
 
 
-def _checkpoint(apply: Entry, group: Any, member: Any, partitions: Any, effects: Any) -> Any:
+def _checkpoint(apply: ApplyContext, group: Any, member: Any, partitions: Any, effects: Any) -> Any:
     partitions, effects = _invalidate_overlong(partitions, 7), _invalidate_overlong(effects, 3)
     return checkpoint(apply, group, member, partitions, effects)
 
 
-def _trigger(apply: Entry, topic: Any, key: Any, payload: Any) -> Any:
+def _trigger(apply: ApplyContext, topic: Any, key: Any, payload: Any) -> Any:
     is_large = isinstance(payload, bytes) and len(payload) > TRIGGER_BYTES_MAX
     return trigger(apply, topic, key, None if is_large else payload)

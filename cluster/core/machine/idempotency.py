@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import KEYS_SINCE as KEYS_SINCE
 from cluster.core.machine.operations import unwrapped
 from cluster.core.machine.publishing import MESSAGE_ID
@@ -110,7 +110,7 @@ def recall(connection: apsw.Connection, key: Key, name: str) -> Any:
     return FORGOTTEN if result is None else _unpack(result)
 
 
-def run_and_record(apply: Entry, key: Key, run: Run, name: str, args: list[Any]) -> Any:
+def run_and_record(apply: ApplyContext, key: Key, run: Run, name: str, args: list[Any]) -> Any:
     """Apply an operation for which `recall` returned NEW, and store its result."""
     if refusal := _space_refusal(apply.connection, key):
         return refusal
@@ -139,12 +139,12 @@ def run_and_record(apply: Entry, key: Key, run: Run, name: str, args: list[Any])
     return result
 
 
-def attach(apply: Entry, value: Any) -> list[Any]:
+def attach(apply: ApplyContext, value: Any) -> list[Any]:
     """Apply the first `idempotency.attach` of a key. `run_and_record` stores the value."""
     return []
 
 
-def expire(apply: Entry, up_to_steady_ms: Any) -> int | Rejection:
+def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
     """Apply `idempotency.expire`, and return the number deleted. Never run ahead of the clock."""
     if not is_count(up_to_steady_ms):
         return malformed("idempotency.expire: expected a non-negative integer")
@@ -243,7 +243,7 @@ def _add_usage(connection: apsw.Connection, caller: bytes, size: int) -> None:
     )
 
 
-def _run_with_message_id(apply: Entry, run: Run, name: str, args: list[Any]) -> Any:
+def _run_with_message_id(apply: ApplyContext, run: Run, name: str, args: list[Any]) -> Any:
     """Apply an operation. A publish over HTTP also has its key as its message id.
 
     That finds an attempt that was made without a record: before the upgrade, through an older
@@ -270,7 +270,9 @@ def _run_with_message_id(apply: Entry, run: Run, name: str, args: list[Any]) -> 
     return run(name, args)
 
 
-def _publisher_and_payload(apply: Entry, kind: str, known: int) -> tuple[str | None, bytes] | None:
+def _publisher_and_payload(
+    apply: ApplyContext, kind: str, known: int
+) -> tuple[str | None, bytes] | None:
     """Describe the event that a message id refers to, if it can be read."""
     if kind == message_ids.DELAYED:
         return delayed.publisher_and_payload(apply.connection, known)

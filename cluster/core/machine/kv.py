@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
@@ -132,7 +132,7 @@ def value_bytes_max(version: int) -> int:
     return VALUE_BYTES_MAX if version >= LARGER_VALUES_SINCE else OLDER_VALUE_BYTES_MAX
 
 
-def get_cached(apply: Entry, key: str, expired_until_ms: int) -> Row | None:
+def get_cached(apply: ApplyContext, key: str, expired_until_ms: int) -> Row | None:
     """Return the row of an unexpired key, from the cache if possible. Hot path."""
     stored = apply.rows.get(key)
     if stored is None:
@@ -153,7 +153,9 @@ def get_cached(apply: Entry, key: str, expired_until_ms: int) -> Row | None:
     return _new(Row, (key, value, create_revision, mod_revision, version, expires_ms))
 
 
-def get_revisions(apply: Entry, key: str, expired_until_ms: int) -> tuple[int, int, int] | None:
+def get_revisions(
+    apply: ApplyContext, key: str, expired_until_ms: int
+) -> tuple[int, int, int] | None:
     """Return the create revision, mod revision and version of an unexpired key, without reading its
     value, which may be large."""
     stored = apply.rows.get(key)
@@ -249,7 +251,7 @@ def next_expiry(connection: apsw.Connection) -> int | None:
 
 
 def put(
-    apply: Entry,
+    apply: ApplyContext,
     key: Any,
     value: Any,
     ttl_ms: Any = None,
@@ -268,7 +270,7 @@ def put(
 
 
 def store(
-    apply: Entry,
+    apply: ApplyContext,
     key: str,
     value: bytes,
     ttl_ms: int | None = None,
@@ -328,7 +330,7 @@ def store(
     return revision
 
 
-def _detach(apply: Entry, key: str, row_id: int, reason: str) -> None:
+def _detach(apply: ApplyContext, key: str, row_id: int, reason: str) -> None:
     """Clear the `lease` column of a key."""
     # Two statements are faster than RETURNING, which creates a temporary table.
     query = "SELECT lease, size_bytes FROM lease_keys WHERE key_id = ?"
@@ -338,7 +340,7 @@ def _detach(apply: Entry, key: str, row_id: int, reason: str) -> None:
         hook(apply, key, lease, size, reason)
 
 
-def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejection:
+def delete(apply: ApplyContext, key: Any, expected_revision: Any = None) -> int | Rejection:
     """Apply `delete`, and return the revision, or 0 if the key did not exist."""
     problem = delete_problem(key, expected_revision)
     if problem is not None:
@@ -347,7 +349,7 @@ def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejec
 
 
 def remove(
-    apply: Entry, key: str, expected: int | None = None, reason: str = "deleted"
+    apply: ApplyContext, key: str, expected: int | None = None, reason: str = "deleted"
 ) -> int | Rejection:
     """Apply a delete whose arguments are valid. `reason` is passed to `on_key_detached`."""
     execute = apply.execute
@@ -368,7 +370,7 @@ def remove(
     return revision
 
 
-def remove_all(apply: Entry, condition: str, bindings: Mapping[str, Any]) -> None:
+def remove_all(apply: ApplyContext, condition: str, bindings: Mapping[str, Any]) -> None:
     """Delete the keys that meet an SQL condition, in key order. An expired one gets its expiry
     event."""
     query = f"SELECT key, {_STORED_COLUMNS}, value FROM kv WHERE {condition} ORDER BY key"
@@ -387,14 +389,16 @@ def remove_all(apply: Entry, condition: str, bindings: Mapping[str, Any]) -> Non
             _detach(apply, key, row_id, "deleted")
 
 
-def record_delete(apply: Entry, key: str, row: Any = None) -> None:
+def record_delete(apply: ApplyContext, key: str, row: Any = None) -> None:
     """Record in the history that the next event deletes a key. Without `row` it must be stored."""
     if apply.history is not None:
         row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
         apply.history.record(apply, apply.revision + 1, key, None, row)
 
 
-def expire(apply: Entry, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX) -> int | Rejection:
+def expire(
+    apply: ApplyContext, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX
+) -> int | Rejection:
     """Apply `kv.expire`: delete expired keys, oldest first, and return how many.
 
     It never goes beyond the cluster's clock, whatever time was proposed.
@@ -427,7 +431,7 @@ def count_expired(connection: apsw.Connection, expired_until_ms: int, limit: int
     )
 
 
-def delete_expired(apply: Entry, keys: Iterable[str]) -> None:
+def delete_expired(apply: ApplyContext, keys: Iterable[str]) -> None:
     """Delete the expired keys among `keys` first, so that the puts get consecutive revisions."""
     now_ms = over_ms(apply.steady_ms, apply.version)
     due_ms = next_expiry(apply.connection)
@@ -443,12 +447,12 @@ def delete_expired(apply: Entry, keys: Iterable[str]) -> None:
             _expire_key(apply, key, *row)
 
 
-def _is_expired(apply: Entry, expires_ms: int | None) -> bool:
+def _is_expired(apply: ApplyContext, expires_ms: int | None) -> bool:
     return expires_ms is not None and expires_ms <= over_ms(apply.steady_ms, apply.version)
 
 
 def _expire_key(
-    apply: Entry,
+    apply: ApplyContext,
     key: str,
     row_id: int,
     revision: int,
@@ -465,7 +469,7 @@ def _expire_key(
 
 
 def put_problem(
-    apply: Entry, key: Any, value: Any, ttl_ms: Any, expected_revision: Any, lease: Any
+    apply: ApplyContext, key: Any, value: Any, ttl_ms: Any, expected_revision: Any, lease: Any
 ) -> Rejection | None:
     """Validate the arguments of a put, independently of the state. Hot path."""
     if key.__class__ is not str or not key:

@@ -22,7 +22,7 @@ import msgpack
 from cluster.core.machine import cluster_entries, idempotency, kv, state
 from cluster.core.machine.access.fingerprints import Fingerprints
 from cluster.core.machine.access.quotas import run_metered
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.key_history.history import Bounds
 from cluster.core.machine.operations import (
@@ -90,7 +90,7 @@ class Machine:
         self._uncommitted_bytes = 0
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self._sessions = Sessions(connection, aliases=self._operators)
-        self._apply = Entry(connection, self._run, self._run_nested, self._sessions)
+        self._apply = ApplyContext(connection, self._run, self._run_nested, self._sessions)
         self._apply.members, self._apply.next_client_id = meta.members, meta.next_client_id
         self.states = self._apply.states
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms

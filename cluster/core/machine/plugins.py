@@ -17,7 +17,7 @@ from tremula.requests.features import load_plugins
 if TYPE_CHECKING:
     from apsw import Connection
 
-    from cluster.core.machine.apply_context import Entry
+    from cluster.core.machine.apply_context import ApplyContext
     from tremula.values.rejection import Rejection
 
 Column = tuple[str, str]
@@ -34,14 +34,14 @@ class Nesting(NamedTuple):
     # `(args, result)`: the arguments without the branches that were not taken
     applied: Callable[[list[Any], Any], list[Any]] | None = None
     # The size of the stored values that it writes again
-    rewritten_bytes: Callable[[Entry, list[Any]], int] = lambda apply, args: 0
+    rewritten_bytes: Callable[[ApplyContext, list[Any]], int] = lambda apply, args: 0
 
 
 class Compare(NamedTuple):
     """A field that a transaction can compare with a number, by = or !=."""
 
     since: int  # the entry version that introduced it
-    is_equal: Callable[[Entry, str, int], bool]  # (apply, key, operand)
+    is_equal: Callable[[ApplyContext, str, int], bool]  # (apply, key, operand)
     usage: str  # the error message for another operator
 
 
@@ -64,21 +64,21 @@ class MachinePlugin:
 
     # --- life cycle ---
 
-    on_open: tuple[Callable[[Entry], None], ...] = ()
+    on_open: tuple[Callable[[ApplyContext], None], ...] = ()
     """A machine was created, at start or from a snapshot."""
-    on_upgrade: tuple[Callable[[Entry, int], None], ...] = ()
+    on_upgrade: tuple[Callable[[ApplyContext, int], None], ...] = ()
     """`(apply, previous version)`: the first entry of a newer version begins."""
-    on_node_removed: tuple[Callable[[Entry, str], None], ...] = ()
+    on_node_removed: tuple[Callable[[ApplyContext, str], None], ...] = ()
     on_members_replaced: tuple[Callable[[Connection, str, list[str]], None], ...] = ()
     """`(connection, node, old members)`: a restore is about to replace them with a new node."""
 
     # --- keys with a value in the `lease` column; a plain put calls no hook ---
 
-    check_attach: tuple[Callable[[Entry, int, int | None, int], Rejection | None], ...] = ()
+    check_attach: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
     """`(apply, lease, row id or None, size of the value)`: may reject a put before it writes."""
-    on_key_attached: tuple[Callable[[Entry, str, int, bytes, int], None], ...] = ()
+    on_key_attached: tuple[Callable[[ApplyContext, str, int, bytes, int], None], ...] = ()
     """`(apply, key, lease, value, revision)`, after the put's event."""
-    on_key_detached: tuple[Callable[[Entry, str, int, int, str], None], ...] = ()
+    on_key_detached: tuple[Callable[[ApplyContext, str, int, int, str], None], ...] = ()
     """`(apply, key, lease, size of the old value, reason)`, after the change's event."""
     detach_bytes: tuple[Callable[[Connection, Collection[str] | None], int], ...] = ()
     """The cost of that hook for these keys, or for all, as an equivalent of replaced bytes."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, Final
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from pubsub.publishing import delayed, message_ids
 from pubsub.publishing.topic_tails import last_revision
@@ -38,7 +38,7 @@ SCHEMA_VERSION: Final = "schema_version"
 
 
 def publish(
-    apply: Entry,
+    apply: ApplyContext,
     topic: Any,
     key: Any,
     payload: Any,
@@ -64,7 +64,7 @@ def publish(
     return _publish_with_options(apply, topic, key, (payload, content_type, headers), options)[0]
 
 
-def publish_each(apply: Entry, items: list[Any]) -> list[int] | None:
+def publish_each(apply: ApplyContext, items: list[Any]) -> list[int] | None:
     """Publish independent events and return their revisions.
 
     Does nothing and returns None unless they all have the most common shape, and no quota
@@ -76,7 +76,7 @@ def publish_each(apply: Entry, items: list[Any]) -> list[int] | None:
     return list(range(first, first + count))
 
 
-def publish_batch(apply: Entry, items: Any) -> list[Any] | Rejection:
+def publish_batch(apply: ApplyContext, items: Any) -> list[Any] | Rejection:
     """Apply `publish_batch` atomically, and return `[first, count]` of the new events.
 
     Each item has the arguments of `publish`. If some are duplicates, a third element `[[position,
@@ -125,7 +125,7 @@ def _are_plain(items: list[Any]) -> bool:
     return True
 
 
-def _publish_plain(apply: Entry, items: list[Any]) -> list[Any]:
+def _publish_plain(apply: ApplyContext, items: list[Any]) -> list[Any]:
     first = apply.revision + 1
     meta = apply.meta
     apply.emit_all(
@@ -138,7 +138,7 @@ def _publish_plain(apply: Entry, items: list[Any]) -> list[Any]:
 
 
 def publish_later(
-    apply: Entry,
+    apply: ApplyContext,
     topic: Any,
     key: Any,
     payload: Any,
@@ -230,7 +230,11 @@ def publish_problem(
 
 
 def _publish_with_options(
-    apply: Entry, topic: str, key: str | None, data: tuple[Any, Any, Any], options: dict[str, Any]
+    apply: ApplyContext,
+    topic: str,
+    key: str | None,
+    data: tuple[Any, Any, Any],
+    options: dict[str, Any],
 ) -> tuple[int, bool] | tuple[Rejection, bool]:
     """Publish with valid options. Returns the revision, and whether the event is a duplicate."""
     message_id, expected = options.get(MESSAGE_ID), options.get(EXPECTED)
@@ -254,7 +258,7 @@ def _publish_with_options(
     return revision, False
 
 
-def _publish_batch_with_options(apply: Entry, items: list[Any]) -> list[Any] | Rejection:
+def _publish_batch_with_options(apply: ApplyContext, items: list[Any]) -> list[Any] | Rejection:
     """Publish a validated batch in which events have options."""
     first = apply.revision + 1
     before: list[list[int]] = []
@@ -293,7 +297,7 @@ def _options_problem(options: Any) -> Rejection | None:
     return None
 
 
-def _time_problem(apply: Entry, delay_ms: Any, at_wall_ms: Any) -> Rejection | None:
+def _time_problem(apply: ApplyContext, delay_ms: Any, at_wall_ms: Any) -> Rejection | None:
     if (delay_ms is None) == (at_wall_ms is None):
         return Rejection("malformed", "publish_later: expected either delay_ms or at_wall_ms")
     if delay_ms is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.publishing import publish, publish_problem
 from pubsub.publishing import replies
 from tremula.protocol import REPLY_UNTIL
@@ -14,7 +14,7 @@ _ANY_TOPIC: Final = "t"  # a reply has none
 
 
 def emit(
-    apply: Entry,
+    apply: ApplyContext,
     topic: Any,
     key: Any,
     payload: Any,
@@ -40,7 +40,11 @@ def emit(
 
 
 def respond(
-    apply: Entry, request_id: Any, payload: Any, content_type: Any = None, headers: Any = None
+    apply: ApplyContext,
+    request_id: Any,
+    payload: Any,
+    content_type: Any = None,
+    headers: Any = None,
 ) -> bool | Rejection:
     """`respond [id, payload, content_type, headers]` -> whether the reply was accepted."""
     problem = publish_problem(_ANY_TOPIC, None, payload, content_type, headers)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.sessions import OWNED_SINCE
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 
-def open_session(apply: Entry) -> int | Rejection:
+def open_session(apply: ApplyContext) -> int | Rejection:
     """`session.open []` -> client_id."""
     owner = apply.actor if apply.version >= OWNED_SINCE else None
     result = apply.sessions.open(apply.next_client_id, apply.elapsed_ms, owner)
@@ -19,7 +19,7 @@ def open_session(apply: Entry) -> int | Rejection:
     return result
 
 
-def close_session(apply: Entry, client_id: Any) -> bool | Rejection:
+def close_session(apply: ApplyContext, client_id: Any) -> bool | Rejection:
     """`session.close [client_id]` -> whether the caller had such a session."""
     if not is_count(client_id):
         return malformed("session.close: expected an integer")
@@ -28,7 +28,7 @@ def close_session(apply: Entry, client_id: Any) -> bool | Rejection:
     return apply.sessions.close(client_id)
 
 
-def expire_sessions(apply: Entry, up_to_elapsed_ms: Any) -> int | Rejection:
+def expire_sessions(apply: ApplyContext, up_to_elapsed_ms: Any) -> int | Rejection:
     """`session.expire [up_to_elapsed_ms]` -> how many sessions expired, never beyond the
     clock."""
     if not is_count(up_to_elapsed_ms):

@@ -30,7 +30,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from cluster.core.machine import kv, replies
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import is_conditional, publish, publish_item_problem
@@ -57,7 +57,7 @@ MIXED_BATCH_SINCE: Final = 10
 """The entry version from which a batch takes the same items as a transaction."""
 
 
-def batch(apply: Entry, items: Any) -> list[int] | Rejection:
+def batch(apply: ApplyContext, items: Any) -> list[int] | Rejection:
     """`batch [[item, ...]]` -> [first_revision, count of events]."""
     known = _txn_items(apply.version) if apply.version >= MIXED_BATCH_SINCE else _BATCH_ITEMS
     problem = _items_problem(apply, items, "batch", known)
@@ -80,7 +80,7 @@ def batch(apply: Entry, items: Any) -> list[int] | Rejection:
     return apply.atomically(write) if _may_be_rejected(items) else write()
 
 
-def txn(apply: Entry, compares: Any, thens: Any, elses: Any = None) -> list[Any] | Rejection:
+def txn(apply: ApplyContext, compares: Any, thens: Any, elses: Any = None) -> list[Any] | Rejection:
     """`txn [compares, thens, elses]` -> [succeeded, [result of each item of that branch]]."""
     elses = elses if elses is not None else []
     known = _txn_items(apply.version)
@@ -126,7 +126,7 @@ class _Budget:
         "rows_max",
     )
 
-    def __init__(self, apply: Entry) -> None:
+    def __init__(self, apply: ApplyContext) -> None:
         is_bounded = apply.version >= BOUNDED_SINCE
         self.expired_until_ms = kv.over_ms(apply.steady_ms, apply.version)
         self.is_result_needed = apply.is_result_needed or not is_bounded
@@ -137,7 +137,7 @@ class _Budget:
         self.result_bytes = TXN_RESULT_BYTES_MAX
         self._expired_count: int | None = None
 
-    def charge_expired(self, apply: Entry) -> Rejection | None:
+    def charge_expired(self, apply: ApplyContext) -> Rejection | None:
         """Charge a range for skipping expired keys that are still stored: at worst all of them."""
         if self._expired_count is None:
             self._expired_count = kv.count_expired(
@@ -161,7 +161,7 @@ class _Budget:
         )
 
 
-def _get(apply: Entry, budget: _Budget, args: list[Any]) -> list[Any] | Rejection | None:
+def _get(apply: ApplyContext, budget: _Budget, args: list[Any]) -> list[Any] | Rejection | None:
     if not budget.is_result_needed:
         return None
     row = kv.get_cached(apply, args[0], budget.expired_until_ms)
@@ -170,7 +170,7 @@ def _get(apply: Entry, budget: _Budget, args: list[Any]) -> list[Any] | Rejectio
     return budget.charge_row(row) or list(row)
 
 
-def _range(apply: Entry, budget: _Budget, args: list[Any]) -> list[Any] | Rejection | None:
+def _range(apply: ApplyContext, budget: _Budget, args: list[Any]) -> list[Any] | Rejection | None:
     if not budget.is_result_needed:
         return None
     problem = budget.charge_expired(apply)
@@ -189,7 +189,7 @@ def _range(apply: Entry, budget: _Budget, args: list[Any]) -> list[Any] | Reject
     return budget.charge_row(*rows) or [list(map(list, rows)), more]
 
 
-def _get_problem(apply: Entry, args: list[Any]) -> Rejection | None:
+def _get_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
     return (
         None
         if _is_key(args[0])
@@ -197,7 +197,7 @@ def _get_problem(apply: Entry, args: list[Any]) -> Rejection | None:
     )
 
 
-def _range_problem(apply: Entry, args: list[Any]) -> Rejection | None:
+def _range_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
     start, end, limit, after, keys_only = args + [None] * (5 - len(args))
     for bound in (start, end, after):
         if not (bound is None or is_text(bound, KEY_BYTES_MAX + 4)):  # as of prefix_range
@@ -211,12 +211,12 @@ def _range_problem(apply: Entry, args: list[Any]) -> Rejection | None:
     return None
 
 
-def _put_problem(apply: Entry, args: list[Any]) -> Rejection | None:
+def _put_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
     key, value, ttl_ms, expected_revision, lease = args + [None] * (5 - len(args))
     return kv.put_problem(apply, key, value, ttl_ms, expected_revision, lease)
 
 
-def _delete_problem(apply: Entry, args: list[Any]) -> Rejection | None:
+def _delete_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
     return kv.delete_problem(args[0], args[1] if len(args) > 1 else None)
 
 
@@ -225,8 +225,8 @@ class _Item(NamedTuple):
 
     arguments_min: int
     arguments_max: int
-    problem: Callable[[Entry, list[Any]], Rejection | None]
-    run: Callable[[Entry, _Budget, list[Any]], Any]
+    problem: Callable[[ApplyContext, list[Any]], Rejection | None]
+    run: Callable[[ApplyContext, _Budget, list[Any]], Any]
 
 
 _BATCH_ITEMS: Final = {
@@ -264,7 +264,7 @@ def _operation_item(function: Callable[..., Any], least: int, most: int) -> _Ite
 
 
 def _items_problem(
-    apply: Entry, items: Any, noun: str, known: dict[str, _Item], empty: bool = False
+    apply: ApplyContext, items: Any, noun: str, known: dict[str, _Item], empty: bool = False
 ) -> Rejection | None:
     """Validate a list of items, independently of the state."""
     if items.__class__ is not list or not (items or empty):
@@ -320,7 +320,7 @@ def _fields(version: int) -> tuple[str, ...]:
     return (*_KEY_FIELDS, *added)
 
 
-def _compares_problem(apply: Entry, compares: Any) -> Rejection | None:
+def _compares_problem(apply: ApplyContext, compares: Any) -> Rejection | None:
     if compares.__class__ is not list:
         return malformed("txn: expected a list of compares")
     if len(compares) > TXN_COMPARES_MAX:
@@ -328,7 +328,7 @@ def _compares_problem(apply: Entry, compares: Any) -> Rejection | None:
     return next(filter(None, (_compare_problem(apply, each) for each in compares)), None)
 
 
-def _compare_problem(apply: Entry, compare: Any) -> Rejection | None:
+def _compare_problem(apply: ApplyContext, compare: Any) -> Rejection | None:
     fields = _fields(apply.version)
     if compare.__class__ is not list or len(compare) != 4:
         return malformed("txn: a compare is [key, field, operator, operand]")
@@ -352,7 +352,7 @@ def _compare_problem(apply: Entry, compare: Any) -> Rejection | None:
     return None
 
 
-def _evaluate_compare(apply: Entry, compare: list[Any], budget: _Budget) -> bool:
+def _evaluate_compare(apply: ApplyContext, compare: list[Any], budget: _Budget) -> bool:
     """Evaluate a compare.
 
     A missing key has revisions and version 0, and no value: every comparison of its value is false.

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.log import Entry, ForgottenEntries, LogStore
+from cluster.core.raft.log import ForgottenEntries, LogEntry, LogStore
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.stock import (
     FOLLOWER,
@@ -58,13 +58,13 @@ class _Journal:
     def __len__(self) -> int:
         return len(self._log)
 
-    def __getitem__(self, item: int) -> Entry | None:
+    def __getitem__(self, item: int) -> LogEntry | None:
         return self._log.last if item == -1 else self._log.get(self._log.first.index + item)
 
     def add(self, command: bytes, index: int, term: int) -> None:
         if command == NO_OP and self._core.is_leader:
             command = self._core.first_command_of_term()
-        self._log.append(Entry(command, index, term))
+        self._log.append(LogEntry(command, index, term))
         self._core.appended(command, index)
 
     def deleteEntriesFrom(self, position: int) -> None:
@@ -195,7 +195,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
 
     def _append_own(self, command: bytes, index: int) -> None:
         """Append to the leader's own log (§5.3)."""
-        self.log.append(Entry(command, index, self.term))
+        self.log.append(LogEntry(command, index, self.term))
         self.appended(command, index)
 
     def _run_stock(self, now: float) -> None:
@@ -245,7 +245,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
 
     def _jump_to(self, index: int, term: int, members: Membership) -> None:
         """Restart the log at the last entry of an installed snapshot."""
-        self.log.reset(Entry(b"", index, term))
+        self.log.reset(LogEntry(b"", index, term))
         self._SyncObj__raftCommitIndex = index
         self._SyncObj__raftLastApplied = index
         self._configurations = [(index, members)]
@@ -301,7 +301,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
         if changed:
             self._configuration_changed()
 
-    def _SyncObj__getEntries(self, first: int, count: int = 1 << 62) -> list[Entry]:
+    def _SyncObj__getEntries(self, first: int, count: int = 1 << 62) -> list[LogEntry]:
         """Slice the log directly, without stock's conversion to journal positions."""
         return self.log.slice(first, count, 1 << 62)
 

@@ -17,7 +17,7 @@ from cluster.core.raft.batch_delay import BatchDelay
 from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
 from cluster.core.raft.entry_format import seal
 from cluster.core.raft.leader import Replicator
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
 from cluster.core.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
 from cluster.core.raft.reads import ReadRounds
@@ -213,13 +213,13 @@ class Core(Replicator):
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = self._now + STALL_REMEMBERED_S
 
-    def take_committed(self, count: int, bytes_max: int) -> list[Entry]:
+    def take_committed(self, count: int, bytes_max: int) -> list[LogEntry]:
         """Return the next committed entries to apply, in order."""
         index = self.applied_index
         ready = min(self.commit_index, self.log.persisted_index) - index
         return self.log.slice(index + 1, min(count, ready), bytes_max) if ready > 0 else []
 
-    def applied(self, entry: Entry, results: Sequence[object]) -> None:
+    def applied(self, entry: LogEntry, results: Sequence[object]) -> None:
         """Record that `entry` is applied, and pass the results to its waiting callers."""
         self._mark_applied(entry.index)
         self.proposals.applied(entry.index, entry.term, results)

@@ -15,7 +15,7 @@ MetaValue = str | int | None
 LOCKED = "another program keeps it locked: end that program, and start the node again"
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """A log entry, with its fields in PySyncObj's order."""
 
     command: bytes
@@ -57,7 +57,7 @@ class StorageFailed(Exception):
 class MemoryTail:
     """The log in memory, shared by the real store and the simulator's."""
 
-    def __init__(self, entries: list[Entry], term: int, voted_for: str | None) -> None:
+    def __init__(self, entries: list[LogEntry], term: int, voted_for: str | None) -> None:
         self._entries = entries
         self.term = term
         self.voted_for = voted_for
@@ -65,27 +65,27 @@ class MemoryTail:
         self.kept_bytes = sum(len(entry.command) for entry in entries)
 
     @property
-    def first(self) -> Entry:
+    def first(self) -> LogEntry:
         return self._entries[0]
 
     @property
-    def last(self) -> Entry:
+    def last(self) -> LogEntry:
         return self._entries[-1]
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, index: int) -> Entry | None:
+    def get(self, index: int) -> LogEntry | None:
         position = index - self._entries[0].index
         return self._entries[position] if 0 <= position < len(self._entries) else None
 
-    def slice(self, first: int, count: int, bytes_max: int) -> list[Entry]:
+    def slice(self, first: int, count: int, bytes_max: int) -> list[LogEntry]:
         """Return entries from index `first`: at most `count` and about `bytes_max`, at least
         one."""
         position = first - self._entries[0].index
         if position < 0:
             return []
-        taken: list[Entry] = []
+        taken: list[LogEntry] = []
         size = 0
         for entry in self._entries[position : position + count]:
             size += len(entry.command)
@@ -103,7 +103,7 @@ class MemoryTail:
                 return entry.index
         return self._entries[0].index
 
-    def _add(self, entry: Entry) -> None:
+    def _add(self, entry: LogEntry) -> None:
         if entry.index != self._entries[-1].index + 1:
             raise AssertionError(f"gap: entry {entry.index} after {self._entries[-1].index}")
         self._entries.append(entry)
@@ -124,7 +124,7 @@ class MemoryTail:
         self.kept_bytes -= sum(len(entry.command) for entry in self._entries[:position])
         del self._entries[:position]
 
-    def _restart_at(self, base: Entry) -> None:
+    def _restart_at(self, base: LogEntry) -> None:
         self._entries[:] = [base]
         self.kept_bytes = len(base.command)
         self.persisted_index = base.index
@@ -143,13 +143,13 @@ class LogStore(MemoryTail, ABC):
     @abstractmethod
     def dirty(self) -> bool: ...
     @abstractmethod
-    def append(self, entry: Entry) -> None: ...
+    def append(self, entry: LogEntry) -> None: ...
     @abstractmethod
     def truncate(self, index: int) -> None: ...
     @abstractmethod
     def compact(self, index: int) -> None: ...
     @abstractmethod
-    def reset(self, base: Entry) -> None: ...
+    def reset(self, base: LogEntry) -> None: ...
     @abstractmethod
     def set_term(self, term: int, voted_for: str | None) -> None: ...
     @abstractmethod

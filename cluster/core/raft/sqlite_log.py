@@ -16,7 +16,7 @@ from typing import Any
 import apsw
 import msgpack
 
-from cluster.core.raft.log import LOCKED, CorruptLog, Entry, LogStore, MetaValue, StorageFailed
+from cluster.core.raft.log import LOCKED, CorruptLog, LogEntry, LogStore, MetaValue, StorageFailed
 from cluster.core.raft.wal_tail import check_tail
 from cluster.core.system.private_files import create_private_database
 
@@ -44,7 +44,7 @@ class SqliteLog(LogStore):
         self._path = path
         self._meta = _read_meta(connection, path)
         base = int(self._meta["base"] or 0)
-        entries: list[Entry] = []
+        entries: list[LogEntry] = []
         chain = int(self._meta["chain_before"] or 0)
         rows: Any = connection.execute(
             "SELECT idx, term, command, chain FROM entries WHERE idx >= ? ORDER BY idx", (base,)
@@ -56,7 +56,7 @@ class SqliteLog(LogStore):
             chain = _chain(chain, index, term, command)
             if chain != stored:
                 raise CorruptLog(path, f"the checksum of entry {index} does not fit")
-            entries.append(Entry(command, index, term))
+            entries.append(LogEntry(command, index, term))
         if not entries:
             raise CorruptLog(path, "it has no entry at all")
         vote = self._meta["voted_for"]
@@ -121,7 +121,7 @@ class SqliteLog(LogStore):
     def get_meta(self, name: str) -> MetaValue:
         return self._meta.get(name)
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LogEntry) -> None:
         self._add(entry)
         self._chain = _chain(self._chain, entry.index, entry.term, entry.command)
         self._unwritten.append((entry.index, entry.term, entry.command, self._chain))
@@ -173,7 +173,7 @@ class SqliteLog(LogStore):
         except apsw.Error as error:
             raise StorageFailed(self._path, str(error)) from error
 
-    def reset(self, base: Entry) -> None:
+    def reset(self, base: LogEntry) -> None:
         if base.index < self.last.index:
             self.on_truncate(self.persisted_term, base.index)
         self._restart_at(base)
@@ -279,7 +279,7 @@ def _connect(path: Path) -> apsw.Connection:
 
 
 def _initialize(connection: apsw.Connection) -> None:
-    first = Entry(b"\x01", 1, 0)
+    first = LogEntry(b"\x01", 1, 0)
     meta: dict[str, MetaValue] = {
         "format": FORMAT, "term": 0, "voted_for": None, "base": 1, "chain_before": 0,
     }  # fmt: skip

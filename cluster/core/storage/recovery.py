@@ -22,7 +22,7 @@ from cluster.core.machine.corruption import CorruptState, translate_errors
 from cluster.core.machine.key_history import history as key_history
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.plugins import plugins
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import Membership, cluster_id
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir, DataDirError
@@ -175,7 +175,7 @@ def _start_cluster(
             is_paused = history.is_paused(connection)
             if state.checkpoint(connection).applied_index != machine.applied_index:
                 raise DataDirError(f"another program reads {path}: stop it first")
-        log.reset(Entry(b"", machine.applied_index, term))
+        log.reset(LogEntry(b"", machine.applied_index, term))
         log.set_term(term, None)
         log.commit()
         with closing(directory.marker()) as marker:

@@ -7,7 +7,7 @@ from typing import Any
 import msgpack
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.erasure import table
 from cluster.features.erasure.events import WRITTEN, has_content
@@ -25,7 +25,7 @@ from tremula.values.rejection import Rejection
 
 
 def start(
-    apply: Entry, key: Any = None, revision: Any = None, delayed_id: Any = None
+    apply: ApplyContext, key: Any = None, revision: Any = None, delayed_id: Any = None
 ) -> int | Rejection:
     """Apply `erasure.start`, and return the erasure's id."""
     if [key, revision, delayed_id].count(None) != 2:
@@ -57,7 +57,7 @@ def start(
     return erasure.id
 
 
-def _target_key(apply: Entry, erasure: Erasure, key: Any) -> Rejection | None:
+def _target_key(apply: ApplyContext, erasure: Erasure, key: Any) -> Rejection | None:
     if not (key and is_text(key, KEY_BYTES_MAX)):
         return malformed(f"erasure.start: the key must be a string of 1 to {KEY_BYTES_MAX} bytes")
     current = _current_revision(apply, key)
@@ -66,7 +66,7 @@ def _target_key(apply: Entry, erasure: Erasure, key: Any) -> Rejection | None:
     return None
 
 
-def _target_event(apply: Entry, erasure: Erasure, revision: Any) -> Rejection | None:
+def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejection | None:
     if not is_count(revision, 1):
         return malformed("erasure.start: the revision must be a positive integer")
     if revision > log.last_revision(apply.connection):
@@ -102,7 +102,7 @@ def _target_event(apply: Entry, erasure: Erasure, revision: Any) -> Rejection | 
     return None
 
 
-def _target_delayed(apply: Entry, erasure: Erasure, delayed_id: Any) -> Rejection | None:
+def _target_delayed(apply: ApplyContext, erasure: Erasure, delayed_id: Any) -> Rejection | None:
     cancelled = delayed.cancel(apply, delayed_id)
     if isinstance(cancelled, Rejection):
         return cancelled
@@ -114,14 +114,14 @@ def _target_delayed(apply: Entry, erasure: Erasure, delayed_id: Any) -> Rejectio
     return None
 
 
-def _current_revision(apply: Entry, key: str) -> int | None:
+def _current_revision(apply: ApplyContext, key: str) -> int | None:
     """Return the revision of a key's value. An expired one is deleted first, with its row."""
     kv.delete_expired(apply, [key])
     revisions = kv.get_revisions(apply, key, 0)
     return None if revisions is None else revisions[1]
 
 
-def step(apply: Entry, elapsed_ms: Any) -> int:
+def step(apply: ApplyContext, elapsed_ms: Any) -> int:
     """Apply `erasure.step`: scan one slice, and return how much the erasure has erased so far."""
     erasure = table.running(apply.connection)
     # The events and results of the request's own entry are stored only at its end.
@@ -134,7 +134,7 @@ def step(apply: Entry, elapsed_ms: Any) -> int:
 
 
 def record_purge(
-    apply: Entry, uid: Any, erasure_id: Any, leftovers: Any, problem: Any = None
+    apply: ApplyContext, uid: Any, erasure_id: Any, leftovers: Any, problem: Any = None
 ) -> bool | Rejection:
     """Apply `erasure.purged`, and return whether the directory belongs to a member."""
     is_list = isinstance(leftovers, list) and all(isinstance(name, str) for name in leftovers)

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgpack
 
 from cluster.core.machine import idempotency
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
 from cluster.core.machine.sessions import FORGOTTEN
 from cluster.features.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_error
@@ -49,7 +49,7 @@ _JOB_OF_EVENT: Final = EVENT_TYPE.encode()
 class Slice:
     """One bounded part of an erasure's scan."""
 
-    def __init__(self, apply: Entry, erasure: Erasure) -> None:
+    def __init__(self, apply: ApplyContext, erasure: Erasure) -> None:
         self._apply = apply
         self._connection = apply.connection
         self._erasure = erasure

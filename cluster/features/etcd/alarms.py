@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
@@ -16,7 +16,7 @@ from tremula.values.rejection import Rejection
 ALARMS_MAX: Final = 64
 
 
-def set_alarm(apply: Entry, member_id: Any, is_active: Any) -> bool | Rejection:
+def set_alarm(apply: ApplyContext, member_id: Any, is_active: Any) -> bool | Rejection:
     """Apply `etcd.alarm`, and return whether it changed anything."""
     if not (type(member_id) is int and member_id >= 0 and type(is_active) is bool):
         return malformed("etcd.alarm: expected the id of a member, and true or false")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import starmap
 from typing import Any, Final
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import unpack, unwrapped
 from cluster.core.machine.plugins import MachinePlugin, Nesting
 from cluster.core.raft.proposals import EXCLUSIVE_WEIGHT, ROWS_WEIGHT
@@ -22,7 +22,7 @@ def _weight(payload: bytes) -> int | None:
     return EXCLUSIVE_WEIGHT if name == "etcd.raise_revision" else None  # it skips revisions
 
 
-def _kept_bytes(apply: Entry, args: list[Any]) -> int:
+def _kept_bytes(apply: ApplyContext, args: list[Any]) -> int:
     is_counted = apply.version >= kept_values.SINCE
     return kept_values.size_bytes(apply.connection, args) if is_counted else 0
 

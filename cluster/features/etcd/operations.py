@@ -6,7 +6,7 @@ from typing import Any
 
 import apsw
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
 from cluster.core.machine.operations import is_text
 from pubsub import history as ancestry
@@ -33,7 +33,7 @@ def declaration_of(connection: apsw.Connection, node: str) -> tuple[str, int, in
 
 
 def declare(
-    apply: Entry, node: Any, url: Any, max_age_ms: Any = None, max_bytes: Any = None
+    apply: ApplyContext, node: Any, url: Any, max_age_ms: Any = None, max_bytes: Any = None
 ) -> bool | Rejection:
     """Apply `etcd.declare`, and return whether the history is on."""
     if rejection := apply.reject_non_member(node):
@@ -59,7 +59,7 @@ def declare(
     return True
 
 
-def compact(apply: Entry, revision: Any) -> list[int] | Rejection:
+def compact(apply: ApplyContext, revision: Any) -> list[int] | Rejection:
     """Apply `etcd.compact`, and return the header."""
     recorder = apply.history
     if revision.__class__ is not int:
@@ -74,7 +74,7 @@ def compact(apply: Entry, revision: Any) -> list[int] | Rejection:
     return [recorder.head, apply.term]
 
 
-def raise_floor(apply: Entry, floor: int, intact_from: int = -1) -> None:
+def raise_floor(apply: ApplyContext, floor: int, intact_from: int = -1) -> None:
     """Raise the bounds of the history to at least these revisions."""
     apply.execute(
         "UPDATE key_history_bounds SET floor = max(floor, ?1), head_min = max(head_min, ?1),"
@@ -84,7 +84,7 @@ def raise_floor(apply: Entry, floor: int, intact_from: int = -1) -> None:
     apply.reload_history()
 
 
-def raise_revision(apply: Entry, revision: Any) -> list[int] | Rejection:
+def raise_revision(apply: ApplyContext, revision: Any) -> list[int] | Rejection:
     """Apply `etcd.raise_revision`, and return the header.
 
     The skipped revisions are recorded like those of a restore, so that they do not count as lag.
@@ -125,7 +125,7 @@ def next_trim(connection: apsw.Connection) -> int | None:
     return 0 if oldest[1] < bytes_from else int(oldest[0] + max_age_ms + max_age_ms // 16)
 
 
-def trim(apply: Entry, up_to_steady_ms: Any) -> int | Rejection:
+def trim(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
     """Apply `etcd.trim`: compact to the age and size limits, and delete a slice of the rows below
     the floor. Return how many were deleted."""
     if not is_count(up_to_steady_ms):

@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Final, cast
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history, keys
 from cluster.features.etcd import items, kept_values, ranges
 from cluster.features.etcd.items import DELETE, PUT, RANGE, TXN
@@ -46,7 +46,9 @@ class _Rejected(Exception):
     """Ends the transaction with the Rejection in its argument. It never leaves this module."""
 
 
-def txn(apply: Entry, compares: Any, success: Any, failure: Any = None) -> list[Any] | Rejection:
+def txn(
+    apply: ApplyContext, compares: Any, success: Any, failure: Any = None
+) -> list[Any] | Rejection:
     """Apply `etcd.txn`, and return `[revision, term, succeeded, results]`. Hot path."""
     failure = [] if failure is None else failure
     if problem := items.problem(compares, success, failure):
@@ -68,7 +70,7 @@ class _Transaction:
 
     __slots__ = ("_apply", "_has_room", "_history", "_result_bytes", "_steps")
 
-    def __init__(self, apply: Entry, recorder: history.Recorder) -> None:
+    def __init__(self, apply: ApplyContext, recorder: history.Recorder) -> None:
         self._apply = apply
         self._history = recorder
         self._has_room = False

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from hooks import routing
 from hooks.replicated import registrations, settings
 from tremula.values.rejection import Rejection
 
 
-def register(apply: Entry, node: Any, handlers: Any) -> list[Any] | Rejection:
+def register(apply: ApplyContext, node: Any, handlers: Any) -> list[Any] | Rejection:
     """`hook.register [node, handlers]`."""
     return apply.reject_non_member(node) or registrations.register(apply, node, handlers)
 
 
-def change_settings(apply: Entry, values: Any, node: Any = None) -> list[Any] | Rejection:
+def change_settings(apply: ApplyContext, values: Any, node: Any = None) -> list[Any] | Rejection:
     """`hook.settings [values, node]`. `node` is None if an operator sent it."""
     refused = None if node is None else apply.reject_non_member(node)
     if refused is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.publishing import publish_problem
 from hooks.attempts.job_submission import EVENT_TYPE
 from pubsub.jobs import submitting
@@ -19,7 +19,7 @@ EVENT_BYTES_MAX: Final = 2 * PAYLOAD_BYTES_MAX
 
 
 def submit(
-    apply: Entry,
+    apply: ApplyContext,
     queue: Any,
     name: Any,
     payload: Any,

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import plugins
 from cluster.features.leases import table
 from tremula.events.event import KV_DELETE_COMMITTED, KV_TTL_EXPIRED
@@ -30,7 +30,7 @@ _ID_TIME_MS_MAX: Final = 1 << 42
 _ID_COUNTER_BITS: Final = 20
 
 
-def grant(apply: Entry, ttl_ms: Any, lease_id: Any = None) -> int | Rejection:
+def grant(apply: ApplyContext, ttl_ms: Any, lease_id: Any = None) -> int | Rejection:
     """Apply `lease.grant`, and return the lease's id."""
     if rejection := ttl_problem(ttl_ms):
         return rejection
@@ -65,7 +65,7 @@ def ttl_problem(ttl_ms: Any) -> Rejection | None:
     return malformed(f"the ttl_ms of a lease must be from {LEASE_TTL_MS_MIN} to {TTL_MS_MAX}")
 
 
-def _generate_id(apply: Entry, last_id: int) -> int:
+def _generate_id(apply: ApplyContext, last_id: int) -> int:
     """Return an id above all generated ones.
 
     It starts with the time, so that a cluster restored from a backup does not repeat ids either.
@@ -76,7 +76,7 @@ def _generate_id(apply: Entry, last_id: int) -> int:
     return lease_id
 
 
-def renew(apply: Entry, ids: Any) -> list[int] | Rejection:
+def renew(apply: ApplyContext, ids: Any) -> list[int] | Rejection:
     """Apply `lease.renew`, and return the ids of the leases that are gone. Hot path."""
     if ids.__class__ is list and len(ids) > LEASE_RENEW_IDS_MAX:
         return Rejection("limit_exceeded", f"lease.renew: at most {LEASE_RENEW_IDS_MAX} ids")
@@ -95,7 +95,7 @@ def renew(apply: Entry, ids: Any) -> list[int] | Rejection:
     return [each for each in ids if table.find_usable(apply, each) is None]
 
 
-def revoke(apply: Entry, lease_id: Any) -> int | Rejection:
+def revoke(apply: ApplyContext, lease_id: Any) -> int | Rejection:
     """Apply `lease.revoke`, and return the number of keys that it deleted."""
     if not is_count(lease_id, 1):
         return malformed("lease.revoke: the id must be a positive 63-bit integer")
@@ -107,7 +107,7 @@ def revoke(apply: Entry, lease_id: Any) -> int | Rejection:
     return lease.key_count
 
 
-def expire(apply: Entry, up_to_elapsed_ms: Any, limit: Any) -> int | Rejection:
+def expire(apply: ApplyContext, up_to_elapsed_ms: Any, limit: Any) -> int | Rejection:
     """Apply `kv.expire_leases`: delete expired leases, oldest first, and return how many.
 
     `limit` counts leases and their keys, but the first lease is always deleted. It never goes
@@ -122,7 +122,7 @@ def expire(apply: Entry, up_to_elapsed_ms: Any, limit: Any) -> int | Rejection:
     ).fetchall()
     expired: dict[int, int] = {}
     steps = size = 0
-    for lease in map(table.Lease._make, rows):
+    for lease in map(table.LeaseRow._make, rows):
         steps += 1 + lease.key_count
         size += lease.size_bytes
         if expired and (steps > limit or size > LEASE_BYTES_MAX):
@@ -133,7 +133,7 @@ def expire(apply: Entry, up_to_elapsed_ms: Any, limit: Any) -> int | Rejection:
     return len(expired)
 
 
-def _delete(apply: Entry, ended: Mapping[int, int | None]) -> None:
+def _delete(apply: ApplyContext, ended: Mapping[int, int | None]) -> None:
     """Delete leases and their keys, lease by lease and in key order.
 
     `ended` has the time on the wall clock at which each lease expired, or None if it was revoked.

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX
 from tremula.protocol import prefix_range
 from tremula.values.lease_ids import format_lease_id
@@ -40,7 +40,7 @@ CREATE TABLE IF NOT EXISTS lease_totals(
 """
 
 
-class Lease(NamedTuple):
+class LeaseRow(NamedTuple):
     """A row of the lease table."""
 
     id: int
@@ -64,15 +64,15 @@ class Totals(NamedTuple):
         return self.granted - self.revoked - self.expired
 
 
-def find(connection: apsw.Connection, lease_id: int, elapsed_ms: int = -1) -> Lease | None:
+def find(connection: apsw.Connection, lease_id: int, elapsed_ms: int = -1) -> LeaseRow | None:
     """Return a lease that is alive at `elapsed_ms`; by default, any that is still stored."""
     row = connection.execute(
         "SELECT * FROM leases WHERE id = ? AND deadline_ms > ?", (lease_id, elapsed_ms)
     ).get
-    return None if row is None else Lease(*row)
+    return None if row is None else LeaseRow(*row)
 
 
-def find_usable(apply: Entry, lease_id: int) -> Lease | None:
+def find_usable(apply: ApplyContext, lease_id: int) -> LeaseRow | None:
     """Return a lease that is alive, and that the current operation's actor may use.
 
     The client port has checked the owner, but the id may have been granted since then.
@@ -133,7 +133,9 @@ def unknown(lease_id: int) -> Rejection:
     return Rejection("unknown_lease", f"{detail}: grant a new one")
 
 
-def attach_problem(apply: Entry, lease_id: int, key_id: int | None, size: int) -> Rejection | None:
+def attach_problem(
+    apply: ApplyContext, lease_id: int, key_id: int | None, size: int
+) -> Rejection | None:
     """Check that a lease is alive and can take a value of this size. A new key has no id."""
     usage = apply.connection.execute(
         "SELECT key_count, size_bytes,"
@@ -153,12 +155,12 @@ def attach_problem(apply: Entry, lease_id: int, key_id: int | None, size: int) -
     return Rejection("limit_exceeded", f"put: a lease has at most {limit}; grant another lease")
 
 
-def key_attached(apply: Entry, key: str, lease_id: int, value: bytes, revision: int) -> None:
+def key_attached(apply: ApplyContext, key: str, lease_id: int, value: bytes, revision: int) -> None:
     """Count a key toward the limits of its lease."""
     _add_usage(apply.connection, lease_id, 1, len(value))
 
 
-def key_detached(apply: Entry, key: str, lease_id: int, size: int, reason: str) -> None:
+def key_detached(apply: ApplyContext, key: str, lease_id: int, size: int, reason: str) -> None:
     """Stop counting a key, unless its lease is deleted anyway."""
     if reason not in (REVOKED, EXPIRED):
         _add_usage(apply.connection, lease_id, -1, -size)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.leases import operations as lease_operations
 from cluster.features.leases import table as leases
 from cluster.features.locks import queue
@@ -22,7 +22,7 @@ _KINDS: Final = ("lock", "semaphore", "election")
 
 
 def acquire(
-    apply: Entry, key: Any, value: Any, ttl_ms: Any = None, options: Any = None
+    apply: ApplyContext, key: Any, value: Any, ttl_ms: Any = None, options: Any = None
 ) -> list[Any] | Rejection:
     """Apply `lock.acquire`, and return `[token, whether it holds the lock]`."""
     problem = kv.put_problem(apply, key, value, None, None, None) or _options_problem(options)
@@ -54,7 +54,7 @@ def acquire(
     return [token, queue.state_of(apply.connection, key, token) == queue.HELD]
 
 
-def release(apply: Entry, key: Any, revoke: Any = None) -> list[bool] | Rejection:
+def release(apply: ApplyContext, key: Any, revoke: Any = None) -> list[bool] | Rejection:
     """Apply `lock.release`, and return `[whether it held the lock, whether the lease is gone]`."""
     problem = kv.delete_problem(key, None)
     if problem is not None:

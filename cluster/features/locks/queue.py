@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import apsw
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.leases import table as leases
 from tremula.events.event import LOCK_ACQUIRED, LOCK_LOST, LOCK_RELEASED
 from tremula.limits.keys import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
@@ -73,7 +73,7 @@ def parse_key(key: str) -> tuple[str, int] | None:
     return (name, lease_id) if 0 < lease_id <= INTEGER_MAX else None
 
 
-def key_written(apply: Entry, key: str, lease: int, value: bytes, revision: int) -> None:
+def key_written(apply: ApplyContext, key: str, lease: int, value: bytes, revision: int) -> None:
     """Queue a key that was just written with a lease, or record its new value."""
     parsed = parse_key(key)
     if parsed is None or parsed[1] != lease:
@@ -88,7 +88,7 @@ def key_written(apply: Entry, key: str, lease: int, value: bytes, revision: int)
     _promote(apply, parsed[0])
 
 
-def key_detached(apply: Entry, key: str, lease: int, size: int, reason: str) -> None:
+def key_detached(apply: ApplyContext, key: str, lease: int, size: int, reason: str) -> None:
     """Remove a key that was just taken off its lease, and hand its lock over.
 
     `reason` is `RELEASED`, or that of `hooks.lock.lost`.
@@ -111,7 +111,7 @@ def key_detached(apply: Entry, key: str, lease: int, size: int, reason: str) -> 
     _promote(apply, contender.name)
 
 
-def set_kind(apply: Entry, token: int, kind: str, holders_max: int) -> None:
+def set_kind(apply: ApplyContext, token: int, kind: str, holders_max: int) -> None:
     """Turn the plain key that was just queued into a contender of `lock.acquire`."""
     update = "UPDATE lock_contenders SET kind = ?, holders_max = ? WHERE token = ? RETURNING *"
     contender = _Contender(*apply.execute(update, (kind, holders_max, token)).get)
@@ -121,26 +121,26 @@ def set_kind(apply: Entry, token: int, kind: str, holders_max: int) -> None:
         _promote(apply, contender.name)
 
 
-def token_of(apply: Entry, key: str) -> int | None:
+def token_of(apply: ApplyContext, key: str) -> int | None:
     """Return the token of a key, or None if it is not a contender."""
     token: int | None = apply.execute("SELECT token FROM lock_contenders WHERE key = ?", (key,)).get
     return token
 
 
-def limit_of(apply: Entry, name: str) -> int | None:
+def limit_of(apply: ApplyContext, name: str) -> int | None:
     """Return the limit of a lock's first contender, or None if it has none."""
     first = _first(apply, name)
     return None if first is None else first.holders_max
 
 
-def is_available(apply: Entry, name: str, holders_max: int) -> bool:
+def is_available(apply: ApplyContext, name: str, holders_max: int) -> bool:
     """Check whether a new contender would hold the lock at once."""
     return (
         _first(apply, name, is_waiting=True) is None and _count_holders(apply, name) < holders_max
     )
 
 
-def is_held(apply: Entry, name: str, token: int) -> bool:
+def is_held(apply: ApplyContext, name: str, token: int) -> bool:
     """Check a fencing token. It is stale once its lease has expired, even if its key is stored."""
     query = "SELECT lease FROM lock_contenders WHERE token = ? AND name = ? AND NOT is_waiting"
     lease = apply.execute(query, (token, name)).get
@@ -168,7 +168,7 @@ def count(connection: apsw.Connection, limit: int) -> int:
     return int(connection.execute(query, (limit,)).get)
 
 
-def _promote(apply: Entry, name: str) -> None:
+def _promote(apply: ApplyContext, name: str) -> None:
     """Give the lock to the first waiters, as far as it has free slots.
 
     A waiter whose lease has expired is not passed over: the removal of its key is due, and hands
@@ -191,7 +191,7 @@ def _promote(apply: Entry, name: str) -> None:
         waiter = _first(apply, name, is_waiting=True) if holders < first.holders_max else None
 
 
-def _first(apply: Entry, name: str, is_waiting: bool = False) -> _Contender | None:
+def _first(apply: ApplyContext, name: str, is_waiting: bool = False) -> _Contender | None:
     """Return the first contender, or the first one that `is_waiting`."""
     row = apply.execute(
         _SELECT + "name = ? AND is_waiting >= ? ORDER BY is_waiting, token LIMIT 1",
@@ -200,12 +200,12 @@ def _first(apply: Entry, name: str, is_waiting: bool = False) -> _Contender | No
     return None if row is None else _Contender(*row)
 
 
-def _count_holders(apply: Entry, name: str) -> int:
+def _count_holders(apply: ApplyContext, name: str) -> int:
     query = "SELECT count(*) FROM lock_contenders WHERE name = ? AND is_waiting = 0"
     return int(apply.execute(query, (name,)).get)
 
 
-def _emit(apply: Entry, topic: int, holder: _Contender, *reason: str) -> None:
+def _emit(apply: ApplyContext, topic: int, holder: _Contender, *reason: str) -> None:
     if holder.kind is not None:
         data = (holder.kind, holder.name, holder.token, holder.key, holder.actor, holder.value)
         apply.emit(topic, holder.name, (*data, *reason), apply.meta)

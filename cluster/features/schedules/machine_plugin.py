@@ -8,7 +8,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.machine.access.preconditions import Values
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.nesting import inner_lists
 from cluster.core.machine.plugins import Call, MachinePlugin, Nesting
 from hooks.schedules import file_state, state
@@ -19,7 +19,7 @@ def _schedule_view(connection: apsw.Connection, name: str) -> Values:
     return () if known is None else (known.digest,)
 
 
-def _observe_jobs(apply: Entry) -> None:
+def _observe_jobs(apply: ApplyContext) -> None:
     apply.job_ended = state.job_ended
 
 

@@ -27,7 +27,7 @@ import apsw
 import msgpack
 
 from cluster.core.machine import kv
-from cluster.core.machine.apply_context import Admitted, Entry
+from cluster.core.machine.apply_context import Admitted, ApplyContext
 from cluster.core.machine.operations import EACH, is_text
 from cluster.features.etcd import vetoes as etcd_vetoes
 from cluster.features.leases import table as lease_table
@@ -75,7 +75,7 @@ class RuleCache:
     active: veto_state.ActiveRules | None = None
 
 
-def load_rules(apply: Entry) -> None:
+def load_rules(apply: ApplyContext) -> None:
     """Read the rules if they have changed. From the first one on, operations need a verdict."""
     cache = apply.states[RuleCache]
     version = apply.execute("SELECT version FROM veto_state").get
@@ -84,7 +84,7 @@ def load_rules(apply: Entry) -> None:
         apply.gate = check_verdict
 
 
-def _change_rules(change: Callable[..., Any], apply: Entry, *args: Any) -> Any:
+def _change_rules(change: Callable[..., Any], apply: ApplyContext, *args: Any) -> Any:
     result = change(apply, *args)
     load_rules(apply)
     return result
@@ -97,12 +97,12 @@ disable: Final = partial(_change_rules, veto_state.disable)
 forget_node: Final = partial(_change_rules, veto_state.forget_node)
 
 
-def declare(apply: Entry, node: Any, rules: Any) -> Any:
+def declare(apply: ApplyContext, node: Any, rules: Any) -> Any:
     """`veto.declare [node, rules]`."""
     return apply.reject_non_member(node) or _change_rules(veto_state.declare, apply, node, rules)
 
 
-def override(apply: Entry, reason: Any, name: Any, args: Any) -> Any:
+def override(apply: ApplyContext, reason: Any, name: Any, args: Any) -> Any:
     """`veto.override [reason, name, args]`: apply an operation without evaluating the veto
     rules, and emit an event that records the override."""
     is_known = name.__class__ is str and name in REQUESTS and REQUESTS[name].since <= apply.version
@@ -119,7 +119,7 @@ def override(apply: Entry, reason: Any, name: Any, args: Any) -> Any:
     return result
 
 
-def check_verdict(apply: Entry, name: str, args: list[Any]) -> Admitted | Rejection:
+def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted | Rejection:
     """Return the operation to apply, or a rejection if the rules must be evaluated first."""
     active = apply.states[RuleCache].active
     assert active is not None, "there were rules once"
@@ -148,7 +148,7 @@ def lease_digest(connection: apsw.Connection, active: veto_state.ActiveRules, le
 
 
 def _with_verdict(
-    apply: Entry, active: veto_state.ActiveRules, args: list[Any]
+    apply: ApplyContext, active: veto_state.ActiveRules, args: list[Any]
 ) -> Admitted | Rejection:
     if len(args) != 5:
         return malformed("veto.judged: expected five arguments")
@@ -191,13 +191,13 @@ def _is_outdated(active: veto_state.ActiveRules, version: Any) -> bool:
     return bool(version != active.version)
 
 
-def _has_key_changed(apply: Entry, key: str, revision: int) -> bool:
+def _has_key_changed(apply: ApplyContext, key: str, revision: int) -> bool:
     found = kv.get_revisions(apply, key, kv.over_ms(apply.steady_ms, apply.version))
     return revision != (0 if found is None else found[1])
 
 
 def _has_lease_changed(
-    apply: Entry, active: veto_state.ActiveRules, args: list[Any], digest: int
+    apply: ApplyContext, active: veto_state.ActiveRules, args: list[Any], digest: int
 ) -> bool:
     if apply.version < LEASE_KEYS_SINCE or not (args and is_count(args[0])):
         return digest != 0

@@ -12,7 +12,7 @@ from simulation.violation import Violation
 
 
 @dataclass(slots=True)
-class Lease:
+class JobLease:
     """One delivery. Its deadline is on the elapsed clock."""
 
     group: str
@@ -31,7 +31,7 @@ def backoff_ms(pauses_ms: Sequence[int], attempt: int) -> int:
     return [0, *pauses_ms[:attempt]][-1]
 
 
-class Leases(dict[int, Lease]):
+class Leases(dict[int, JobLease]):
     """The leases of one model, by job id or revision."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Leases(dict[int, Lease]):
             raise Violation(f"{group} leased under the old token {token}")
         expect(f"the length of a lease in {group}", deadline_ms - step.elapsed_ms, lease_ms)
         self._tokens[group] = token
-        self.update({key: Lease(group, member, token, deadline_ms) for key, _ in delivered})
+        self.update({key: JobLease(group, member, token, deadline_ms) for key, _ in delivered})
 
     def is_valid(self, key: int, group: str, member: str, token: int, elapsed_ms: int) -> bool:
         """Whether this member may still answer for this delivery."""
@@ -97,7 +97,7 @@ class Leases(dict[int, Lease]):
                 if deadline_ms <= min(step.args[0], now_ms):
                     self._end(member, None, now_ms)
 
-    def expired(self, step: Step, leased: Collection[int]) -> Iterator[tuple[int, Lease]]:
+    def expired(self, step: Step, leased: Collection[int]) -> Iterator[tuple[int, JobLease]]:
         """Remove and yield the leases that the product no longer lists in `leased`. It may clear
         one at any time after its deadline, and `lease.expire` must."""
         for key, lease in list(self.items()):

@@ -30,7 +30,7 @@ def leases_by_key(driver: Driver) -> dict[str, int | None]:
     """Return the lease of every key, after checking that the cache and the counters agree."""
     rows, _ = kv.range_(driver.connection, "", "")
     assert rows == [driver.machine.get(row.key) for row in rows]
-    for lease in map(table.Lease._make, driver.rows()["leases"]):
+    for lease in map(table.LeaseRow._make, driver.rows()["leases"]):
         own = [row for row in rows if row.lease == lease.id]
         assert [row.key for row in own] == table.keys_of(driver.connection, lease.id)
         assert (len(own), sum(len(row.value or b"") for row in own)) == lease[-2:]

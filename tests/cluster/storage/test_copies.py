@@ -14,7 +14,7 @@ import pytest
 from cluster.core.config import load
 from cluster.core.machine import operations, state
 from cluster.core.node.copied_directory import open_directory
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage import recovery, stamp
 from cluster.core.storage.datadir import DataDir
@@ -113,7 +113,7 @@ async def test_other_members_are_left_to_their_leader(tmp_path: Path, case: str)
     if case == "unapplied promotion":
         log = SqliteLog.open(machine.data / "raft.db")
         body = msgpack.packb((operations.VERSION, 0, 0, "promoted", "b", "", [A, B]))
-        log.append(Entry(bytes([operations.MEMBERSHIP]) + body, 2, 1))
+        log.append(LogEntry(bytes([operations.MEMBERSHIP]) + body, 2, 1))
         log.commit()
         log.close()
     await machine.put_back_old_copy()

@@ -11,7 +11,7 @@ import pytest
 
 from cluster.core.machine import state
 from cluster.core.machine.machine import Machine
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import IDENTITY, MARK, DataDir, DataDirError, Marker
 
@@ -57,7 +57,7 @@ def member(open_again: Directories) -> Directories:
     log = SqliteLog.open(directory.log_path)
     machine = Machine(state.open_state(directory.state_path))
     for index in range(2, ENTRIES + 1):
-        log.append(Entry(b"\x01", index, 2))
+        log.append(LogEntry(b"\x01", index, 2))
         machine.apply(index, 2, b"\x01")
     log.set_term(2, "a")
     log.commit()
@@ -155,7 +155,7 @@ def forget_entries_and_follow(path: Path) -> None:
 def forget_term(path: Path) -> None:
     forget_log(path)
     SqliteLog.create(path / "raft.db")
-    change_log(path, lambda log: log.reset(Entry(b"", ENTRIES, 1)))
+    change_log(path, lambda log: log.reset(LogEntry(b"", ENTRIES, 1)))
 
 
 def forget_state(path: Path) -> None:
@@ -237,9 +237,9 @@ def test_log_truncation_is_not_data_loss(member: Directories) -> None:
     log = SqliteLog.open(directory.log_path)
     marker = directory.marker()
     log.on_truncate = marker.lower
-    log.reset(Entry(b"", ENTRIES - 1, 3))
+    log.reset(LogEntry(b"", ENTRIES - 1, 3))
     for index in (ENTRIES, ENTRIES + 1):
-        log.append(Entry(b"\x01", index, 3))
+        log.append(LogEntry(b"\x01", index, 3))
     log.commit()
     log.truncate(ENTRIES + 1)
     log.commit()
@@ -326,7 +326,7 @@ def test_an_interrupted_installation_is_completed(member: Directories, complete:
     def install(log: SqliteLog) -> None:
         if complete:
             log.set_meta("installing", 30)
-            log.reset(Entry(b"", 30, 2))
+            log.reset(LogEntry(b"", 30, 2))
 
     change_log(member.path, install)
     directory = member()

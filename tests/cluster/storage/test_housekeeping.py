@@ -8,7 +8,7 @@ from pathlib import Path
 import trio
 from trio.testing import MockClock
 
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.housekeeping import CHECKPOINT_EVERY_S, NEEDED_TIMES_MAX, Housekeeping
 
@@ -51,7 +51,7 @@ class GrowingLog:
     async def grow(self, last: int, durable: int | None) -> None:
         """Append and apply entries up to index `last`, then run housekeeping once."""
         for index in range(self.log.last.index + 1, last + 1):
-            self.log.append(Entry(b"\x00put", index, 1))
+            self.log.append(LogEntry(b"\x00put", index, 1))
         self.log.commit()
         self.storage.machine.applied_index, self.storage.durable = last, durable
         with trio.move_on_after(CHECKPOINT_EVERY_S * 1.5):

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.core.machine import operations, state
 from cluster.core.machine.machine import Machine
-from cluster.core.raft.log import Entry
+from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir, DataDirError
 from cluster.core.storage.recovery import Plan, preview, recover
@@ -25,9 +25,9 @@ APPLIED = 5
 PLAN = Plan("a:1", "new", 0)
 
 
-def entry(index: int) -> Entry:
+def entry(index: int) -> LogEntry:
     body = operations.seal([put(f"k{index}", b"v")], 1_000_000, 1_000)
-    return Entry(bytes([operations.REGULAR]) + body, index, 1)
+    return LogEntry(bytes([operations.REGULAR]) + body, index, 1)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def copy(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def reordered(one: Entry) -> tuple[int, int, bytes]:
+def reordered(one: LogEntry) -> tuple[int, int, bytes]:
     return one.index, one.term, one.command
 
 
@@ -59,7 +59,7 @@ def test_the_event_of_a_recovery_wakes_a_sleeping_webhook(copy: Path) -> None:
     log = SqliteLog.open(directory.log_path)
     added = operations.pack(0, 0, "webhook.add", arguments(pattern="hooks.audit.changed"))
     body = bytes([operations.REGULAR]) + operations.seal([added], 1_000_000, 1_000)
-    log.append(Entry(body, 2 + KEYS, 1))
+    log.append(LogEntry(body, 2 + KEYS, 1))
     log.commit()
     log.close()
     recovered = recover(directory, PLAN)
@@ -100,7 +100,7 @@ def test_recovery_preserves_the_clocks(copy: Path) -> None:
     body = operations.seal([corrected], 1_000_000, 1_000)
     directory = DataDir.open_copy(copy, "a")
     log = SqliteLog.open(directory.log_path)
-    log.append(Entry(bytes([operations.REGULAR]) + body, log.last.index + 1, 3))
+    log.append(LogEntry(bytes([operations.REGULAR]) + body, log.last.index + 1, 3))
     log.commit()
     log.close()
     assert recover(directory, PLAN).source.wall_ms == 1_000_000 + 7_200_000

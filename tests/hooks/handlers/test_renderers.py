@@ -7,19 +7,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hooks.handlers.renderers import Entry, Rendering, render
+from hooks.handlers.renderers import NamedValue, Rendering, render
 from tests.hooks.workbench import definition
 
 HEADER = "# Made by the handler h: changes are overwritten.\n"
-MEMBERS = [Entry("b", b"10.0.0.2:7471"), Entry("a", b"10.0.0.1:7471"), Entry("c", b"[fd00::3]:7")]
+MEMBERS = [
+    NamedValue("b", b"10.0.0.2:7471"),
+    NamedValue("a", b"10.0.0.1:7471"),
+    NamedValue("c", b"[fd00::3]:7"),
+]
 
 
-def rendered(entries: list[Entry], **keys: object) -> Rendering:
+def rendered(entries: list[NamedValue], **keys: object) -> Rendering:
     handler = definition(type="file", path="/etc/made", **keys)
     return render(handler, entries)
 
 
-def groups(entries: list[Entry], **keys: object) -> Any:
+def groups(entries: list[NamedValue], **keys: object) -> Any:
     return json.loads(rendered(entries, renderer="file_sd", **keys).content)
 
 
@@ -36,9 +40,9 @@ def test_members_become_lines_of_a_hosts_file() -> None:
 def test_keys_become_lines_of_a_hosts_file() -> None:
     """A value is an address, or an object with an address and names."""
     entries = [
-        Entry("web", b" 10.1.0.1\n"),
-        Entry("db", b'{"address": "10.1.0.2", "names": ["db", "db-main"]}'),
-        Entry("cache", b'{"address": "::1"}'),
+        NamedValue("web", b" 10.1.0.1\n"),
+        NamedValue("db", b'{"address": "10.1.0.2", "names": ["db", "db-main"]}'),
+        NamedValue("cache", b'{"address": "::1"}'),
     ]
     result = rendered(entries, source="hosts/")
     assert result.content.decode() == HEADER + "::1\tcache\n10.1.0.2\tdb db-main\n10.1.0.1\tweb\n"
@@ -64,9 +68,9 @@ def test_keys_become_targets_grouped_by_their_labels() -> None:
     """A value is a target, or an object with targets and labels; the handler's port is a
     default."""
     entries = [
-        Entry("x", b"web-1.test:80"),
-        Entry("y", b"web-2.test"),
-        Entry("z", b'{"targets": ["10.0.0.9", "10.0.0.8:1"], "labels": {"env": "live"}}'),
+        NamedValue("x", b"web-1.test:80"),
+        NamedValue("y", b"web-2.test"),
+        NamedValue("z", b'{"targets": ["10.0.0.9", "10.0.0.8:1"], "labels": {"env": "live"}}'),
     ]
     assert groups(entries, source="targets/", port=9100) == [
         {"targets": ["web-1.test:80", "web-2.test:9100"], "labels": {}},
@@ -97,7 +101,7 @@ def test_keys_become_targets_grouped_by_their_labels() -> None:
 )
 def test_invalid_host_is_omitted(name: str, value: bytes, reason: str) -> None:
     """An invalid key is omitted entirely and does not affect other keys."""
-    result = rendered([Entry(name, value), Entry("good", b"10.0.0.7")], source="hosts/")
+    result = rendered([NamedValue(name, value), NamedValue("good", b"10.0.0.7")], source="hosts/")
     assert result.content.decode() == HEADER + "10.0.0.7\tgood\n"
     ((left_out, why),) = result.omitted
     assert (left_out, result.entries) == (name, 1)
@@ -126,7 +130,7 @@ def test_invalid_host_is_omitted(name: str, value: bytes, reason: str) -> None:
 )
 def test_invalid_target_is_omitted(value: bytes, reason: str) -> None:
     """A target that would make Prometheus reject the whole file is omitted."""
-    entries = [Entry("bad", value), Entry("good", b"good:80")]
+    entries = [NamedValue("bad", value), NamedValue("good", b"good:80")]
     result = rendered(entries, renderer="file_sd", source="targets/")
     assert json.loads(result.content) == [{"targets": ["good:80"], "labels": {}}]
     ((name, why),) = result.omitted
@@ -138,7 +142,7 @@ def test_invalid_target_is_omitted(value: bytes, reason: str) -> None:
 @given(st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=60)), max_size=8))
 def test_any_keys_give_valid_files(entries: list[tuple[str, bytes]]) -> None:
     """Arbitrary keys produce a well-formed hosts file and well-formed JSON targets."""
-    keys = [Entry(*entry) for entry in entries]
+    keys = [NamedValue(*entry) for entry in entries]
     result = rendered(keys, source="x/")
     lines = result.content.decode().splitlines()
     assert len(lines) == 1 + result.entries == 1 + len(entries) - len(result.omitted)

@@ -9,7 +9,7 @@ import tomli
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from hooks.crontabs.crontab import Entry, read_crontab
+from hooks.crontabs.crontab import CronJob, read_crontab
 from hooks.crontabs.crontab_handlers import handlers_text, script
 from hooks.crontabs.crontab_import import Plan, plan_import, submission
 from tremula import effects
@@ -24,7 +24,7 @@ LINES = [
 Schedules = dict[str, dict[str, Any]]
 
 
-def _row(name: str, entry: Entry, effect: effects.Effect) -> dict[str, Any]:
+def _row(name: str, entry: CronJob, effect: effects.Effect) -> dict[str, Any]:
     definition = {"timing": entry.timing.to_wire(), "effects": [effect.to_wire()]}
     return {"name": name, "definition": definition, "is_paused": False}
 

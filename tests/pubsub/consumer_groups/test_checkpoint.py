@@ -214,7 +214,7 @@ def test_dead_letters_are_kept_and_counted(machine: SmallMachine) -> None:
     assert letter["error"] == "é" * (limits.ERROR_BYTES_MAX // 2)
     assert counters(machine) == (1, 1, 1)
     assert groups.dead_letters(machine.connection, "g", after_revision=3) == []
-    assert machine.do(groups.discard, "g", [2, 3, 3]) == 1
+    assert machine.do(groups.delete_dead_letters, "g", [2, 3, 3]) == 1
     assert counters(machine) == (1, 1, 0)
 
 
@@ -248,7 +248,7 @@ def test_a_full_list_of_dead_letters_stops_the_group(machine: SmallMachine) -> N
     assert code(save(machine, item(most + 1), burning)) == "dead_letters_full"
     assert before == machine.dump()
     assert save(machine, item(most + 1)) == []
-    machine.do(groups.discard, "g", [1])
+    machine.do(groups.delete_dead_letters, "g", [1])
     assert save(machine, item(most + 2, dead=[[most + 2, 5, "no"]])) == []
 
 

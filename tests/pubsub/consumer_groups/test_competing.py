@@ -161,7 +161,7 @@ def test_failure_history_is_removed_with_the_event(way: str) -> None:
         assert not isinstance(shown, Rejection)
         recorded = [(each["number"], each["error"]) for each in shown["failures"]]
         assert recorded == [(1, "first"), (2, "second")]
-        machine.do(groups.discard, "g", [1])
+        machine.do(groups.delete_dead_letters, "g", [1])
     assert machine.connection.execute("SELECT count(*) FROM dead_letter_failures").get == 0
 
 
@@ -308,7 +308,7 @@ def test_a_full_list_of_dead_letters_loses_nothing(monkeypatch: pytest.MonkeyPat
     assert (state(machine)["dying"], state(machine)["floor"]) == (1, 1)
 
     assert fetch(machine) == [0, 0, []]
-    machine.do(groups.discard, "g", [1])
+    machine.do(groups.delete_dead_letters, "g", [1])
 
     assert (state(machine)["dying"], state(machine)["floor"]) == (0, 2)
     (letter,) = groups.dead_letters(machine.connection, "g")
@@ -381,7 +381,7 @@ def test_a_removed_group_leaves_nothing() -> None:
     settle(machine, (3, 1, "nack", [9_000, None]))
     machine.do(groups.pause, "g")
 
-    assert machine.do(groups.remove, "g") is True
+    assert machine.do(groups.delete_group, "g") is True
 
     kept = {table for table, rows in machine.dump() if rows}
     assert kept == {"event_batches", "group_state", "group_sessions"}

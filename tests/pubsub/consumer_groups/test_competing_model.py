@@ -410,7 +410,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
             for revision in gone:
                 del model.dead_letters[revision]
             model.dead_letter_pending()
-            assert self.both(groups.discard, "g", gone) == len(gone)
+            assert self.both(groups.delete_dead_letters, "g", gone) == len(gone)
 
     @invariant()
     def holds(self) -> None:

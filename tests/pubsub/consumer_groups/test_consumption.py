@@ -188,7 +188,7 @@ def test_a_non_member_is_rejected(machine: SmallMachine) -> None:
     assert sent.refusal is not None
     assert sent.refusal.code == "unknown_member"
     assert [change.kind for change in sent.changes] == ["lost", "lost"]
-    machine.do(groups.remove, "g")
+    machine.do(groups.delete_group, "g")
     refusal = member.pump().refusal
     assert refusal is not None
     assert refusal.code == "unknown_group"

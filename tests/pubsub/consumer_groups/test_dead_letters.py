@@ -172,13 +172,13 @@ def test_a_system_event_cannot_be_edited(machine: SmallMachine) -> None:
 def test_discarding_deletes_the_copy(machine: SmallMachine) -> None:
     """Discarding a dead letter, or removing its group, also deletes the copy of the event."""
     dead_letter(machine, 1, 2, 3)
-    assert machine.do(groups.discard, "g", [1, 2, 9]) == 2
+    assert machine.do(groups.delete_dead_letters, "g", [1, 2, 9]) == 2
     held = machine.connection.execute("SELECT bytes FROM dead_letter_bytes").get
     copy = dead_letter_copies.find(machine.connection, 1, 3)
     assert copy is not None
     assert held == copy.event.size_bytes
 
-    machine.do(groups.remove, "g")
+    machine.do(groups.delete_group, "g")
 
     kept = {table for table, rows in machine.dump() if rows}
     assert not kept & {"dead_letters", "dead_letter_events", "dead_letter_bytes"}

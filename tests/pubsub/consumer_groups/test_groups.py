@@ -136,19 +136,19 @@ def test_a_removed_group_leaves_nothing(machine: SmallMachine) -> None:
     assert machine.do(groups.checkpoint, "g", "a", [item], []) == []
     assert groups.floor_min(machine.connection) == 0
 
-    assert machine.do(groups.remove, "g") is True
+    assert machine.do(groups.delete_group, "g") is True
 
     assert groups.floor_min(machine.connection) is None
     assert groups.names(machine.connection) == []
     assert owned(machine, "a") == []
-    assert code(machine.do(groups.remove, "g")) == "unknown_group"
+    assert code(machine.do(groups.delete_group, "g")) == "unknown_group"
     kept = {table for table, rows in machine.dump() if rows}
     assert kept == {"event_batches", "group_state", "group_sessions"}
 
 
 def test_a_group_id_is_not_used_twice(machine: SmallMachine) -> None:
     """A group that is recreated under the same name gets a new id."""
-    machine.do(groups.remove, "g")
+    machine.do(groups.delete_group, "g")
     machine.do(groups.define, "g", ">", 1, "latest", 1)
 
     assert machine.connection.execute("SELECT id FROM consumer_groups").get == 2
@@ -344,9 +344,9 @@ def test_leaving_reassigns_a_bounded_number_of_partitions(
         (groups.expire, ("now",), "malformed"),
         (groups.seek, ("nowhere", 1), "unknown_group"),
         (groups.seek, ("g", "soon"), "malformed"),
-        (groups.discard, ("nowhere", []), "unknown_group"),
-        (groups.discard, ("g", 5), "malformed"),
-        (groups.discard, ("g", ["5"]), "malformed"),
+        (groups.delete_dead_letters, ("nowhere", []), "unknown_group"),
+        (groups.delete_dead_letters, ("g", 5), "malformed"),
+        (groups.delete_dead_letters, ("g", ["5"]), "malformed"),
     ],
 )
 def test_bad_input_changes_nothing(
@@ -401,7 +401,7 @@ def test_watchers_see_every_change_of_an_assignment(machine: SmallMachine) -> No
     assert changed(groups.checkpoint, "g", "a", items, [])
     assert changed(groups.seek, "g", "latest")
     assert changed(groups.leave, "b")
-    assert changed(groups.remove, "g")
+    assert changed(groups.delete_group, "g")
 
 
 def test_describe(machine: SmallMachine) -> None:

@@ -116,7 +116,7 @@ def test_a_removed_group_and_a_member_that_left_leave_no_mark(machine: SmallMach
     machine.do(groups.leave, "a1")
     assert machine.connection.execute(count).get == 0
     machine.do(groups.join, "g", "a3", TTL, "a2")
-    machine.do(groups.remove, "g")
+    machine.do(groups.delete_group, "g")
     assert machine.connection.execute(count).get == 0
 
 

@@ -10,8 +10,8 @@ from tremula.groups.lease import (
     QUICK_S,
     SETTLE_BYTES_MAX,
     SETTLE_EVENTS,
-    Lease,
     LeasedEvents,
+    MemberLease,
     QueuedVerdict,
 )
 
@@ -25,7 +25,7 @@ def make_ack(revision: int, token: int = 7, waiter: str | None = None) -> Queued
 
 def test_a_lease_runs_from_its_request_time() -> None:
     """A lease runs from its request time, and a response that arrives out of order is ignored."""
-    lease = Lease(10)
+    lease = MemberLease(10)
     lease.renew(5)
     lease.renew(3)
     assert lease.until == 15

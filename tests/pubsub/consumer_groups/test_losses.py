@@ -46,7 +46,7 @@ def test_deleted_unread_events_are_counted(pattern: str) -> None:
     assert (lost(machine, "one"), lost(machine, "four")) == (6, 6)
     run_retention(machine)
     assert lost(machine, "one") == 6
-    machine.do(groups.remove, "one")
+    machine.do(groups.delete_group, "one")
     assert machine.connection.execute("SELECT count(*) FROM group_losses").get == 1
 
 

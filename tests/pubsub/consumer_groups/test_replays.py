@@ -200,7 +200,7 @@ def test_a_cancelled_replay_stops(machine: SmallMachine) -> None:
 def test_a_removed_group_ends_its_replays(machine: SmallMachine) -> None:
     """Removing a group deletes its replays, and their ids are not reused."""
     machine.do(replays.start, "g", 1, None, None)
-    machine.do(groups.remove, "g")
+    machine.do(groups.delete_group, "g")
 
     assert replays.listing(machine.connection) == []
     assert run(machine) == 0

@@ -11,7 +11,7 @@ from typing import Final
 
 from cluster.core.machine.access import quota_table
 from cluster.core.machine.access import state as access_state
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import plugins
 
 SEPARATED_SINCE: Final = 11
@@ -21,7 +21,7 @@ _OWNER_COLUMNS: Final = (
 )  # fmt: skip
 
 
-def separate(apply: Entry, name: str) -> None:
+def separate(apply: ApplyContext, name: str) -> None:
     """Take everything from the principal of a token that was just created. The row of an earlier
     token may be long gone, so this does not ask whether there was one."""
     if apply.version < SEPARATED_SINCE:

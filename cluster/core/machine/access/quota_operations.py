@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from cluster.core.machine.access import former_tokens, quota_table
 from cluster.core.machine.access import state as access_state
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import plugins
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -15,7 +15,7 @@ QUOTAS_SINCE: Final = 10
 _RESERVED: Final = ("token:", "jwt:", "hooks@", "operator@")
 
 
-def create(apply: Entry, name: Any, identity: Any, *rest: Any) -> bool | Rejection:
+def create(apply: ApplyContext, name: Any, identity: Any, *rest: Any) -> bool | Rejection:
     """Apply `access.create`."""
     arguments, quota_bytes = rest[:4], next(iter(rest[4:]), None)
     if problem := _problem(apply, name, identity, rest[4:]):
@@ -28,7 +28,7 @@ def create(apply: Entry, name: Any, identity: Any, *rest: Any) -> bool | Rejecti
     return result
 
 
-def change(apply: Entry, name: Any, *rest: Any) -> bool | Rejection:
+def change(apply: ApplyContext, name: Any, *rest: Any) -> bool | Rejection:
     """Apply `access.change`. A nil quota stays as it is, and 0 removes it."""
     arguments, quota_bytes = rest[:3], next(iter(rest[3:]), None)
     row = access_state.find(apply.connection, name)
@@ -41,7 +41,9 @@ def change(apply: Entry, name: Any, *rest: Any) -> bool | Rejection:
     return result
 
 
-def _problem(apply: Entry, name: Any, identity: Any, quota: tuple[Any, ...]) -> Rejection | None:
+def _problem(
+    apply: ApplyContext, name: Any, identity: Any, quota: tuple[Any, ...]
+) -> Rejection | None:
     """Validate the optional last argument, which older releases reject as malformed."""
     if quota and apply.version < QUOTAS_SINCE:
         return malformed("quotas are not available until all members of the cluster are upgraded")
@@ -59,7 +61,7 @@ def is_reserved(certificate: Any) -> bool:
     return certificate == "system" or str(certificate).startswith(_RESERVED)
 
 
-def _store(apply: Entry, name: str, identity: str | None, quota_bytes: int) -> None:
+def _store(apply: ApplyContext, name: str, identity: str | None, quota_bytes: int) -> None:
     if identity is not None or not is_reserved(name):
         principal = quota_table.principal_of(name, is_token=identity is not None)
         quota_table.store(apply.connection, principal, quota_bytes, plugins().payer_columns)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from cluster.core.machine.access import quota_table
-from cluster.core.machine.apply_context import Entry
+from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.growth import added_bytes
 from cluster.core.machine.nesting import nesting_of
 from cluster.core.machine.registry import Operation
@@ -19,7 +19,7 @@ from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
 
 
-def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) -> Any:
+def run_metered(apply: ApplyContext, name: str, operation: Operation, args: list[Any]) -> Any:
     """Apply an operation for which `apply.is_metered` holds, unless it exceeds the quota."""
     run: Callable[[], Any] = partial(operation.function, apply, *args)
     if operation.revocable:
@@ -40,13 +40,13 @@ def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) 
     return apply.atomically(charged) if row.effect or nesting_of(row).is_atomic else refusal
 
 
-def _size(apply: Entry, name: str, args: list[Any]) -> int:
+def _size(apply: ApplyContext, name: str, args: list[Any]) -> int:
     """Return the bytes that a request writes, including stored values that it writes again."""
     return added_bytes(name, args) + nesting_of(REQUESTS[name]).rewritten_bytes(apply, args)
 
 
 def _run_and_charge(
-    apply: Entry,
+    apply: ApplyContext,
     account: quota_table.Account,
     size: int,
     name: str,

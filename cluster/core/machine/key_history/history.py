@@ -137,7 +137,7 @@ def restart(connection: apsw.Connection, revision: int) -> None:
     connection.execute("REPLACE INTO key_history_bounds VALUES(0, ?1, ?1, ?1)", (revision,))
 
 
-class Entry(Protocol):
+class RecorderContext(Protocol):
     """The entry that is being applied, as the recorder uses it."""
 
     operation: int
@@ -172,7 +172,9 @@ class Recorder:
     def bounds(self) -> Bounds:
         return Bounds(self.floor, self.head, self.intact_from)
 
-    def record(self, apply: Entry, revision: int, key: str, lease: int | None, old: Any) -> None:
+    def record(
+        self, apply: RecorderContext, revision: int, key: str, lease: int | None, old: Any
+    ) -> None:
         """Record a put, or with `lease` None a delete. `old` is a `StoredRow` or None. Hot path."""
         self.head = head = self.shared or revision
         if head != revision and lease is not None:
