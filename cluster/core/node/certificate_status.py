@@ -1,4 +1,4 @@
-"""Report the certificates that a node and its clients use."""
+"""The request that shows which certificates are in use on a node."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ class CertificateWatcher:
     def __init__(
         self, credentials: Credentials, replica: Replica, blocking: Blocking, log: NodeLog
     ) -> None:
-        self.transport: Transport  # set by the node, because the transport needs `refusal`
+        self.transport: Transport  # set before `run`; it is created with `refusal`
         self.server: Server | None = None
         self._credentials = credentials
         self._replica = replica

@@ -238,19 +238,12 @@ class Node:
             wake=engine.wake,
             clock=trio.current_time,
         )
-        self.server = self.certificates.server = server = self._make_server()
+        self.server = self.certificates.server = self._make_server()
         self._trust_local_tokens(self.server.admission)
         index = self.replica.start_index()
         self.reporting = self._make_reporting(engine.core, storage, index)
         self._publish_metrics(self.server)
-        self.raft_log, self.gate, self.components = raft_log, server.gate, server.components
-        self.housekeeping = self._make_housekeeping(storage, raft_log, engine)
-        self.clocks = Clocks(engine.core, lambda: self.machine, self.log)
-        self.timers = self._make_leader_timers(self.clocks)
-        self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
-        self.supervise(self.gateway)
-        for plugin in load_plugins("node_plugin"):
-            plugin.install(self)
+        self._install(raft_log, storage, engine, self.server)
         async with trio.open_nursery() as nursery:
             storage.run_in(nursery)
             self._start_tasks(Stage.RAFT, nursery)
@@ -296,6 +289,19 @@ class Node:
             nursery.cancel_scope.cancel()
         self.replica.close(raft_log)
         self.log.info("stopped")
+
+    def _install(
+        self, raft_log: SqliteLog, storage: Storage, engine: Engine, server: Server
+    ) -> None:
+        """Create the remaining components that plugins use, and install the plugins."""
+        self.raft_log, self.gate, self.components = raft_log, server.gate, server.components
+        self.housekeeping = self._make_housekeeping(storage, raft_log, engine)
+        self.clocks = Clocks(engine.core, lambda: self.machine, self.log)
+        self.timers = self._make_leader_timers(self.clocks)
+        self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
+        self.supervise(self.gateway)
+        for plugin in load_plugins("node_plugin"):
+            plugin.install(self)
 
     def _start_tasks(self, stage: Stage, nursery: trio.Nursery) -> None:
         for task in self.tasks[stage]:

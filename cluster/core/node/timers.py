@@ -53,8 +53,11 @@ class Poller(ABC):
     operation: str
 
     @abstractmethod
-    def poll(self, machine: Machine, steady_ms: int) -> list[object]:
-        """Return the arguments with which to propose the operation, or none if it is not due."""
+    def poll(self, machine: Machine, now: float, steady_ms: int) -> list[object]:
+        """Return the arguments with which to propose the operation, or none if it is not due.
+
+        `now` is in seconds on trio's clock.
+        """
 
     @property
     def is_busy(self) -> bool:
@@ -142,7 +145,7 @@ class LeaderTimers:
         if stamps is None:
             poller.reset()
             return False
-        arguments = poller.poll(self._machine(), stamps[0])
+        arguments = poller.poll(self._machine(), trio.current_time(), stamps[0])
         return bool(arguments) and await self._propose(poller.operation, arguments)
 
     async def _propose_due(self) -> bool:

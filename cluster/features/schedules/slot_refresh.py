@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import trio
-
 from cluster.core.machine.machine import Machine
 from cluster.core.node.timers import Poller
 from hooks import zone_data
@@ -36,9 +34,9 @@ class SlotRefresh(Poller):
         """Reset while this node is not the leader, so that it checks as soon as it is elected."""
         self._after, self._next_check = "", 0.0
 
-    def poll(self, machine: Machine, steady_ms: int) -> list[object]:
+    def poll(self, machine: Machine, now: float, steady_ms: int) -> list[object]:
         """Check the next page if that is due."""
-        if (now := trio.current_time()) < self._next_check:
+        if now < self._next_check:
             return []
         if not self._after:
             zone_data.reload()  # the time zone files may have been updated

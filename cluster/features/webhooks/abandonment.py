@@ -26,7 +26,7 @@ class Abandonment(Poller):
         self._node = node
         self._due_ms = 0  # on the steady clock
 
-    def poll(self, machine: Machine, steady_ms: int) -> list[object]:
+    def poll(self, machine: Machine, now: float, steady_ms: int) -> list[object]:
         limit_ms = self._node.config.limits.hooks.disabled_retention_ms
         if not limit_ms or machine.entry_version < abandoned.SINCE or steady_ms < self._due_ms:
             return []
