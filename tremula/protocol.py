@@ -77,6 +77,8 @@ RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 TRACE_TEXT_MAX: Final = 256  # characters of an id; a W3C traceparent has 55
 INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit
 CHUNK_BYTES_MAX: Final = 64 * 1024  # the most that one receive adds to a buffer
+INTERNAL_KEY_PREFIX: Final = "tremula/"
+"""The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""
 
 
 class ProtocolViolation(Exception):
@@ -314,6 +316,3 @@ META_TRACE: Final = 3
 META_HOPS: Final = 5
 META_TRACEPARENT: Final = 6
 META_NAMESPACE: Final = 7
-
-INTERNAL_KEY_PREFIX: Final = "tremula/"
-"""The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""

@@ -56,7 +56,7 @@ def render_rejection_reasons() -> str:
 
 
 def _rejection_reasons() -> Iterator[str]:
-    for package in ("cluster", "hooks", "pubsub"):
+    for package in ("cluster", "hooks", "pubsub", "tremula"):
         for path in (ROOT / package).rglob("*.py"):
             source = path.read_text()
             for node in ast.walk(ast.parse(source)) if "Reject" in source else ():

@@ -6,8 +6,7 @@ from typing import Any, Protocol
 
 from hooks.configuration.definition import HandlerDefinition
 from tremula.effects import Effect
-from tremula.handlers.context import Exchange
-from tremula.handlers.delivery import Delivery
+from tremula.handlers.delivery import Delivery, Exchange
 
 
 class FailureKind(StrEnum):

@@ -32,8 +32,8 @@ from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.registry import Function, Registry
 from tremula.events.ancestry import ClusterId
-from tremula.handlers.context import Clients, Exchange, HookContext, Origin
-from tremula.handlers.delivery import Delivery
+from tremula.handlers.context import Clients, HookContext, Origin
+from tremula.handlers.delivery import Delivery, Exchange
 from tremula.shadowing import share_with_folders
 from tremula.tasks.callables import is_async
 from tremula.values.encoding import keep_tail

@@ -124,7 +124,8 @@ def test_no_code_creates_files_with_the_default_mode() -> None:
     )
     found = {
         path.relative_to(ROOT).as_posix()
-        for path in (ROOT / "cluster").rglob("*.py")
+        for package in ("cluster", "tremula")
+        for path in (ROOT / package).rglob("*.py")
         if creates.search(path.read_text())
     }
     special_files = {"cluster/gateway/__main__.py", "cluster/cli/__init__.py"}  # /proc, /dev/null

@@ -7,10 +7,8 @@ import trio
 
 from tremula.events.ancestry import event_id
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery
+from tremula.handlers.delivery import Delivery, Exchange
 
-Exchange = tuple[dict[str, Any], bytes | None]
-"""A webhook's request and response as plain values, and the start of the response body."""
 DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
 
 

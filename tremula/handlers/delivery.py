@@ -25,6 +25,9 @@ TRIGGER_HEADER: Final = TRIGGERED_TOPIC_HEADER
 JSON_TYPE: Final = "application/json"
 _JSON_VALUES_MAX: Final = 30_000  # in an encoded payload; parsing takes 1 µs for each
 
+Exchange = tuple[dict[str, Any], bytes | None]
+"""A webhook's request and response as plain values, and the start of the response body."""
+
 
 class Delivery(NamedTuple):
     """An event on its way to a handler."""

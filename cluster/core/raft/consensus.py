@@ -17,19 +17,11 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from cluster.core.raft import stock
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.log import ForgottenEntries, LogEntry, LogStore
 from cluster.core.raft.membership import Membership
-from cluster.core.raft.stock import (
-    FOLLOWER,
-    LEADER,
-    Message,
-    Now,
-    Outbox,
-    SyncObj,
-    SyncObjConf,
-    peer_of,
-)
+from cluster.core.raft.stock import FOLLOWER, LEADER, Message, Now, Outbox, peer_of
 
 REGULAR, NO_OP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
 HEADER_VERSION = 1
@@ -91,7 +83,7 @@ class _Journal:
         """Nothing is written lazily."""
 
 
-class Consensus(SyncObj):  # type: ignore[misc]
+class Consensus(stock.SyncObj):  # type: ignore[misc]
     """Terms, votes, the append rule and the commit rule of one node. Use it through `Core`."""
 
     _SyncObj__raftState: int
@@ -135,7 +127,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
         self._stall = 0.0
         self._peer_stall = 0.0
         Now.value = now
-        configuration = SyncObjConf(
+        configuration = stock.SyncObjConf(
             autoTick=False,
             journalFile=_Journal(self, log),
             dynamicMembershipChange=False,

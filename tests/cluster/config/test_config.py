@@ -435,7 +435,7 @@ def test_no_key_is_accepted_and_then_ignored() -> None:
     )
     code = "".join(
         path.read_text()
-        for folder in ("cluster", "hooks")
+        for folder in ("cluster", "hooks", "tremula")
         for path in (root / folder).rglob("*.py")
         if str(path.relative_to(root)) not in definitions
     )
