@@ -112,9 +112,9 @@ async def make(target: Path) -> None:
                 await make_retries(client)
                 await make_former_token(cluster, client)
                 operator = await make_access(client)
-            async with connect(cluster, operator) as client:
-                await make_tokens(client)
-            await cluster.stop("a")
+                async with connect(cluster, operator) as second:
+                    await make_tokens(second)
+                await cluster.stop("a")  # before the client can close its session
             shutil.copytree(
                 node.data_dir, target, ignore=shutil.ignore_patterns("operator-token", "stamp")
             )

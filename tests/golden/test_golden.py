@@ -41,7 +41,7 @@ CLUSTER_IDS = {
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
     "format-10": "4d150b27468ed0711e099530ea75c55a",
-    "format-11": "0b116dd27471dfdcc9ce6748f6c3b38a",
+    "format-11": "71ca92f8361e2080f859da15b939f39e",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
