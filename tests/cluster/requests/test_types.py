@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from cluster.core.api.reference import render_markdown
 from cluster.core.api.schema import schemas_of
 from cluster.core.server.arguments import checked
-from tests.fuzz.session import CALLERS, open_session
+from tests.fuzz.session import CALLERS, Session, open_session
 from tests.strict_schema import StrictSchemas
 from tests.waiting import until
 from tremula.errors import LimitExceeded, Malformed
@@ -36,6 +37,8 @@ async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path
         for row in sorted(ROWS, key=lambda row: row.name.endswith((".remove", ".delete"))):
             args = examples.get(row.name, [])
             values = [(each.type, arg) for each, arg in zip(row.arguments, args, strict=False)]
+            if row.name == "backup.finish":
+                await until(partial(_has_read_backup, session))
             status, result = await session.send(CALLERS[0], row.name, args)
             if status == OK:
                 values.append((row.result, result))
@@ -46,6 +49,11 @@ async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path
                     problems[row.name] = problem
     assert problems == {}
     assert refused == UNANSWERED
+
+
+async def _has_read_backup(session: Session) -> bool:
+    """Read the backup's only chunk. Until it is ready, a read returns only the progress."""
+    return (await session.request("backup.read", 0))["is_last"]
 
 
 @pytest.mark.parametrize(
