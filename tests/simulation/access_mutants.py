@@ -99,15 +99,13 @@ ACCESS_MUTANTS = [
     Mutant(apply_does_not_see_that_a_job_moved, "of another queue", pinned=RACES),
     Mutant(certificates_are_never_revoked, "revoked certificate", pinned=REVOCATIONS),
     Mutant(revocations_keep_the_fingerprints, "revoked certificate", pinned=LAGGING | REVOCATIONS),
-    Mutant(a_new_secret_revives_a_token, "revoked token of .* is valid", pinned=TOKENS, begin=2),
-    Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS, begin=1),
-    Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS, begin=1),
+    Mutant(a_new_secret_revives_a_token, "revoked token of .* is valid", pinned=TOKENS),
+    Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS),
+    Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS),
     Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS),
-    Mutant(
-        reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS, begin=4
-    ),
-    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=TOKENS, begin=4),
-    Mutant(a_ticket_never_expires, "ticket outlives its lifetime", pinned=TOKENS, begin=2),
+    Mutant(reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS),
+    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=TOKENS),
+    Mutant(a_ticket_never_expires, "ticket outlives its lifetime", pinned=TOKENS),
     Mutant(
         edit(
             "a_ticket_ignores_its_token",
@@ -116,7 +114,6 @@ ACCESS_MUTANTS = [
             "Rights('ticket', None)",
         ),
         "ticket outlives its token",
-        begin=4,
         pinned=TOKENS,
     ),
     Mutant(

@@ -26,7 +26,7 @@ CONSUMER_MUTANTS = [
     Mutant(
         edit("an_idle_stream_misses_its_event", IdleGroups._wake_matching,
              "self._index.matching(topic)", "()"),
-        "slept through|never completed", pinned=PARTITIONED, begin=1,
+        "slept through|never completed", pinned=PARTITIONED,
     ),
     Mutant(
         edit("a_stream_forgets_its_last_event", Consumption.following, "self.matched_to", "0"),
@@ -53,17 +53,17 @@ CONSUMER_MUTANTS = [
     Mutant(
         edit("leases_are_not_extended", CompetingIntake._extend_leases,
              "self._leased.lease_s / 8", "self._leased.lease_s * 8"),
-        "was not extended", pinned=COMPETING, begin=1,
+        "was not extended", pinned=COMPETING,
     ),
     Mutant(
         edit("a_lost_delivery_stays_valid", CompetingIntake._send,
              "[item for item, _, _ in batch]", "[i for i, _, _ in batch if i[2] != 'extend']"),
-        "is still valid", pinned=COMPETING, begin=1,
+        "is still valid", pinned=COMPETING,
     ),
     Mutant(
         edit("delayed_events_come_in_order_of_id", delayed.publish,
              "_DUE,", '_DUE.replace("USING(id) ORDER BY due, id", "USING(id) ORDER BY id"),'),
-        "the delayed events that were published", pinned=OUTAGES, begin=1,
+        "the delayed events that were published", pinned=OUTAGES,
     ),
     Mutant(
         edit("the_timer_waits_for_the_last_event", delayed.next_due,

@@ -18,7 +18,7 @@ WRONG_CHANGES = "the watch of .* got up to"
 ETCD_MUTANTS = [
     Mutant(
         edit("a_write_wakes_only_the_nearest_range", RangeIndex.find, "< started - ended", "< 1"),
-        WRONG_CHANGES, pinned=ETCD, begin=1,
+        WRONG_CHANGES, pinned=ETCD,
     ),
     Mutant(
         edit("a_lagging_watch_skips_ahead", StreamedWatch.wake, "self not in self.stream.lagging",
@@ -36,7 +36,7 @@ ETCD_MUTANTS = [
     ),
     Mutant(
         edit("a_watch_ignores_compaction", Watch.read, "< bounds.intact_from", "< 0"),
-        WRONG_CHANGES, pinned=ETCD, begin=1,
+        WRONG_CHANGES, pinned=ETCD,
     ),
     Mutant(
         edit("a_watch_ignores_its_credits", WatchStream._send, "self._credits -= size", "pass"),
@@ -45,7 +45,7 @@ ETCD_MUTANTS = [
     Mutant(
         edit("a_read_splits_a_transaction", history.read, "operation != changes[-1].operation",
              "revision != changes[-1].revision"),
-        "got a transaction in two responses", pinned=ETCD, begin=4,
+        "got a transaction in two responses", pinned=ETCD,
     ),
     Mutant(
         edit("a_transaction_has_many_revisions", history.Recorder.record, "self.shared or ", ""),

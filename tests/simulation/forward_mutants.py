@@ -31,8 +31,8 @@ def a_late_request_still_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 FORWARD_MUTANTS = [
-    Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS, begin=3),
-    Mutant(a_late_request_still_counts, "forwarded twice", pinned=FORWARDS, begin=1),
+    Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS),
+    Mutant(a_late_request_still_counts, "forwarded twice", pinned=FORWARDS),
     Mutant(
         edit("an_event_goes_in_a_circle", plan.publish_item, "has_passed(path, target) or ", ""),
         "forwarded twice or needlessly",
@@ -47,7 +47,6 @@ FORWARD_MUTANTS = [
         ),
         "forward forwarded Event",
         pinned=FORWARDS,
-        begin=2,
     ),
     Mutant(
         edit("a_change_is_sent_back", handler._mirror, "plan.has_passed(path, target_id) or ", ""),

@@ -99,10 +99,10 @@ def the_first_file_without_it_ends_a_schedule(patch: pytest.MonkeyPatch) -> None
 
 
 JOB_MUTANTS = [
-    Mutant(any_worker_ends_a_job, "with a stale token|refused settlements", pinned=JOBS, begin=2),
-    Mutant(a_unique_key_is_never_free, "a submission with unique key", pinned=QUEUES, begin=1),
+    Mutant(any_worker_ends_a_job, "with a stale token|refused settlements", pinned=JOBS),
+    Mutant(a_unique_key_is_never_free, "a submission with unique key", pinned=QUEUES),
     Mutant(a_key_is_never_free, "could start|started before|not woken", pinned=QUEUES),
-    Mutant(a_snapshot_forgets_leases, "are leased|the state", pinned=CUT, begin=1),
+    Mutant(a_snapshot_forgets_leases, "are leased|the state", pinned=CUT),
     Mutant(jobs_leave_the_cursor_behind, "not exactly one job", pinned=EVENT_JOBS),
     Mutant(every_file_counts, "and active is|an old file counts", pinned=FILES),
     Mutant(the_first_file_without_it_ends_a_schedule, "and active is None", pinned=FILES),
@@ -179,7 +179,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("max_age_ignores_the_pause", Queue._exceeds_max_age,
              "age_ms + delay_ms", "age_ms"),
-        "expected .*'dead'", pinned=QUEUES, begin=1,
+        "expected .*'dead'", pinned=QUEUES,
     ),
     Mutant(
         edit("a_snooze_counts_as_an_attempt", Queue.postpone,
@@ -214,7 +214,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_late_answer_counts", competing_leases.active_lease_rows,
              "member, apply.elapsed_ms", "member, 0"),
-        "refused settlements|without a lease", pinned=QUEUES, begin=2,
+        "refused settlements|without a lease", pinned=QUEUES,
     ),
     Mutant(
         edit("a_group_ignores_max_in_flight", competing._Fetch.__init__,
@@ -259,7 +259,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_node_that_is_cut_off_goes_on", Pool._watch_leases,
              "scope.cancel()", "pass"),
-        "after its lease", pinned=CUT_OFF, begin=3,
+        "after its lease", pinned=CUT_OFF,
     ),
     Mutant(
         edit("a_client_worker_ignores_the_timeout", Work._stop_reason,

@@ -47,17 +47,17 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         a_new_leader_renews_all_leases,
-        "the deadlines of leases|the timer of kv.expire_leases", pinned=FAILOVERS, begin=1,
+        "the deadlines of leases|the timer of kv.expire_leases", pinned=FAILOVERS,
     ),
     Mutant(
         edit("a_renewal_revives_a_lease", operations.renew, " AND deadline_ms > ?1", ""),
-        "the leases that a renewal found gone", pinned=LEASES, begin=4,
+        "the leases that a renewal found gone", pinned=LEASES,
     ),
     Mutant(
         edit("time_without_a_leader_counts", ClusterClock.lead,
              "self._ticked_at = self._led_at = now",
              "self._elapsed = now * 1000; self._ticked_at = self._led_at = now"),
-        "without a leader counted", pinned=FAILOVERS, begin=1,
+        "without a leader counted", pinned=FAILOVERS,
     ),
     Mutant(
         edit("the_elapsed_clock_is_slow", ClusterClock.tick, "* 1000.0", "* 700.0"),
@@ -70,7 +70,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("a_key_joins_an_expired_lease", table.attach_problem, "apply.elapsed_ms", "-1"),
-        "which is gone", pinned=LEASES, begin=4,
+        "which is gone", pinned=LEASES,
     ),
     Mutant(
         edit("a_renewal_makes_an_event", operations.renew,
@@ -106,7 +106,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("an_expired_waiter_gets_the_lock", queue._promote, ", apply.elapsed_ms)", ", 0)"),
-        "after its lease had ended", pinned=LOCK_PROBE, begin=1,
+        "after its lease had ended", pinned=LOCK_PROBE,
     ),
     Mutant(
         edit("a_paused_holder_may_write", queue.is_held, "is not None and", "is None or"),
@@ -114,7 +114,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("a_fence_lasts_as_long_as_its_key", queue.is_held, ", apply.elapsed_ms)", ", 0)"),
-        "whether a write with token", pinned=LOCKS, begin=3,
+        "whether a write with token", pinned=LOCKS,
     ),
     Mutant(
         edit("a_loss_makes_no_event", queue.key_detached,
@@ -127,7 +127,7 @@ LEASE_MUTANTS = [
     ),
     Mutant(
         edit("a_check_passes_after_a_pause", HeldLock.check, "self.lost or ", ""),
-        "passed a check", pinned=LOCKS, begin=1,
+        "passed a check", pinned=LOCKS,
     ),
     Mutant(
         edit("the_next_waiter_is_not_woken", queue._promote,
@@ -137,6 +137,6 @@ LEASE_MUTANTS = [
     Mutant(
         edit("an_observer_sees_the_value_of_a_waiter", Election.observe,
              " or (leader and leader.key != event.key)", ""),
-        "the observer", pinned=LOCKS, begin=3,
+        "the observer", pinned=LOCKS,
     ),
 ]  # fmt: skip

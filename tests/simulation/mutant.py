@@ -36,7 +36,6 @@ class Mutant(NamedTuple):
     by: str  # a regular expression for the message of that check
     nodes: int = 3
     pinned: Mapping[str, Any] = {}  # options that are fixed instead of random
-    begin: int = 0  # a seed that caught it; tried first, only to save time
 
     def __str__(self) -> str:
         return self.plant.__name__

@@ -13,10 +13,9 @@ from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
 
 POLICIES = {**QUIET, "workloads": ("policies",)}
-FIRST_SEEDS = {"each_node_has_the_whole_rate": 1, "a_skipped_event_counts_as_handled": 1}
 
 POLICY_MUTANTS = [
-    Mutant(edit(name, function, old, new), by, pinned=POLICIES, begin=FIRST_SEEDS.get(name, 0))
+    Mutant(edit(name, function, old, new), by, pinned=POLICIES)
     for name, function, old, new, by in (
         ("debounce_is_halved", coalescing.debounced_until_ms,
          "+ definition.debounce_ms,", "+ definition.debounce_ms // 2,", "debounced: .* not wait"),

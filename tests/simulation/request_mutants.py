@@ -40,7 +40,6 @@ REQUEST_MUTANTS = [
         edit("the_deadline_is_exclusive", replies.accept, "due_ms < apply", "due_ms <= apply"),
         "first reply in time was refused",
         pinned=REQUESTS,
-        begin=4,
     ),
     Mutant(
         edit("a_kept_reply_is_dropped", replies.forget, "later is True", "False"),

@@ -18,7 +18,7 @@ SCHEDULE_MUTANTS = [
     Mutant(
         edit("a_stale_firing_counts", schedule_state._fire,
              "schedule.slot_ms != slot_ms", "False"),
-        "paused or over|or its pause|went from slot", pinned=SCHEDULES, begin=1,
+        "paused or over|or its pause|went from slot", pinned=SCHEDULES,
     ),
     Mutant(
         edit("a_missed_slot_is_lost", firing._firings,
@@ -68,17 +68,17 @@ SCHEDULE_MUTANTS = [
     Mutant(
         edit("a_change_ends_a_pause", schedule_state.store,
              "known is not None and known.is_paused", "False"),
-        "shows: .*slot_ms", pinned=SCHEDULES, begin=1,
+        "shows: .*slot_ms", pinned=SCHEDULES,
     ),
     Mutant(
         edit("a_pause_comes_one_failure_late", schedule_state._record_outcome,
              "if failures ==", "if failures - 1 =="),
-        "is_paused|or its pause", pinned=SCHEDULES, begin=1,
+        "is_paused|or its pause", pinned=SCHEDULES,
     ),
     Mutant(
         edit("a_success_keeps_the_failures", schedule_state._record_outcome,
              "if schedule.failures:", "if False:"),
-        "'failures'", pinned=SCHEDULES, begin=1,
+        "'failures'", pinned=SCHEDULES,
     ),
     Mutant(
         edit("effects_apply_one_by_one", schedule_state._apply_effects,
@@ -88,7 +88,7 @@ SCHEDULE_MUTANTS = [
     Mutant(
         edit("a_backfill_includes_its_end", node_schedules.run,
              "before_ms=end_ms", "before_ms=end_ms + 1"),
-        "no backfill", pinned=SCHEDULES, begin=1,
+        "no backfill", pinned=SCHEDULES,
     ),
     Mutant(
         edit("a_fired_slot_counts_as_skipped", firing._firings,

@@ -34,28 +34,28 @@ SPACE_MUTANTS = [
             "small_writes_are_free",
             growth.added_bytes, " + QUOTA_OVERHEAD_BYTES * len(found)", "",
         ),
-        MISCHARGED, pinned=QUOTAS, begin=1,
+        MISCHARGED, pinned=QUOTAS,
     ),
     Mutant(
         edit(
             "a_series_is_not_charged",
             publishing.publish_each, "(apply.quotas and apply.is_metered) or ", "",
         ),
-        MISCHARGED, pinned=QUOTAS, begin=1,
+        MISCHARGED, pinned=QUOTAS,
     ),
     Mutant(
         edit("a_duplicate_is_charged", quotas._run_and_charge, " or not has_written", ""),
-        MISCHARGED, pinned=QUOTAS, begin=1,
+        MISCHARGED, pinned=QUOTAS,
     ),
     Mutant(
         a_restart_forgets_quotas,
-        "differ", pinned={**QUOTAS, "faults": {"crash": 1.0}, "fault_rate": 1.0}, begin=1,
+        "differ", pinned={**QUOTAS, "faults": {"crash": 1.0}, "fault_rate": 1.0},
     ),
     Mutant(
         edit(
             "a_copy_is_not_committed", defrag._Follower.finish, "self._copy.commit()",
             "self._copy._roll_back()",
         ),
-        "entry .* after", pinned=DEFRAGS, begin=1,
+        "entry .* after", pinned=DEFRAGS,
     ),
 ]  # fmt: skip

@@ -198,50 +198,47 @@ def each_refusal_is_an_event(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(rules, "VETO_EVENT_INTERVAL_MS", 0)
 
 
-def _quiet(plant: Plant, by: str = FORBIDS, begin: int = 0) -> Mutant:
-    return Mutant(plant, by, pinned=QUIET, begin=begin)
+def _quiet(plant: Plant, by: str = FORBIDS) -> Mutant:
+    return Mutant(plant, by, pinned=QUIET)
 
 
 VETO_MUTANTS = [
     Mutant(a_new_leader_forgets_the_rules, FORBIDS, pinned=VETOES),
-    Mutant(a_lagging_node_refuses_by_a_stale_key, "refused without cause", pinned=LAGGING, begin=1),
+    Mutant(a_lagging_node_refuses_by_a_stale_key, "refused without cause", pinned=LAGGING),
     _quiet(a_lagging_node_refuses_by_a_stale_rule, "not active"),
     _quiet(a_verdict_is_good_for_every_rule, f"{FORBIDS}|{NO_CAUSE}"),
     _quiet(unevaluated_requests_pass),
-    _quiet(a_verdict_is_good_for_every_revision, f"{FORBIDS}|{NO_CAUSE}", 1),
+    _quiet(a_verdict_is_good_for_every_revision, f"{FORBIDS}|{NO_CAUSE}"),
     _quiet(_overlooks("the_else_branch", lambda _, __, item: (item.branch or (0, 0))[1] == 1)),
     _quiet(_overlooks("the_rest_of_a_batch", lambda name, at, _: "batch" in name and at > 0)),
-    _quiet(
-        _overlooks("the_rest_of_a_series", lambda name, at, _: name == EACH and at > 0), begin=3
-    ),
+    _quiet(_overlooks("the_rest_of_a_series", lambda name, at, _: name == EACH and at > 0)),
     _quiet(_overlooks("later_effects", lambda _, __, item: item.unit > 0)),
     _quiet(_overlooks("deletes", lambda _, __, item: item.operation == "delete")),
-    _quiet(_overlooks("jobs", lambda _, __, item: item.operation == "job"), begin=4),
-    _quiet(_overlooks("replies", lambda name, _, __: name == "respond"), begin=6),
+    _quiet(_overlooks("jobs", lambda _, __, item: item.operation == "job")),
+    _quiet(_overlooks("replies", lambda name, _, __: name == "respond")),
     _quiet(
         _overlooks("delayed_events", lambda name, _, __: name == "publish_later"),
         f"{FORBIDS}|counts",
-        4,
     ),
     _quiet(
         _misreads("their_keys", lambda rule: {"keys": rule.keys and "veto/"}), "wrongly|without"
     ),
-    _quiet(_misreads("their_mode", lambda _: {"mode": Mode.ENFORCE}), "reported wrongly", 1),
+    _quiet(_misreads("their_mode", lambda _: {"mode": Mode.ENFORCE}), "reported wrongly"),
     _quiet(_misreads("allow", lambda _: {"on_failure": OnFailure.REFUSE}), NO_CAUSE),
-    _quiet(_misreads("failures", lambda _: {"on_failure": OnFailure.ALLOW}), begin=2),
+    _quiet(_misreads("failures", lambda _: {"on_failure": OnFailure.ALLOW})),
     _quiet(_misreads("their_priority", lambda _: {"priority": 0}), NO_CAUSE),
-    _quiet(schedules_and_members_pass, begin=1),
+    _quiet(schedules_and_members_pass),
     _quiet(a_request_does_not_see_its_own_writes, f"{FORBIDS}|{NO_CAUSE}"),
     _quiet(refused_effects_are_done),
-    _quiet(a_costly_condition_is_true, f"{FORBIDS}|{NO_CAUSE}", 4),
-    _quiet(a_node_keeps_its_first_rules, f"{FORBIDS}|{NO_CAUSE}", 4),
+    _quiet(a_costly_condition_is_true, f"{FORBIDS}|{NO_CAUSE}"),
+    _quiet(a_node_keeps_its_first_rules, f"{FORBIDS}|{NO_CAUSE}"),
     _quiet(a_disabled_rule_stays_active, NO_CAUSE),
     _quiet(a_node_writes_before_its_rules_are_declared, f"{FORBIDS}|an older version"),
     _quiet(internal_keys_are_refused, "refused without cause|reported wrongly"),
     _quiet(handlers_are_refused, "Vetoes are done|job of a node"),
     _quiet(a_rewritten_value_is_not_written, f"differs from the transformed|{FORBIDS}"),
     _quiet(an_override_leaves_no_event, "an override has no event"),
-    _quiet(warnings_are_not_counted, "the veto rule .* counts", 1),
+    _quiet(warnings_are_not_counted, "the veto rule .* counts"),
     _quiet(each_refusal_is_an_event, "reported twice"),
     _quiet(
         edit("an_older_file_wins", rules._add_source, "rule.version < version or ", ""),

@@ -144,7 +144,6 @@ WEBHOOK_MUTANTS = [
         ),
         "overtakes",
         pinned=WEBHOOKS,
-        begin=3,
     ),
     Mutant(
         edit("a_final_status_is_retried", webhook_settings.is_final, "status in finals or ", ""),
@@ -160,7 +159,6 @@ WEBHOOK_MUTANTS = [
         ),
         "gave up",
         pinned=WEBHOOKS,
-        begin=2,
     ),
     Mutant(
         edit(
@@ -171,7 +169,6 @@ WEBHOOK_MUTANTS = [
         ),
         "comes too soon",
         pinned=WEBHOOKS,
-        begin=2,
     ),
     Mutant(
         edit(
@@ -232,7 +229,6 @@ WEBHOOK_MUTANTS = [
         ),
         "left dead letter",
         pinned=WEBHOOKS,
-        begin=3,
     ),
     Mutant(
         edit(
@@ -243,7 +239,6 @@ WEBHOOK_MUTANTS = [
         ),
         "the start",
         pinned=WEBHOOKS,
-        begin=1,
     ),
     Mutant(
         edit(
