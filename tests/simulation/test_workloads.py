@@ -1,4 +1,4 @@
-"""Each whole-node workload on its own: correct runs pass, and its checks find planted bugs."""
+"""The workloads of keys and events: correct runs pass, and their checks find planted bugs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import cluster.core.machine.kv
 import cluster.core.machine.transactions
 from cluster.core.machine.registry import OPERATIONS
 from simulation.history import Outcome
-from simulation.node import world as node_world
 from simulation.node.workloads.publishers import Publishers
 from simulation.node.workloads.ring import Ring
 from simulation.node.workloads.transactions import Transactions
@@ -36,12 +35,11 @@ WORKLOADS: dict[str, type[Transactions | Ring | Ttl | Publishers]] = {
 }
 
 
-def run(patch: Patch, name: str, seed: int) -> World:
-    """Run only this workload and the registers, with one clock an hour ahead."""
-    patch.setitem(node_world.WORKLOADS, name, WORKLOADS[name])
+def run(seed: int, *workloads: str) -> World:
+    """Run only these workloads and the registers, with one clock an hour ahead."""
     drawn = World(seed, 3).options
     faults = {kind: weight for kind, weight in drawn.faults.items() if kind != "clock"}
-    options = replace(drawn, workloads=(name,), faults=faults, clock_skew_ms=HOUR_MS)
+    options = replace(drawn, workloads=workloads, faults=faults, clock_skew_ms=HOUR_MS)
     world = World(seed, 3, options=options)
     world.run()
     return world
@@ -49,13 +47,13 @@ def run(patch: Patch, name: str, seed: int) -> World:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("name", WORKLOADS)
-def test_a_seed_is_clean(name: str, seed: int, monkeypatch: Patch) -> None:
-    """The workload's checks pass, and some of its requests succeed."""
-    world = run(monkeypatch, name, seed)
-    (workload,) = (w for w in world.workloads if isinstance(w, WORKLOADS[name]))
-    outcomes = [submission.outcome for submission in workload.submissions.by_name.values()]
-    assert outcomes.count(Outcome.OK) > 2
+def test_a_seed_is_clean(seed: int) -> None:
+    """Each workload's checks pass, and some of its requests succeed."""
+    world = run(seed, *WORKLOADS)
+    for name, kind in WORKLOADS.items():
+        (workload,) = (w for w in world.workloads if isinstance(w, kind))
+        outcomes = [submission.outcome for submission in workload.submissions.by_name.values()]
+        assert outcomes.count(Outcome.OK) > 2, name
 
 
 def refused_transactions_leave_traces(patch: Patch) -> None:
@@ -126,7 +124,7 @@ def test_a_planted_bug_is_caught(
     plant(monkeypatch)
     for seed in range(SEEDS_MAX):
         try:
-            run(monkeypatch, name, seed)
+            run(seed, name)
         except BaseExceptionGroup as group:
             if group.subgroup(Violation) is None:
                 raise
