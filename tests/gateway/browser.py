@@ -25,6 +25,9 @@ FLAGS: Final = (
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync",
     "--disable-background-networking", "--disable-component-update", "--hide-scrollbars",
     "--remote-debugging-pipe",
+    # Each of the browser's own pages would start a renderer process.
+    "--no-startup-window", "--disable-extensions",
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess",
 )  # fmt: skip
 TIMEOUT_S: Final = 30.0
 _READ_BY_BROWSER: Final = 3
@@ -209,7 +212,7 @@ def running_browser(program: str, profile: Path) -> Iterator[Page]:
         os.dup2(by_browser, _WRITTEN_BY_BROWSER)
 
     root = ["--no-sandbox"] if os.geteuid() == 0 else []  # required when running as root
-    command = [program, *FLAGS, *root, f"--user-data-dir={profile}", "about:blank"]
+    command = [program, *FLAGS, *root, f"--user-data-dir={profile}"]
     process = subprocess.Popen(
         command, preexec_fn=arrange, close_fds=False, stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

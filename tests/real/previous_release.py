@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import subprocess
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -13,17 +15,30 @@ from tests.real.processes import ROOT
 COMMITS: Final = {9: "eb56743", 10: "90c8bb6"}
 """Releases 0.2.0 and 0.3.0, by their entry version."""
 ENTRY_VERSION: Final = max(COMMITS)
+CACHE: Final = ROOT / ".pytest_cache" / "releases"
+"""All tests share one copy of a release, so that its bytecode is compiled once."""
 
 
 def previous_release(folder: Path, entry_version: int = ENTRY_VERSION) -> dict[str, str]:
-    """Extract a release, and return the variables that make `python -m` run it.
+    """Link `folder` to a release, and return the variables that make `python -m` run it.
 
     The conditions of 0.2.0 do not work, because their library is no longer installed.
     """
-    commit, packages = COMMITS[entry_version], ["cluster", "hooks", "pubsub", "tremula"]
+    release = CACHE / COMMITS[entry_version]
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not release.exists():
+            _extract(release.name).rename(release)
+    folder.symlink_to(release)
+    return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+
+
+def _extract(commit: str) -> Path:
+    packages = ["cluster", "hooks", "pubsub", "tremula"]
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if archive.returncode:
         pytest.skip(f"this copy of the repository lacks commit {commit}")
-    folder.mkdir()
+    folder = Path(tempfile.mkdtemp(dir=CACHE))
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
-    return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+    return folder
