@@ -20,6 +20,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import Progress
 
+from cluster.core.node.process import settle
 from simulation.history import to_edn
 from simulation.replay import LEVELS, Outcome, RunSpec, run, run_world, story, timeline
 from simulation.shrinking import shrink
@@ -176,8 +177,7 @@ def _outcomes(
     Start no run after `ends_at`.
     """
     work = partial(run, events=events)
-    # Only this process handles Ctrl-C. The workers finish their current runs.
-    with ProcessPoolExecutor(jobs, initializer=_ignore_interrupts) as pool:
+    with ProcessPoolExecutor(jobs, initializer=_prepare_worker) as pool:
         in_flight: list[Future[Outcome]] = []
         for recipe in recipes:
             if time.monotonic() >= ends_at:
@@ -189,7 +189,9 @@ def _outcomes(
             yield future.result()
 
 
-def _ignore_interrupts() -> None:
+def _prepare_worker() -> None:
+    settle("normal")  # a node's memory settings speed up simulated nodes too
+    # Only the parent handles Ctrl-C. The workers finish their current runs.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
