@@ -27,6 +27,7 @@ gc.set_threshold(50_000, 10, 10)
 # A shell starts background jobs with SIGINT ignored. Children would inherit that, and miss Ctrl-C.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGQUIT, signal.SIG_DFL)  # likewise
 
 
 def pytest_collection_finish() -> None:
