@@ -39,7 +39,7 @@ _TEXT_BYTES_MAX: Final = PROBLEM_BYTES_MAX // 2  # leaves room for the name and 
 _FRAMES_SHOWN: Final = 2
 _FILES_MAX: Final = 1_000  # watched for changes
 _INSTALL_PREFIXES: Final = (sys.prefix, sys.base_prefix)
-_PACKAGE_DIRECTORY: Final = f"{Path(__file__).parents[1]}/"
+_OWN_FOLDERS: Final = tuple(f"{Path(__file__).parents[2] / name}/" for name in ("hooks", "tremula"))
 
 
 class FoundCode(NamedTuple):
@@ -208,7 +208,7 @@ def _reason(error: BaseException) -> str:
     frames = [
         f
         for f in stack
-        if "importlib" not in f.filename and not f.filename.startswith(_PACKAGE_DIRECTORY)
+        if "importlib" not in f.filename and not f.filename.startswith(_OWN_FOLDERS)
     ]
     where = " < ".join(
         f"{f.filename}:{f.lineno} {f.name}" for f in frames[: -_FRAMES_SHOWN - 1 : -1]
