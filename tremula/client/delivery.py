@@ -7,7 +7,7 @@ committed the ack, and raises if it cannot. `ack_nowait` only queues it for the 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgpack
 import trio
@@ -17,7 +17,6 @@ from tremula.client.requesting import in_ms
 from tremula.client.results import Event
 from tremula.errors import LimitExceeded, Malformed, TremulaError
 from tremula.groups.cursor import Verdict
-from tremula.groups.failures import Failure
 from tremula.limits.events import (
     EFFECT_OPERATIONS_MAX,
     ERROR_BYTES_MAX,
@@ -26,6 +25,9 @@ from tremula.limits.events import (
     REDELIVERY_DELAY_MS_MAX,
 )
 from tremula.values.encoding import shorten
+
+if TYPE_CHECKING:
+    from tremula.groups.failures import Failure
 
 EFFECTS_BYTES_MAX: Final = 1024 * 1024
 """Per event, because effects share one request with the acks of other events."""

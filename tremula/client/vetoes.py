@@ -12,7 +12,6 @@ from typing import Any, Unpack
 
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.errors import Rejected
-from tremula.events.topics import did_you_mean
 
 Details = dict[str, Any]
 Rows = list[Details]  # `list` is a method below
@@ -66,6 +65,8 @@ class Vetoes:
         """Return a rule with its counts and last violation. Raises Rejected("unknown_rule")."""
         rules = {rule["name"]: rule for rule in await self.list(**wait)}
         if name not in rules:
+            from tremula.events.topics import did_you_mean  # slow to import
+
             hint = did_you_mean(name, [*rules])
             raise Rejected("unknown_rule", f'there is no veto rule "{name}"{hint}')
         return rules[name]
