@@ -279,11 +279,12 @@ async def until_handler_finished(client: Client, handler: str) -> dict[str, Any]
 
 
 async def only_hosts_are_left(cluster: RealCluster) -> None:
-    """Wait until every descendant of the node is a handler host."""
+    """Wait until every descendant of the node is a handler host, or its one watchdog."""
 
     async def ask() -> bool:
         below = [command_of(pid) for pid in children(cluster.nodes["a"].pid)]
-        return all("hooks.handlers.host_main" in command for command in below)
+        others = [command for command in below if "hooks.handlers.host_main" not in command]
+        return len(others) <= 1 and all("watchdog" in command for command in others)
 
     await until(ask, "only handler hosts are left")
 
