@@ -88,6 +88,7 @@ class Scheduler(trio.abc.Instrument):
         self._queue = _RunQueue()
         self._until: dict[str, float] = {}  # host -> when its stall ends
         self._stalls: dict[str, tuple[float, float]] = {}  # host -> its last unbroken stall
+        self._busy_until: dict[str, float] = {}  # host -> the time that its last step has reached
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timers_made = 0
         self._deadlines = _Deadlines()
@@ -143,6 +144,14 @@ class Scheduler(trio.abc.Instrument):
         """Charge virtual time to the current step."""
         self._ahead_s += seconds
 
+    def host_time(self) -> float:
+        """Return the latest time that the current task's host has seen.
+
+        A stall does not hold back the tasks that trio has already taken from the queue. Their
+        messages must not leave before this time, or they would carry timestamps of the future.
+        """
+        return max(self._now(), self._busy_until.get(_HOST.get(), 0.0))
+
     def run_as_thread(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run work as if in a thread. Return its result and the virtual time that it took."""
         before = self._ahead_s
@@ -182,6 +191,7 @@ class Scheduler(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         host = task.context.get(_HOST, "") if self._ahead_s else ""
         if host:
+            self._busy_until[host] = max(self._now(), self._busy_until.get(host, 0.0))
             ahead_s, self._ahead_s = self._ahead_s, 0.0
             self.stall(host, ahead_s)
 

@@ -270,7 +270,7 @@ class SimulatedSession:
     def _put(self, data: bytes, latency_s: float) -> float:
         queue = self.other._incoming
         earliest_s = queue[-1][0] if queue else 0.0
-        arrival_s = max(earliest_s, trio.current_time() + latency_s)
+        arrival_s = max(earliest_s, self._links.scheduler.host_time() + latency_s)
         queue.append((arrival_s, data))
         self.other.wake_receiver()
         return arrival_s

@@ -24,3 +24,27 @@ def test_a_receive_that_is_cancelled_loses_nothing() -> None:
         return b"lost"
 
     assert trio.run(main) == b"hello"
+
+
+def test_no_message_arrives_before_a_time_that_its_sender_has_seen() -> None:
+    """Two tasks of a host run in one pass, and the first blocks. The second then sends."""
+    scheduler, has_blocked = Scheduler(), trio.Event()
+
+    async def main() -> float:
+        near, far = Links(Random(0), scheduler, (0.0, 0.0)).pair("a", "b")
+
+        async def block_or_send() -> None:
+            if has_blocked.is_set():
+                near.send_nowait(b"it is 0.3 s")
+            else:
+                scheduler.spend(0.3)
+                has_blocked.set()
+
+        async with trio.open_nursery() as nursery:
+            with scheduler.on_host("a"):
+                nursery.start_soon(block_or_send)
+                nursery.start_soon(block_or_send)
+        await far.receive()
+        return trio.current_time()
+
+    assert scheduler.run(0, main) >= 0.3

@@ -161,7 +161,7 @@ def a_node_writes_before_its_rules_are_declared(patch: pytest.MonkeyPatch) -> No
 
     async def late(own: NodeVetoRules) -> float:
         own.has_undeclared = False
-        own._refresh_gate()
+        own._gate.refresh()
         await trio.sleep(2)
         return await declare(own)
 
