@@ -74,7 +74,7 @@ def _start(
         try:
             trio.run(partial(run_node, node_config, streams, until_eof=until_eof))
         except BaseException as error:
-            cause = unwrap_error(error)
+            cause = _cause_of(error)
             if problems := _configuration_problems(cause, node_config):
                 raise located(config, problems, os.environ) from None
             if isinstance(cause, HostNotStarted):
@@ -88,14 +88,24 @@ def _start(
                     "the node ran. Restore it, or remove this node from the cluster and add it "
                     "again"
                 ) from None
-            if isinstance(cause, _EXPECTED_ERRORS) or (
-                isinstance(cause, OSError) and cause.errno in _ENVIRONMENT_ERRNOS
-            ):
+            if _is_expected(cause):
                 raise Failure(str(cause)) from None
             raise
 
     streams = NonBlockingStreams()  # before any output: a write to a full pipe would block
     run_command(Output(as_json=False), run)
+
+
+def _cause_of(error: BaseException) -> BaseException:
+    """Return the error that stopped the node. A full disk, for example, can fail several tasks."""
+    if isinstance(error, BaseExceptionGroup) and error.split(_is_expected)[1] is None:
+        return _cause_of(error.exceptions[0])
+    return unwrap_error(error)
+
+
+def _is_expected(error: BaseException) -> bool:
+    is_environment = isinstance(error, OSError) and error.errno in _ENVIRONMENT_ERRNOS
+    return is_environment or isinstance(error, _EXPECTED_ERRORS)
 
 
 def _configuration_problems(cause: BaseException, config: NodeConfig) -> Sequence[Problem]:
