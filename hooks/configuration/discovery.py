@@ -39,7 +39,9 @@ _TEXT_BYTES_MAX: Final = PROBLEM_BYTES_MAX // 2  # leaves room for the name and 
 _FRAMES_SHOWN: Final = 2
 _FILES_MAX: Final = 1_000  # watched for changes
 _INSTALL_PREFIXES: Final = (sys.prefix, sys.base_prefix)
-_OWN_FOLDERS: Final = tuple(f"{Path(__file__).parents[2] / name}/" for name in ("hooks", "tremula"))
+_OWN_FOLDERS: Final = tuple(
+    f"{Path(__file__).parents[2] / name}/" for name in ("cluster", "hooks", "tremula")
+)
 
 
 class FoundCode(NamedTuple):
@@ -232,7 +234,7 @@ def _files_of(names: Iterable[str]) -> Iterator[str]:
         path = getattr(sys.modules.get(name), "__file__", None)
         if (
             isinstance(path, str)
-            and not path.startswith(_INSTALL_PREFIXES)
+            and not path.startswith(_INSTALL_PREFIXES + _OWN_FOLDERS)
             and "site-packages" not in path
         ):
             yield path
