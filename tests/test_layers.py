@@ -37,7 +37,7 @@ IO_MODULES = {
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
     " request_reply server streams",
     "cluster/core/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
-    "cluster/core/system": "blocking private_files",
+    "cluster/core/system": "blocking file_permissions private_files",
     "cluster/features/backup": "archive atomic_file capture download schedule service throttle",
     "cluster/features/erasure": "purge",
     "cluster/features/etcd": "declaration supervisor",

@@ -13,7 +13,7 @@ from cluster.cli.session import AsJson, run_command
 from cluster.core.config import ConfigError, NodeConfig, load
 from cluster.core.config.validate import validate_hooks
 from cluster.core.security.credentials import credential_problems
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from cluster.features.backup.archive import read_passphrase
 from hooks.configuration.discovery import read_directory
 from hooks.handlers.requirements import missing_requirement

@@ -25,8 +25,8 @@ from cluster.cli.events import show_event
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
-from cluster.core.node.diagnosis import named_problem
 from cluster.core.node.nonblocking_output import NonBlockingStreams
+from cluster.features.support.diagnosis import named_problem
 from tremula.client import Client, ClientOptions, open_client
 from tremula.net.tls import client_context
 

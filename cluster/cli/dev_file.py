@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from cluster.core.system.private_files import make_private_directory, write_private
+
 
 class DevCluster(NamedTuple):
     """A running `cluster dev`."""
@@ -43,9 +45,6 @@ def dev_file_path(environment: Mapping[str, str]) -> Path:
 
 def write_dev_file(path: Path, cluster: DevCluster) -> None:
     """Replace the file atomically. Raises OSError."""
-    # Every command reads the file, but only one writes it.
-    from cluster.core.system.private_files import make_private_directory, write_private
-
     make_private_directory(path.parent)
     new = path.with_suffix(f".{cluster.pid}")
     write_private(new, json.dumps(cluster._asdict(), indent=2) + "\n")

@@ -16,19 +16,19 @@ import typer
 from cluster.cli.members import PROBE_TIMEOUT_S, probe_all, request_all
 from cluster.cli.output import Output
 from cluster.cli.session import Cli, client_command
-from cluster.core.node.diagnosis import (
+from cluster.core.node.installation import conflicts
+from cluster.core.security.certs import read_info
+from cluster.core.security.credentials import expiry_finding
+from cluster.core.system.file_permissions import permission_findings
+from cluster.core.system.findings import Finding
+from cluster.core.system.manual import command_for
+from cluster.core.system.runbooks import describe_finding, find_runbook
+from cluster.features.support.diagnosis import (
     cluster_findings,
     find_lost_quorum,
     handler_findings,
     handler_list_arguments,
 )
-from cluster.core.node.installation import conflicts
-from cluster.core.security.certs import read_info
-from cluster.core.security.credentials import expiry_finding
-from cluster.core.system.findings import Finding
-from cluster.core.system.manual import command_for
-from cluster.core.system.private_files import permission_findings
-from cluster.core.system.runbooks import describe_finding, find_runbook
 from tremula.errors import TremulaError, UnknownRequest
 from tremula.net.identity import CertificateError
 

@@ -11,7 +11,7 @@ from cluster.cli.output import Brief
 from cluster.cli.quantities import seconds_option
 from cluster.cli.session import Cli, client_command
 from cluster.cli.times import show_time
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.call import is_permanent
 from tremula.client.erasure import POLL_INTERVAL_S, Erasure, is_advancing

@@ -17,7 +17,7 @@ from cluster.cli.outcome import Failure
 from cluster.cli.patterns import check_pattern
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.times import parse_time, show_time
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from pubsub.index import trace
 from tremula.client import Client, EventFilter
 from tremula.events.ancestry import event_id

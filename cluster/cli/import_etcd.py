@@ -18,7 +18,7 @@ from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.session import BreakGlass, Cli, client_command, unwrap_error
 from cluster.cli.transfer import entries
 from cluster.core.config.etcd import missing_packages
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.limits.keys import LEASES_MAX
 from tremula.net.address import Address, parse_address

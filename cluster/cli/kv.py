@@ -13,7 +13,7 @@ from cluster.cli.output import value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client, Entry
 from tremula.client.effects import delete, put
 from tremula.effects import Effect, compare

@@ -12,7 +12,7 @@ from cluster.cli.dead_letters import GroupArgument
 from cluster.cli.outcome import Failure
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import parse_time
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.event_store import EventFilter
 from tremula.errors import HistoryChanged, UnknownRequest

@@ -20,11 +20,12 @@ from cluster.cli.members import PROBE_TIMEOUT_S
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
 from cluster.core.config import ConfigError, load
-from cluster.core.node.diagnosis import cluster_findings, find_lost_quorum
-from cluster.core.system.findings import Finding, count_of
+from cluster.core.system.findings import Finding
 from cluster.core.system.private_files import open_private
 from cluster.core.system.runbooks import describe_finding
+from cluster.core.system.terminal import count_of
 from cluster.features.support.allow_list import safe_finding, safe_setting
+from cluster.features.support.diagnosis import cluster_findings, find_lost_quorum
 from tremula.errors import TremulaError
 from tremula.net.address import Address, parse_address
 from tremula.version import VERSION

@@ -26,7 +26,7 @@ from cluster.cli.import_export.records import (
 from cluster.cli.importing import Encoding, Import, ImportContext, Restart, spooled
 from cluster.cli.output import value_fields
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client, Entry
 from tremula.protocol import LINEARIZABLE, prefix_range
 from tremula.values.lease_ids import format_lease_id

@@ -15,14 +15,14 @@ import trio
 from starlette.responses import Response
 
 from cluster.core.net.network import TcpNetwork
-from cluster.core.node.diagnosis import (
+from cluster.core.system.findings import Finding
+from cluster.core.system.runbooks import describe_finding
+from cluster.features.support.diagnosis import (
     cluster_findings,
     find_lost_quorum,
     handler_findings,
     handler_list_arguments,
 )
-from cluster.core.system.findings import Finding
-from cluster.core.system.runbooks import describe_finding
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
 from hooks.control.stage import merge

@@ -18,9 +18,9 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.core.api import reference
 from cluster.core.api.schema import REFERENCE, Schema, description_of, type_name
 from cluster.gateway import openapi, pages
+from cluster.gateway import request_reference as reference
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
 from cluster.gateway.html_head import html_head

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from cluster.core.api.reference import render_markdown
 from cluster.core.config.reference import render_reference
+from cluster.gateway.request_reference import render_markdown
 from docs.tools import sections
 from docs.tools.commands import render_commands
 from docs.tools.limits import render_limits

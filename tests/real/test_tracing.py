@@ -188,7 +188,7 @@ async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path) -> 
 def test_nothing_is_imported_while_tracing_is_off() -> None:
     """That holds for nodes and gateways."""
     code = """
-import sys, cluster.node.daemon, cluster.gateway.__main__
+import sys, cluster.cli.daemon, cluster.gateway.__main__
 for environment in ({}, {"OTEL_TRACES_EXPORTER": "otlp", "OTEL_SDK_DISABLED": "true"}):
     with cluster.tracing.export.exporting(environment, {}, sys.exit):
         assert "opentelemetry" not in sys.modules

@@ -17,7 +17,7 @@ from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide, client_command
-from cluster.core.node.diagnosis import format_load_problem
+from cluster.features.support.diagnosis import format_load_problem
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import Pattern, is_reserved, validate_topic

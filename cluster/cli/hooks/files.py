@@ -13,7 +13,7 @@ from cluster.cli.output import Output
 from cluster.cli.patterns import check_pattern
 from cluster.cli.session import AsJson, run_command
 from cluster.core.config.validate import validate_path
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.events.catalogue import CATALOGUE, document
 
 EVENT_COLUMNS = ("topic", "version", "what it says")

@@ -25,7 +25,7 @@ from cluster.cli.replays import (
     wait_for_replay,
 )
 from cluster.cli.session import Cli, Wide, client_command
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import Verdict
 from tremula.client import Client

@@ -11,7 +11,7 @@ from cluster.cli.outcome import Failure
 from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.session import Cli, client_command
 from cluster.cli.start_position import START_HELP, parse_start
-from cluster.core.node.diagnosis import format_load_problem
+from cluster.features.support.diagnosis import format_load_problem
 from tremula.client import Client
 from tremula.events.catalogue import publish_problem
 

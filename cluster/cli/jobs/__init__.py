@@ -18,7 +18,7 @@ from cluster.cli.quantities import duration_option, durations_option, with_durat
 from cluster.cli.session import BreakGlass, Cli, Wide, client_command
 from cluster.cli.times import show_time
 from cluster.core.machine.access.grants import Need
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.call import is_permanent
 from tremula.client.jobs import Filters, JobHandle

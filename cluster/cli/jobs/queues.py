@@ -10,7 +10,7 @@ from cluster.cli.jobs import QueueArgument, Yes
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.quantities import duration_option, durations_option, show_size, with_durations
 from cluster.cli.session import Cli, Wide, client_command
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
 from tremula.limits.events import JOBS_CHANGED_MAX

@@ -9,7 +9,7 @@ import typer
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.call import is_permanent
 from tremula.client.leases.lease import UNKNOWN_LEASE, unknown_lease

@@ -20,7 +20,7 @@ from cluster.cli.quantities import duration_option
 from cluster.cli.schedules.zones import check_zone, local_zone
 from cluster.cli.session import Cli
 from cluster.core.config import load
-from cluster.core.system.findings import count_of
+from cluster.core.system.terminal import count_of
 from hooks.crontabs.crontab import QUEUE, Crontab, read_crontab
 from hooks.crontabs.crontab_handlers import (
     file_problem,

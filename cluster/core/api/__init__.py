@@ -1,1 +1,1 @@
-"""Validation, JSON Schemas and the reference, derived from the request table."""
+"""Validation and JSON Schemas, derived from the request table."""

@@ -15,8 +15,8 @@ from cluster.core.machine.idempotency import count_full_callers
 from cluster.core.node.token_findings import certificate_role_finding
 from cluster.core.raft.log import StorageFailed
 from cluster.core.server.reads import read_in_thread
+from cluster.core.system.file_permissions import permission_findings
 from cluster.core.system.findings import PAUSED, Finding
-from cluster.core.system.private_files import permission_findings
 from pubsub import history
 from tremula.errors import Overloaded
 

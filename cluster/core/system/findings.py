@@ -54,8 +54,3 @@ def format_seconds(seconds: float) -> str:
     units = (("days", 86_400), ("h", 3_600), ("min", 60))
     unit, size = next(((unit, size) for unit, size in units if seconds >= 2 * size), ("s", 1))
     return f"{seconds / size:.0f} {unit}"
-
-
-def count_of(number: int, noun: str) -> str:
-    """Format a count with its noun: "1 key", "2 keys"."""
-    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -86,3 +86,8 @@ class _FilteredText(io.TextIOWrapper):
         buffer = _FilteredBytes(terminal)
         super().__init__(buffer, "utf-8", "backslashreplace", write_through=True)  # type: ignore[arg-type]
         self.terminal = terminal
+
+
+def count_of(number: int, noun: str) -> str:
+    """Format a count with its noun: "1 key", "2 keys"."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -70,7 +70,7 @@ class Backups:
         return {"age_ms": age_ms, "interval_ms": settings and settings.interval_ms}
 
     def findings(self) -> Iterator[Finding]:
-        """Report a failing schedule. cluster/core/node/diagnosis.py compares the ages of all
+        """Report a failing schedule. cluster/features/support/diagnosis.py compares the ages of all
         nodes."""
         if self._schedule and self._schedule.problem:
             detail = f"the scheduled backup failed: {self._schedule.problem}"

@@ -1,1 +1,1 @@
-"""The contents of `cluster support-bundle`."""
+"""The cluster-wide findings of `cluster doctor`, and the contents of `cluster support-bundle`."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.core.node.diagnosis import agreement_findings
 from cluster.core.system.findings import Finding
+from cluster.features.support.diagnosis import agreement_findings
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:7471", "voter"] for name in "abc"]
 

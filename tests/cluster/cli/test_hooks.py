@@ -13,8 +13,8 @@ from cluster.cli.doctor import _show
 from cluster.cli.hooks.explain import _show_explanation
 from cluster.cli.output import Output
 from cluster.cli.session import Cli
-from cluster.core.node.diagnosis import handler_findings
 from cluster.core.system.findings import Finding
+from cluster.features.support.diagnosis import handler_findings
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.trimmed import wait_until_trimmed
 from tremula.client import blocking

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from cluster.core.api.reference import render_markdown
 from cluster.core.api.schema import schemas_of
 from cluster.core.server.arguments import checked
+from cluster.gateway.request_reference import render_markdown
 from tests.fuzz.session import CALLERS, Session, open_session
 from tests.strict_schema import StrictSchemas
 from tests.waiting import until

@@ -11,7 +11,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from cluster.core.system.findings import Finding, Level, count_of, format_seconds
+from cluster.core.system.findings import Finding, Level, format_seconds
+from cluster.core.system.terminal import count_of
 from hooks.configuration.terms import Scope
 from tremula.errors import TremulaError
 
