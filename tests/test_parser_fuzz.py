@@ -35,7 +35,7 @@ from tremula.handlers.exceptions import Refused
 from tremula.limits.events import INTEGER_MAX
 from tremula.values import exact_json
 from tremula.values.arguments import is_count
-from tremula.values.durations import format_duration, parse_duration, parse_seconds
+from tremula.values.units import format_duration, parse_duration, parse_seconds
 
 EXAMPLES = int(os.environ.get("TREMULA_FUZZ_EXAMPLES", "100"))
 NOW_MS = 1_798_000_000_000

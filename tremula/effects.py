@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, SupportsIndex, Unpack
 
 from tremula.groups.steps import operation_steps
 from tremula.limits.events import INTEGER_MAX
-from tremula.values.durations import in_ms
 from tremula.values.lease_ids import parse_lease_id
+from tremula.values.units import in_ms
 
 if TYPE_CHECKING:  # every client imports this module
     from tremula.events.event import Event

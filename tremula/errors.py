@@ -18,7 +18,7 @@ from traceback import format_exception_only
 from typing import Any, ClassVar, cast
 
 from tremula.values.rejection import Rejection, split_hint
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 DEFINITE = 0
 UNKNOWN = 1

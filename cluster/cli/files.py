@@ -18,7 +18,7 @@ from cluster.core.system.private_files import open_private
 from tremula.errors import LimitExceeded
 from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.values.encoding import TooLarge, read_whole
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 STDIN: Final = Path("-")
 PROGRESS_LINE_EVERY_S: Final = 5.0

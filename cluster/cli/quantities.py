@@ -9,7 +9,7 @@ from typing import Any, Final
 import typer
 
 from tremula.limits.events import INTEGER_MAX
-from tremula.values.durations import format_duration, in_largest_unit, parse_duration, parse_seconds
+from tremula.values.units import format_duration, in_largest_unit, parse_duration, parse_seconds
 
 _OLD_OPTIONS: Final = ("--ttl-ms", "--delay-ms", "--lease-ms", "--cooldown-ms", "--backoff-ms")
 _SIZE: Final = re.compile(r"([0-9]{1,19})([A-Za-z]{0,3})")

@@ -9,7 +9,7 @@ import typer
 from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option, show_size, size_option
 from cluster.cli.session import Cli, Wide, client_command
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 WHOLE_LOG = "(whole log)"
 COLUMNS = (

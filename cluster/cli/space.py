@@ -18,7 +18,7 @@ from tremula.errors import Forbidden, TremulaError
 from tremula.events.topics import did_you_mean
 from tremula.limits.keys import USAGE_ROWS_MAX, USAGE_TIMEOUT_MS
 from tremula.net.address import parse_address
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 POLL_INTERVAL_S: Final = 0.1
 _TITLES: Final = {"keys": ("prefix", "keys"), "topics": ("topic", "events")}

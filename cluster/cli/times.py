@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from datetime import date, datetime, timedelta
 
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 
 def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) -> int | None:

@@ -19,8 +19,7 @@ from cluster.core.machine.access.grants import parse
 from tremula.client import Client
 from tremula.client.tokens import NEVER
 from tremula.errors import Malformed, UnknownRequest
-from tremula.values.durations import parse_duration
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size, parse_duration
 
 COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created", "quota", "used")
 NO_QUOTA = "none"

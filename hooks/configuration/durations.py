@@ -7,7 +7,7 @@ Pure code, no I/O.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 
 class Translated(NamedTuple):

@@ -17,7 +17,7 @@ from hooks.configuration.durations import translate, without_unit
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 T = TypeVar("T")
 _PROBLEMS_MAX: Final = 100  # of one table, which a client can send with thousands of wrong keys

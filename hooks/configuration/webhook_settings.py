@@ -20,7 +20,7 @@ from hooks.configuration.parsers import (
 from hooks.configuration.tables import TableReader, parser, setting
 from hooks.configuration.type_settings import TypeSettings
 from hooks.limits import RETRY_DELAY_MS_MAX, RETRY_DELAYS_MAX
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 _TIMEOUT_MS: Final = 15_000
 _BREAKER_FAILURES: Final = 10

@@ -22,7 +22,7 @@ from hooks.configuration.terms import Problem
 from hooks.crontabs.crontab import CronJob, Crontab, Remark
 from hooks.jobs.commands import POSTPONE_EXIT_CODE
 from hooks.limits import HookLimits
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 _PLAIN_SHELLS: Final = ("sh", "/bin/sh", "/usr/bin/sh")
 _POSIX_SHELL: Final = re.compile(r"(?:[!-~]*/)?(?:a|ba|da|k|mk|z)?sh")

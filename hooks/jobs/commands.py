@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 POSTPONE_EXIT_CODE: Final = 75
 """EX_TEMPFAIL from sysexits.h, which mail programs use for "try again later"."""

@@ -27,7 +27,7 @@ from hooks import zone_data
 from hooks.schedules import cron_syntax
 from tremula.events.topics import closest
 from tremula.limits.events import INTEGER_MAX
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 EVERY_MS_MIN: Final = 1_000
 EXCLUDED_MAX: Final = 1_000

@@ -22,7 +22,7 @@ from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, PRIORITIES, READY, SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 LOWEST_FIRST_EVERY: Final = 10
 """One in this many jobs is taken from the lowest priority that has any."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tremula.values.durations import format_duration, parse_duration
+from tremula.values.units import format_duration, parse_duration
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from tremula.client.connector import LOCAL_ENDPOINTS, Endpoint, Endpoints, parse
 from tremula.client.options import ClientOptions
 from tremula.client.token_source import read_token
 from tremula.net.tls import client_context
-from tremula.values.durations import parse_seconds
+from tremula.values.units import parse_seconds
 
 S = TypeVar("S")
 T = TypeVar("T")

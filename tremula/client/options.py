@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from tremula.errors import Malformed
-from tremula.values.durations import in_ms
+from tremula.values.units import in_ms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,7 +17,7 @@ from tremula.client.leases.renewer import Renewer
 from tremula.errors import Malformed, Timeout
 from tremula.limits.events import READ_ROWS_MAX
 from tremula.requests import REQUESTS, Request
-from tremula.values import durations
+from tremula.values import units as durations
 
 P = ParamSpec("P")
 T = TypeVar("T")

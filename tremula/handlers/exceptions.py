@@ -1,7 +1,7 @@
 """The exceptions with which a handler ends an attempt."""
 
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
-from tremula.values.durations import format_duration, in_ms
+from tremula.values.units import format_duration, in_ms
 
 
 class GiveUp(Exception):

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, TypedDict
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, Option, validate_options
 from tremula.values import exact_json
-from tremula.values.durations import format_duration, in_ms, parse_duration
+from tremula.values.units import format_duration, in_ms, parse_duration
 
 JSON: Final = "application/json"
 

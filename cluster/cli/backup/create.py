@@ -26,7 +26,7 @@ from cluster.core.system.blocking import in_thread
 from cluster.core.system.private_files import open_private
 from cluster.features.backup.atomic_file import AtomicFile
 from tremula.errors import OutcomeUnknown, Rejected, TremulaError
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 Destination = tuple[Callable[[bytes], object], Callable[[], None]]  # write, and commit
 

@@ -15,7 +15,7 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.times import show_time
 from cluster.features.backup import archive
 from cluster.features.backup.archive import BackupError, Manifest, PassphraseError
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"
 

@@ -19,7 +19,7 @@ from cluster.cli.import_export.table import Table
 from tremula.events.topics import did_you_mean
 from tremula.limits.keys import CLOCK_MS_MAX, KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 from tremula.values import exact_json
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 LIFETIMES: Final = ("ttl_ms", "expires_ms")
 TTL: Final = "ttl"  # a duration such as 1h

@@ -26,7 +26,7 @@ from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
 from tremula.jobs.validation import REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.limits.events import JOBS_CHANGED_MAX
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 Command = Callable[..., Awaitable[None]]
 COLUMNS = (

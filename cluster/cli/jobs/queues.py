@@ -14,7 +14,7 @@ from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
 from tremula.limits.events import JOBS_CHANGED_MAX
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 COLUMNS = (
     "queue", "waiting", "running", "dead", "ended", "workers", "paused", "claimed", "size",

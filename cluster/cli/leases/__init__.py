@@ -15,8 +15,8 @@ from tremula.client.call import is_permanent
 from tremula.client.leases.lease import UNKNOWN_LEASE, unknown_lease
 from tremula.client.leases.requests import TTL_MS_DEFAULT, ttl_of
 from tremula.errors import LeaseLost, TremulaError
-from tremula.values.durations import format_duration, parse_duration
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
+from tremula.values.units import format_duration, parse_duration
 
 RETRY_S: Final = 0.1
 LIST_LEASES_DEFAULT: Final = 1_000

@@ -26,7 +26,7 @@ from tremula import effects
 from tremula.client import Client
 from tremula.errors import Rejected, TremulaError
 from tremula.jobs.options import split_target
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 SLOTS_SHOWN: int = 5
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]

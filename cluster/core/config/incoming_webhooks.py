@@ -9,7 +9,7 @@ from typing import Final
 from cluster.core.config.values import file_path
 from hooks.configuration.parsers import any_string, array, boolean, choice, expected, target_topic
 from hooks.configuration.tables import TableReader, parser, required, setting, table
-from tremula.values.durations import parse_duration
+from tremula.values.units import parse_duration
 
 _RESERVED_PATHS: Final = ("/api/", "/ui/", "/livez", "/readyz")
 _SENDERS: Final = ("github", "gitlab", "stripe", "slack", "shopify", "discord", "standard", "hmac")

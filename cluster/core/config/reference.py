@@ -14,7 +14,7 @@ from hooks.configuration.keys import KEYS
 from hooks.configuration.tables import Key, describe_range, keys_of, table
 from tremula.limits.events import INTEGER_MAX
 from tremula.net.address import Address
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 _INTRODUCTION: Final = """\
 A node reads one TOML file. `cluster config check FILE` reports all of its problems at once.

@@ -28,7 +28,7 @@ from cluster.core.system.findings import Finding
 from cluster.core.system.logs import NodeLog
 from tremula.errors import DefiniteError, DiskFull, Overloaded
 from tremula.values.rejection import Rejection
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 SHARE_MAX: Final = 8
 """The reserve is at most this fraction (1/n) of a small disk."""

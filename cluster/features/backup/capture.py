@@ -24,7 +24,7 @@ from cluster.features.backup.archive import CHUNK_BYTES, Manifest, new_compresso
 from cluster.features.backup.throttle import Stopped, Throttle
 from tremula.errors import Overloaded, Rejected, TremulaError
 from tremula.tasks.callback_result import await_callback
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 from tremula.version import VERSION
 
 WAL_BYTES_THROTTLED_MAX: Final = 256 << 20

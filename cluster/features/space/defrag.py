@@ -34,7 +34,7 @@ from cluster.core.system.logs import NodeLog
 from cluster.core.system.private_files import create_private_database
 from tremula.errors import Rejected, TremulaError, unwrap_single
 from tremula.limits.keys import DEFRAG_BACKLOG_BYTES_MAX
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 if TYPE_CHECKING:
     from cluster.core.node.replica import Replica

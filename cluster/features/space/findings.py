@@ -13,7 +13,7 @@ from cluster.features.space.breakdown import TopicBreakdown, event_sizes
 from cluster.features.space.scans import SLICE_ROWS, event_page, in_slices
 from pubsub import retention_rules
 from tremula.errors import Overloaded
-from tremula.values.sizes import format_size
+from tremula.values.units import format_size
 
 UNRETAINED_EVENTS_MIN: Final = 1_000
 UNRETAINED_BYTES_MIN: Final = 1 << 20

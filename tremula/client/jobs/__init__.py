@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 import trio
 
 from tremula.client import effects
+from tremula.client.jobs.options import Function, Working
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
 from tremula.effects import Effect, items
 from tremula.errors import JobFailed, Malformed
@@ -24,7 +25,6 @@ from tremula.protocol import LINEARIZABLE
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
     from tremula.client.jobs.consumer import Jobs
-    from tremula.client.jobs.options import Function, Working
     from tremula.jobs.options import JobOptions, QueueOptions
 
 COMPLETED: Final = "completed"

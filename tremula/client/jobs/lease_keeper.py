@@ -16,7 +16,7 @@ import trio
 from tremula.client.jobs.handle import log
 from tremula.client.requesting import Requesting
 from tremula.errors import TremulaError
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 CHECKS_PER_LEASE: Final = 16
 """The loop renews a lease when half of it is left. The thread takes over two checks later."""

@@ -46,7 +46,7 @@ from tremula.tasks.callables import (
     validate_callable,
 )
 from tremula.tasks.tracing import Span
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 __all__ = ["Stopped", "on_stop_signal", "work"]
 

@@ -17,8 +17,8 @@ from tremula.client.connector import log
 from tremula.client.leases.renewer import Term
 from tremula.client.requesting import Requesting
 from tremula.errors import LeaseLost, Rejected, TremulaError
-from tremula.values.durations import format_duration
 from tremula.values.lease_ids import format_lease_id
+from tremula.values.units import format_duration
 
 UNKNOWN_LEASE: Final = "unknown_lease"
 REVOKE_TIMEOUT_MS: Final = 5_000

@@ -16,7 +16,7 @@ from tremula.client import forks
 from tremula.client.dispatcher import Dispatcher
 from tremula.errors import Forbidden, TremulaError
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX
-from tremula.values.durations import format_duration
+from tremula.values.units import format_duration
 
 GONE: Final = "it has expired or was revoked"
 RENEWALS_PER_TTL: Final = 3

@@ -1,4 +1,4 @@
-"""Parse and format human-readable durations: `500ms`, `90s`, `1.5h`, `1h30m`, `7d`."""
+"""Parse and format human-readable durations and sizes: `500ms`, `90s`, `1.5h`, `1h30m`, `7d`."""
 
 import re
 from collections.abc import Iterable
@@ -75,3 +75,9 @@ def in_largest_unit(value: int, units: Iterable[tuple[int, str]]) -> str:
     fitting = [(factor, unit) for factor, unit in units if value % factor == 0]
     factor, unit = max(fitting) if value else min(fitting)
     return f"{value // factor}{unit}"
+
+
+def format_size(size: int) -> str:
+    """Format a number of bytes, rounded: `512 B`, `1.5 KiB`, `20.0 GiB`."""
+    exponent = min(max(size.bit_length() - 1, 0) // 10, 4)
+    return f"{size / 1024**exponent:.1f} {'KMGT'[exponent - 1]}iB" if exponent else f"{size} B"
