@@ -38,7 +38,7 @@ def documented() -> dict[str, int]:
 
 LIMITS = constants(cluster_limits) | constants(pubsub_limits) | constants(hooks_limits)
 DEFINED_ELSEWHERE = (
-    "tremula.values.durations:DURATION_CHARS_MAX",
+    "tremula.values.units:DURATION_CHARS_MAX",
     "hooks.schedules.timing:WHEN_CHARS_MAX",
     "hooks.schedules.timing:ZONE_CHARS_MAX",
     "tremula.client.optimistic:CONFLICT_ATTEMPTS",

@@ -190,7 +190,7 @@ def test_nothing_is_imported_while_tracing_is_off() -> None:
     code = """
 import sys, cluster.cli.daemon, cluster.gateway.__main__
 for environment in ({}, {"OTEL_TRACES_EXPORTER": "otlp", "OTEL_SDK_DISABLED": "true"}):
-    with cluster.tracing.export.exporting(environment, {}, sys.exit):
+    with cluster.features.tracing.export.exporting(environment, {}, sys.exit):
         assert "opentelemetry" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True)
