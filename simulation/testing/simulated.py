@@ -85,9 +85,15 @@ def _names(nodes: int | Sequence[str]) -> list[str]:
 
 def _refuse_open_states() -> None:
     """Refuse to run while a node's state is open in this process, because it would lose its VFS."""
-    gc.collect()
-    open_states = [c.filename for c in apsw.connections() if c.open_vfs == CHECKSUMS]
-    if open_states:
+    if not _open_states():
+        return
+    gc.unfreeze()  # code that ran in this process may have frozen unreferenced states
+    if open_states := _open_states():
         raise RuntimeError(
             f"close these states of nodes before a simulated run: {', '.join(open_states)}"
         )
+
+
+def _open_states() -> list[str]:
+    gc.collect()
+    return [each.filename for each in apsw.connections() if each.open_vfs == CHECKSUMS]
