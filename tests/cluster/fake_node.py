@@ -48,6 +48,7 @@ class FakeNode:
         self.on_flush: list[Callable[[], None]] = []
         self.tail = Tail()
         self.held = False  # Simulates a lost quorum: no responses while set.
+        self.is_joining = False
         self.calls: list[tuple[Any, ...]] = []  # administrative requests
         self.reported: list[
             tuple[str, str, str | None]
@@ -105,6 +106,10 @@ class FakeNode:
 
     def tick_if_ready(self, is_alone: bool) -> None:
         """Do nothing, because tests control when work is done."""
+
+    def has_caught_up(self) -> bool:
+        """See `ServedNode`."""
+        return not self.is_joining
 
     def was_paused(self) -> bool:
         """See `ServedNode`."""

@@ -471,6 +471,10 @@ class Node:
         if (engine := self.replica.engine) is not None:
             engine.tick_if_ready(is_alone)
 
+    def has_caught_up(self) -> bool:
+        """See `ServedNode`."""
+        return self.readiness is not None and self.readiness.has_caught_up
+
     def was_paused(self) -> bool:
         """See `ServedNode`."""
         return (engine := self.replica.engine) is not None and engine.was_paused

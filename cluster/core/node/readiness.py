@@ -36,7 +36,7 @@ class Readiness:
         self._read_index = read_index
         self._settles_at = trio.current_time() + SETTLES_S
         self._leaderless_since: float | None = None
-        self._has_caught_up = False
+        self.has_caught_up = False
         self._lags = trio.Event()
 
     def leader_changed(self) -> None:
@@ -46,7 +46,7 @@ class Readiness:
             self._leaderless_since = self._leaderless_since or now
         elif self._leaderless_since is not None:
             if now - self._leaderless_since > LAGS_AFTER_S:
-                self._has_caught_up = False
+                self.has_caught_up = False
                 self._lags.set()
             self._leaderless_since = None
 
@@ -55,8 +55,8 @@ class Readiness:
         while True:
             self._lags = trio.Event()
             refusal = await await_callback(self._read_index)  # None: this node has caught up
-            self._has_caught_up = refusal is None and not self._lags.is_set()
-            if self._has_caught_up:
+            self.has_caught_up = refusal is None and not self._lags.is_set()
+            if self.has_caught_up:
                 await self._lags.wait()
             await trio.sleep(BACKOFF_S)
 
@@ -70,7 +70,7 @@ class Readiness:
             errors = [self._links.connection_error(voter) for voter in missing]
             what = "no majority" if cut_off else "no leader"
             return f"{what}: {'; '.join(errors)}" if errors else what
-        if not self._has_caught_up:
+        if not self.has_caught_up:
             return "catching up with the others"
         if not missing:
             self._settles_at = trio.current_time()

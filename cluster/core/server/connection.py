@@ -12,6 +12,7 @@ from typing import Any
 
 import trio
 
+from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.core.machine.idempotency import KEYS_SINCE, Key, recall
 from cluster.core.machine.sessions import NEW
 from cluster.core.server.arguments import SCALARS, check_structure, is_linearizable
@@ -36,8 +37,9 @@ from tremula.protocol import (
     Reader,
     decode_meta,
 )
-from tremula.requests import ACTIONS, PROPOSED
+from tremula.requests import ACTIONS, MUTATIONS, PROPOSED
 
+_WRITES = PROPOSED | MUTATIONS
 Deferred = tuple[int, str, list[Any], Meta, Key | None]
 
 
@@ -127,6 +129,7 @@ class Connection:
         is_limited = authorizer.admitted.grants is not None
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
         untraced = authorizer.meta_of(None)
+        is_behind = untraced is None and self._is_behind()
         timeout_ms: int | None = None
         due = caller.deadline(now, None)
         following = iter(requests)
@@ -165,6 +168,7 @@ class Connection:
                 if (
                     (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
+                    or (is_behind and name in _WRITES)
                     or (key is not None and self._recall(key, name) is not NEW)
                 ):
                     self._defer(request_id, name, args, meta, key)
@@ -224,6 +228,7 @@ class Connection:
             self._proposer.is_overloaded
             or self._dispatcher.is_stopping
             or caller.is_leaving
+            or self._is_behind()
             or not self._may_start_all(series)
         ):
             self._start(series.requests(), now)  # each request gets its own response
@@ -243,6 +248,14 @@ class Connection:
             return False
 
     # --- the read barrier ---
+
+    def _is_behind(self) -> bool:
+        """Check whether a write must wait for a barrier because it would carry no fingerprint.
+
+        A new member's state has the oldest entry version, and no tokens or revocations yet.
+        """
+        node = self._node
+        return node.machine.entry_version < FINGERPRINTS_SINCE and not node.has_caught_up()
 
     def _defer(
         self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None = None

@@ -72,6 +72,9 @@ class ServedNode(Protocol):
         """Start on submitted operations and reads now, unless waiting could batch them with others.
         `is_alone` says that no other request is pending on this node."""
 
+    def has_caught_up(self) -> bool:
+        """Check whether a read barrier has passed since the node started or was cut off."""
+
     def was_paused(self) -> bool:
         """Check whether the process has just resumed, so that requests may be old."""
 
