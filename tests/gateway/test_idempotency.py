@@ -100,6 +100,9 @@ def test_keys_belong_to_a_token_whose_grants_are_checked_again(
     manage("PUT", "/ann", {"grants": ["observe"]})
     assert publish(rotated).status == 403
     manage("DELETE", "/ann")
+    # The node now closes the token's connection. A write that crosses that has an unknown outcome,
+    # whereas a read is repeated, and its refusal makes the gateway drop the connection too.
+    assert live.api("GET", "/kv/k", Authorization=f"Bearer {rotated}").status == 401
     assert publish(rotated).status == 401
     assert publish(manage("POST", "", definition)["token"]).json != first.json
 
