@@ -103,7 +103,7 @@ class HookService:
             on_change=self._poll_soon,
         )
         self.session = self._make_session(predecessor)
-        self.router, self._filters = Router(port.evaluator), Filters(port.evaluator, self._wake)
+        self.router, self._filters = Router(port.evaluator), Filters(port.evaluator, self.wake)
         self._reader = EventReader(port, limits, self._filters)
         self._lanes = Lanes(
             port,
@@ -262,7 +262,7 @@ class HookService:
         self._stopping = True
         self.registrar.retire()
         self._workers.retire()
-        self._wake()
+        self.wake()
         drain_ms = self.limits.drain_ms_max if drain_ms is None else drain_ms
         with trio.move_on_after(drain_ms / 1000):
             await self._idle.wait()
@@ -485,11 +485,11 @@ class HookService:
         self.history.note_erasure(revision)
         self._flush_until_ms = self.port.monotonic_ms() + ERASURE_PAUSE_MS // 2
         self._lanes.mark_stale(self._lanes.by_name.values())
-        self._wake()
+        self.wake()
 
     def _poll_soon(self) -> None:
         self._poll_due_ms = 0
-        self._wake()
+        self.wake()
 
     def _lose(self, lost_groups: Sequence[str]) -> None:
         self._attempts.stop(self._lanes.lose(lost_groups))
@@ -499,7 +499,7 @@ class HookService:
     def _visit(self, name: str) -> None:
         if (lane := self._lanes.by_name.get(name)) is not None:
             self._lanes.agenda.add(lane)
-        self._wake()
+        self.wake()
 
     def _on_checkpointed(self, name: str) -> None:
         self._visit(name)
@@ -531,7 +531,8 @@ class HookService:
         ):
             return  # a check for new handlers is already pending, and nothing else matters
         self._needs_poll = True
-        self._wake()
+        self.wake()
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Take a turn soon, which also checks the timers."""
         self._wakeup.set()

@@ -60,7 +60,7 @@ class MemberSession:
 
     def is_valid(self) -> bool:
         """Return whether the lease is valid, so that this member may start attempts."""
-        return self._port.monotonic_ms() < self._lease.until
+        return _now_ms() < self._lease.until
 
     async def run(self) -> None:
         """Keep the memberships alive until cancelled."""
@@ -87,7 +87,7 @@ class MemberSession:
                 result: object = await self.define(definition) if is_new else None
                 if not isinstance(result, Rejection):
                     self._has_sent_join = True
-                    sent_ms = self._port.monotonic_ms()
+                    sent_ms = _now_ms()
                     result = await self._port.submit("group.join", self._join_arguments(group))
             except Unavailable:
                 await trio.sleep(self._limits.rejected_pause_ms / 1000)
@@ -163,7 +163,7 @@ class MemberSession:
     async def _keep_alive(self) -> None:
         """Renew the lease, or detect that the cluster no longer knows this member."""
         memberships = self._memberships
-        sent_ms = self._port.monotonic_ms()
+        sent_ms = _now_ms()
         try:
             result = await self._port.submit("group.keepalive", [self.member])
         except Unavailable:
@@ -196,9 +196,14 @@ class MemberSession:
             if not self.is_valid():
                 await self._renewed.wait()
                 continue
-            remaining_ms = self._lease.until - self._port.monotonic_ms()
+            remaining_ms = self._lease.until - _now_ms()
             with trio.move_on_after(remaining_ms / 1000):
                 await self._renewed.wait()
             if not self.is_valid() and self._groups:
                 self._port.log.warning("hook lease ended", member=self.member)
                 self._on_lease_end()
+
+
+def _now_ms() -> int:
+    """Read the lease's clock. Unlike the port's, it does not count the time that a test skips."""
+    return int(trio.current_time() * 1000)

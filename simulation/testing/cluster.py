@@ -20,9 +20,11 @@ from simulation.testing.handlers import Attempt
 from simulation.testing.outside import CrashTrap, When
 from simulation.testing.programs import Main, Program
 from simulation.testing.run import CHAOS_KINDS, POLL_S, Run
+from simulation.testing.time_skipping import TimeSkipper
 from tremula.client import Client
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, closest, validate_pattern
+from tremula.values.units import EXPECTED_DURATION, parse_duration
 
 T = TypeVar("T")
 
@@ -44,8 +46,8 @@ class Cluster:
 
     @property
     def now(self) -> float:
-        """Seconds since the run began."""
-        return trio.current_time()
+        """Seconds since the run began, including those that `advance` has skipped."""
+        return self._run.now
 
     @property
     def leader(self) -> str:
@@ -86,6 +88,16 @@ class Cluster:
     async def sleep(self, seconds: float) -> None:
         """Let the cluster run for this long."""
         await trio.sleep(seconds)
+
+    async def advance(self, duration: str) -> None:
+        """Let a duration such as "3d" pass, and skip the time in which nothing happens.
+
+        Timers fire in order, and the work that they cause is done before the next one. Work in
+        progress at the start or the end may finish, which adds up to a tenth of the duration each.
+        """
+        if not isinstance(duration, str):
+            raise TypeError(f"advance: expected {EXPECTED_DURATION}, got {duration!r}")
+        await TimeSkipper(self._run).advance(parse_duration(duration) / 1000)
 
     async def wait_leader(self, within_s: float = TIMEOUT_S) -> str:
         """Wait for a leader, and return its name."""

@@ -162,7 +162,8 @@ def _install_module(name: str, module: ModuleType | None) -> None:
 class AttemptRecorder:
     """Every attempt of a run."""
 
-    def __init__(self, note: Callable[[str, str], None]) -> None:
+    def __init__(self, note: Callable[[str, str], None], now: Callable[[], float]) -> None:
+        self._now = now
         self.all: list[Attempt] = []
         self._record = note
 
@@ -204,7 +205,7 @@ class AttemptRecorder:
             revision=context.revision,
             key=context.key,
             number=context.attempt,
-            began_s=trio.current_time(),
+            began_s=self._now(),
         )
         self.all.append(attempt)
         self._record(machine.name, f"{attempt.revision}: {attempt.handler}")
@@ -216,7 +217,7 @@ class AttemptRecorder:
         self._end(attempt, machine, "returned")
 
     def _end(self, attempt: Attempt, machine: Machine, outcome: str) -> None:
-        attempt.ended_s = trio.current_time()
+        attempt.ended_s = self._now()
         attempt.outcome = outcome if machine.is_connected else f"{machine.name} crashed during it"
         if machine.is_connected:
             self._record(machine.name, f"{attempt.revision}: {outcome}")

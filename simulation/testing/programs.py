@@ -21,6 +21,8 @@ class Program:
         self.name = name
         self.host = client_host(number)
         self.is_running = True
+        self.client: Client | None = None
+        self.stalled_until_s = 0.0  # the end of its last freeze, or the time of its crash
         self._run = run
         self._scope = trio.CancelScope()
         run.record(name, "starts")
@@ -31,6 +33,7 @@ class Program:
         try:
             with self._scope:
                 async with self._run.open_client(number, self._run.fork_random()) as client:
+                    self.client = client
                     await main(client)
         except Exception as problem:
             if self.is_running:  # what happens to a killed program is not the user's concern
@@ -45,7 +48,9 @@ class Program:
         if not self.is_running:
             return
         self._run.site.scheduler.resume(self.host)
+        self.stalled_until_s = min(self.stalled_until_s, trio.current_time())
         if seconds:
+            self.stalled_until_s = trio.current_time() + seconds
             self._run.stage.record(f"{self.name} is frozen", seconds)
             self._run.site.scheduler.stall(self.host, seconds)
 
@@ -53,6 +58,7 @@ class Program:
         """Kill the program. Its tasks are suspended, so that they cannot release anything."""
         if self.is_running:
             self.is_running = False
+            self.stalled_until_s = trio.current_time()
             self._run.record(self.name, "power loss" if power else "kill -9")
             self._run.site.links.crash(self.host, silent=power)
             self._run.site.scheduler.stall(self.host, math.inf)

@@ -6,10 +6,11 @@ scenario sees the run through `Cluster` (cluster.py).
 
 from __future__ import annotations
 
+import math
 import random as global_random
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -71,7 +72,7 @@ class Run(Hosts):
         super().__init__(random, options, list(labels), self.report.trace)
         self.labels = labels
         self.modules = modules
-        self.attempts = AttemptRecorder(self.record)
+        self.attempts = AttemptRecorder(self.record, lambda: self.now)
         self.outside = ExternalSystems(outside, self.fork_random(), self)
         self.faults = NodeFaults(self.stage, [])
         self.log: list[Event] = []  # as far as any node has applied it
@@ -81,7 +82,11 @@ class Run(Hosts):
         self.is_over = False
         self._scope = trio.CancelScope()
         self.programs: list[Program] = []  # also those that have ended
+        self.skipped_s = 0.0
+        self.crashed_s = 0.0  # the last crash, on trio's clock
+        self.time_limit = trio.CancelScope()
         self._clients = 0
+        self._scenario_clients: list[Client] = []
 
     # --- life cycle ---
 
@@ -148,7 +153,7 @@ class Run(Hosts):
 
     async def _run_with_timeout(self, limit_s: float, scenario: Awaitable[T]) -> T:
         __tracebackhide__ = True
-        with trio.move_on_after(limit_s):
+        with trio.move_on_after(limit_s) as self.time_limit:
             return await scenario
         raise AssertionError(f"the scenario did not finish within {limit_s:.0f} virtual s")
 
@@ -180,6 +185,34 @@ class Run(Hosts):
             self.fail(self.observer.violation)
 
     # --- queries ---
+
+    @property
+    def now(self) -> float:
+        """Seconds since the run began, including skipped ones, which trio's clock omits."""
+        return trio.current_time() + self.skipped_s
+
+    def last_fault_s(self) -> float:
+        """Return the latest crash, start of a cut or end of a freeze, on trio's clock."""
+        return (
+            max(
+                self.crashed_s,
+                *self.site.links.cut.values(),
+                *(machine.frozen_until_s for machine in self.machines.values()),
+                *(program.stalled_until_s for program in self.programs),
+            )
+            or -math.inf
+        )
+
+    def renewed_leases(self) -> list[int]:
+        """Return the leases and locks that a client which can reach the cluster keeps alive."""
+        cut = self.site.links.cut
+        clients = self._scenario_clients + [
+            program.client
+            for program in self.programs
+            if program.is_running and program.client is not None
+            if any((program.host, name) not in cut for name in self.names)
+        ]
+        return [lease.id for client in clients for lease in client.open_leases]
 
     def read_log(self) -> None:
         """Read the log as far as any live node has applied it."""
@@ -336,10 +369,13 @@ class Run(Hosts):
         self.faults = NodeFaults(self.stage, strikes)
         self.faults.begin()
 
-    def client(self) -> AbstractAsyncContextManager[Client]:
+    @asynccontextmanager
+    async def client(self) -> AsyncIterator[Client]:
         """Open a client whose links to the nodes never fail."""
         self._clients += 1
-        return self.open_client(self._clients, self.fork_random())
+        async with self.open_client(self._clients, self.fork_random()) as client:
+            self._scenario_clients.append(client)
+            yield client
 
     def spawn(self, name: str, main: Main) -> None:
         self._clients += 1
@@ -365,7 +401,8 @@ class _HookMachine(Machine):
 
     def crash(self, *, power: bool = False) -> None:
         if self.is_connected and not self._run.is_over:
-            self._run.crashes.append((self.name, trio.current_time()))
+            self._run.crashes.append((self.name, self._run.now))
+            self._run.crashed_s = trio.current_time()
         super().crash(power=power)
 
 

@@ -16,6 +16,7 @@ from cluster.core.machine.state import CHECKSUMS
 from simulation.testing.cluster import Cluster
 from simulation.testing.handlers import HookModules, HookSource
 from simulation.testing.run import Run
+from simulation.testing.time_skipping import skip_operation
 
 T = TypeVar("T")
 
@@ -49,7 +50,7 @@ class SimulatedCluster:
         - `labels`: labels by node name, for handlers with scope "selector".
         - `outside`: replacements for names in the modules. A dead node cannot call them.
         - `reload`: modules that the hooks import and whose state must die with a node.
-        - `within_s`: the virtual seconds that the scenario may take.
+        - `within_s`: the virtual seconds that the scenario may take, apart from skipped time.
         """
         __tracebackhide__ = True
         if not inspect.iscoroutinefunction(scenario):
@@ -65,7 +66,8 @@ class SimulatedCluster:
         modules = HookModules(hooks, outside or {}, reload)
         self._runs += 1
         run = self._last = Run(f"{self.seed}/{self._runs}", every, modules, outside or {})
-        return run.play(Cluster(run), scenario, within_s)
+        with skip_operation():
+            return run.play(Cluster(run), scenario, within_s)
 
     def story(self) -> list[str]:
         """Return the report of the last run, or an empty list if there was none."""

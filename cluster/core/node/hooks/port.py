@@ -79,6 +79,7 @@ class HookPort:
         self._token = token
         self._reporting: NodeReporter | None = None  # set by `serve`
         self._nursery: trio.Nursery | None = None
+        self.skipped_ms = 0  # by `Cluster.advance`, in simulated tests
         self.is_loaded = False
         self.is_upgraded = False
         limits = config.limits.hooks
@@ -308,7 +309,7 @@ class HookPort:
             self._reporting.command_ended(handler, topic, hops, failed=failed)
 
     def monotonic_ms(self) -> int:
-        return int(trio.current_time() * 1000)
+        return int(trio.current_time() * 1000) + self.skipped_ms
 
     def wall_ms(self) -> int:
         return self._host.wall_ms()
