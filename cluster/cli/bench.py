@@ -31,7 +31,7 @@ from cluster.bench.workload import (
 from cluster.cli.members import probe_all
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.cli.stop_signals import until_signal
 from tremula.client import Client
 from tremula.client.connector import Endpoint
@@ -41,10 +41,6 @@ from tremula.net.address import parse_address
 HANDLER_TIMEOUT_S = 3.0
 _SUITES = {None: SUITE, "hooks": HOOK_SUITE, "jobs": JOB_SUITE, "webhooks": WEBHOOK_SUITE}
 COLUMNS = ("workload", "per second", "p50 ms", "p90 ms", "p99 ms", "max ms", "errors", "client CPU")
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "bench")(_bench)
 
 
 async def _bench(
@@ -259,3 +255,6 @@ def _show(out: Output, results: list[Result]) -> None:
             out.note(f"{result.plan.name}: errors {result.errors}", style="yellow")
         if result.client_cpu_percent > 90:
             out.note(f"{result.plan.name}: limited by the client's CPU", style="yellow")
+
+
+COMMANDS = {"bench": _bench}

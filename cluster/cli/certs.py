@@ -14,7 +14,7 @@ from cluster.cli.deployment.files import read_certificate_role
 from cluster.cli.members import PROBE_TIMEOUT_S, request_all
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, Cli, client_command, run_command
+from cluster.cli.session import Cli
 from cluster.cli.times import show_time
 from cluster.core.security import rotation
 from cluster.core.security.ca_directory import CaDirectory, CertificateFile, find_ca
@@ -50,38 +50,21 @@ class Step(StrEnum):
     FINISH = "finish"
 
 
-def register(app: typer.Typer) -> None:
-    certs = typer.Typer(no_args_is_help=True, help="Create, renew and revoke TLS certificates.")
-    certs.command("init")(_init)
-    certs.command("issue")(_issue)
-    certs.command("renew")(_renew)
-    client_command(certs, "status")(_status)
-    client_command(certs, "revoke")(_revoke)
-    client_command(certs, "revoked")(_revoked)
-    client_command(certs, "rotate-ca")(_rotate_ca)
-    client_command(certs, "default-role")(_default_role)
-    app.add_typer(certs, name="certs")
-
-
 def _init(
+    out: Output,
     directory: Annotated[
         Path, typer.Argument(help="Directory for the CA files. It is created if needed.")
     ],
     cluster: Annotated[str, typer.Option("--cluster", help="Name of the cluster.")] = "tremula",
-    as_json: AsJson = False,
 ) -> None:
     """Create a certificate authority (CA). Do not copy its key to the nodes."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        issued = create_ca(find_ca(directory), cluster, datetime.now(UTC))
-        _show(out, issued)
-        out.note(f"next: cluster certs issue NAME --host ADDRESS --dir {directory}")
-
-    run_command(out, run)
+    issued = create_ca(find_ca(directory), cluster, datetime.now(UTC))
+    _show(out, issued)
+    out.note(f"next: cluster certs issue NAME --host ADDRESS --dir {directory}")
 
 
 def _issue(
+    out: Output,
     name: Annotated[str, typer.Argument(help="Name of the node or client.")],
     host: Hosts = None,
     client: Annotated[
@@ -90,26 +73,18 @@ def _issue(
     ] = False,
     directory: Directory = Path(),
     days: Annotated[int, typer.Option(help="Validity period in days.")] = LEAF_DAYS_DEFAULT,
-    as_json: AsJson = False,
 ) -> None:
     """Issue a certificate and private key for a node, or with --client for a client."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        if client and host:
-            raise typer.BadParameter("--host is not allowed with --client")
-        if not client and not host:
-            raise typer.BadParameter(
-                "a node needs --host with the addresses at which it is reached"
-            )
-        kind = Kind.CLIENT if client else Kind.NODE
-        now = datetime.now(UTC)
-        hosts = tuple(_hosts(host or ()))
-        _show(out, issue(find_ca(directory), name, kind=kind, hosts=hosts, days=days, now=now))
-        if client:
-            _note_rights(out, name, read_certificate_role(find_ca(directory).resolve().parent))
-
-    run_command(out, run)
+    if client and host:
+        raise typer.BadParameter("--host is not allowed with --client")
+    if not client and not host:
+        raise typer.BadParameter("a node needs --host with the addresses at which it is reached")
+    kind = Kind.CLIENT if client else Kind.NODE
+    now = datetime.now(UTC)
+    hosts = tuple(_hosts(host or ()))
+    _show(out, issue(find_ca(directory), name, kind=kind, hosts=hosts, days=days, now=now))
+    if client:
+        _note_rights(out, name, read_certificate_role(find_ca(directory).resolve().parent))
 
 
 def _note_rights(out: Output, name: str, initial_role: str | None) -> None:
@@ -128,6 +103,7 @@ def _note_rights(out: Output, name: str, initial_role: str | None) -> None:
 
 
 def _renew(
+    out: Output,
     holders: Annotated[
         list[str] | None,
         typer.Argument(
@@ -142,45 +118,38 @@ def _renew(
     new_key: Annotated[
         bool, typer.Option("--new-key", help="Also replace the private key, as after a leak.")
     ] = False,
-    as_json: AsJson = False,
 ) -> None:
     """Renew certificates in place. They keep their name, kind, hosts and key by default."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        if new_key and not holders:
-            raise typer.BadParameter("--new-key lifts revocations, so name the certificates")
-        ca, now = CaDirectory(directory), datetime.now(UTC)
-        if not (files := ca.select(holders or ())):
-            raise Failure(f"{directory} has no certificates to renew", code=Exit.USAGE)
-        if host and (len(files) > 1 or files[0].info.kind != Kind.NODE):
-            raise typer.BadParameter("--host needs exactly one certificate, that of a node")
-        if not new_key and (broken := next((f for f in files if f.has_wrong_key()), None)):
-            raise Failure(
-                f"{broken.path} does not match its key, as after an interrupted --new-key",
-                hint=f"Run: cluster certs renew {broken.info.name} --new-key --dir {directory}",
-                code=Exit.USAGE,
-            )
-        not_after, hosts = now + timedelta(days=days), tuple(_hosts(host or ()))
-        renewed = [
-            ca.renew(each, now=now, not_after=not_after, hosts=hosts, new_key=new_key)
-            for each in files
-        ]
-        rows = [
-            {"name": info.name, "kind": info.kind, "expires_ms": _in_ms(info.not_after),
-             "serial": info.serial, "certificate": str(path)}
-            for path, _, info in renewed
-        ]  # fmt: skip
-        table = [(r["name"], r["kind"], f"{not_after:%F}", r["certificate"]) for r in rows]
-        out.show({"renewed": rows}, lambda: out.table(("name", "kind", "expires", "file"), table))
-        if not new_key:
-            out.note("The keys are unchanged, so a revoked certificate stays revoked.")
-        for each in files if new_key else ():
-            command = f"cluster certs revoke {record_path(ca.path, each.certificate)}"
-            out.note(f"The old key of {each.info.name} works until it is revoked: {command}")
-        out.note("next: copy the files to their holders, which load them without a restart")
-
-    run_command(out, run)
+    if new_key and not holders:
+        raise typer.BadParameter("--new-key lifts revocations, so name the certificates")
+    ca, now = CaDirectory(directory), datetime.now(UTC)
+    if not (files := ca.select(holders or ())):
+        raise Failure(f"{directory} has no certificates to renew", code=Exit.USAGE)
+    if host and (len(files) > 1 or files[0].info.kind != Kind.NODE):
+        raise typer.BadParameter("--host needs exactly one certificate, that of a node")
+    if not new_key and (broken := next((f for f in files if f.has_wrong_key()), None)):
+        raise Failure(
+            f"{broken.path} does not match its key, as after an interrupted --new-key",
+            hint=f"Run: cluster certs renew {broken.info.name} --new-key --dir {directory}",
+            code=Exit.USAGE,
+        )
+    not_after, hosts = now + timedelta(days=days), tuple(_hosts(host or ()))
+    renewed = [
+        ca.renew(each, now=now, not_after=not_after, hosts=hosts, new_key=new_key) for each in files
+    ]
+    rows = [
+        {"name": info.name, "kind": info.kind, "expires_ms": _in_ms(info.not_after),
+         "serial": info.serial, "certificate": str(path)}
+        for path, _, info in renewed
+    ]  # fmt: skip
+    table = [(r["name"], r["kind"], f"{not_after:%F}", r["certificate"]) for r in rows]
+    out.show({"renewed": rows}, lambda: out.table(("name", "kind", "expires", "file"), table))
+    if not new_key:
+        out.note("The keys are unchanged, so a revoked certificate stays revoked.")
+    for each in files if new_key else ():
+        command = f"cluster certs revoke {record_path(ca.path, each.certificate)}"
+        out.note(f"The old key of {each.info.name} works until it is revoked: {command}")
+    out.note("next: copy the files to their holders, which load them without a restart")
 
 
 async def _status(
@@ -406,3 +375,15 @@ def _hosts(given: Iterable[str]) -> Iterator[str]:
 def _show(out: Output, issued: IssuedCertificate) -> None:
     files = {"certificate": str(issued.certificate), "key": str(issued.key)}
     out.show(files, lambda: out.print_fields(files.items()))
+
+
+COMMANDS = {
+    "certs init": _init,
+    "certs issue": _issue,
+    "certs renew": _renew,
+    "certs status": _status,
+    "certs revoke": _revoke,
+    "certs revoked": _revoked,
+    "certs rotate-ca": _rotate_ca,
+    "certs default-role": _default_role,
+}

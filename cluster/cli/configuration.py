@@ -9,7 +9,6 @@ import typer
 
 from cluster.cli.outcome import Exit
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command
 from cluster.core.config import ConfigError, NodeConfig, load
 from cluster.core.config.validate import validate_hooks
 from cluster.core.security.credentials import credential_problems
@@ -20,13 +19,8 @@ from hooks.handlers.requirements import missing_requirement
 from tremula.net.identity import CertificateError
 
 
-def register(app: typer.Typer) -> None:
-    config = typer.Typer(no_args_is_help=True, help="Validate configuration files.")
-    config.command("check")(_check)
-    app.add_typer(config, name="config")
-
-
 def _check(
+    out: Output,
     file: Annotated[Path, typer.Argument(help="The node's TOML configuration file.")],
     files: Annotated[
         bool,
@@ -34,38 +28,32 @@ def _check(
             "--files", help="Also check the files, directories and modules that it refers to."
         ),
     ] = False,
-    as_json: AsJson = False,
 ) -> None:
     """Validate a configuration file and list every problem with its location."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        problems: list[str] = []
-        config: NodeConfig | None = None
-        try:
-            config = load(file, os.environ)
-        except ConfigError as error:
-            problems = [str(problem) for problem in error.problems]
-        warnings = list(config.warnings) if config else []
-        if config and files:
-            validated = validate_hooks(file, config, os.environ)
-            warnings = validated.warnings
-            problems = [str(problem) for problem in validated.problems]
-            problems += [f"{file}: {problem}" for problem in missing_files(config)]
-        for warning in warnings:
-            out.note(warning, style="yellow")
-        if config and not problems:
-            sentence = f"{file}: ok (node {config.node.name}, {_start(config)})"
-            out.print_result(sentence, {"file": str(file), "problems": [], "warnings": warnings})
-            return
-        out.show(
-            {"file": str(file), "problems": problems, "warnings": warnings},
-            lambda: out.line("\n".join(problems)),
-        )
-        out.note(count_of(len(problems), "problem"), style="red")
-        raise typer.Exit(Exit.USAGE)
-
-    run_command(out, run)
+    problems: list[str] = []
+    config: NodeConfig | None = None
+    try:
+        config = load(file, os.environ)
+    except ConfigError as error:
+        problems = [str(problem) for problem in error.problems]
+    warnings = list(config.warnings) if config else []
+    if config and files:
+        validated = validate_hooks(file, config, os.environ)
+        warnings = validated.warnings
+        problems = [str(problem) for problem in validated.problems]
+        problems += [f"{file}: {problem}" for problem in missing_files(config)]
+    for warning in warnings:
+        out.note(warning, style="yellow")
+    if config and not problems:
+        sentence = f"{file}: ok (node {config.node.name}, {_start(config)})"
+        out.print_result(sentence, {"file": str(file), "problems": [], "warnings": warnings})
+        return
+    out.show(
+        {"file": str(file), "problems": problems, "warnings": warnings},
+        lambda: out.line("\n".join(problems)),
+    )
+    out.note(count_of(len(problems), "problem"), style="red")
+    raise typer.Exit(Exit.USAGE)
 
 
 def missing_files(config: NodeConfig) -> Iterator[str]:
@@ -96,3 +84,6 @@ def _start(config: NodeConfig) -> str:
         return f"joins through {', '.join(map(str, config.cluster.join))}"
     count = max(1, len(config.cluster.peers))
     return f"one of {count} initial voters" if count > 1 else "a single-node cluster"
+
+
+COMMANDS = {"config check": _check}

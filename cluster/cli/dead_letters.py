@@ -15,8 +15,9 @@ from cluster.cli.jobs import print_attempts
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import has_action, has_grant
+from cluster.cli.paging import AllResults, MaxResults
 from cluster.cli.publish import parse_headers
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.cli.times import show_time
 from cluster.core.access.group_permissions import need_for_name
 from hooks.configuration.definition import GROUP_PREFIX
@@ -49,26 +50,11 @@ WithError = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Inspect, redrive and purge dead letters.")
-    client_command(group, "list")(_list)
-    client_command(group, "show")(_show)
-    client_command(group, "edit")(_edit)
-    client_command(group, "redrive")(_redrive)
-    client_command(group, "purge")(_purge)
-    client_command(group, "export")(_export)
-    app.add_typer(group, name="dlq")
-
-
 async def _list(
     cli: Cli,
     group: GroupArgument,
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="Maximum number of results.")
-    ] = LIST_DEFAULT,
-    every: Annotated[
-        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
-    ] = False,
+    limit: MaxResults = LIST_DEFAULT,
+    every: AllResults = False,
     by_error: Annotated[
         bool,
         typer.Option("--by-error", help="Count all dead letters by error instead of listing them."),
@@ -378,3 +364,13 @@ def _row(letter: dict[str, Any]) -> list[object]:
         show_time(letter["wall_ms"]),
         Brief(letter["error"]),
     ]
+
+
+COMMANDS = {
+    "dlq list": _list,
+    "dlq show": _show,
+    "dlq edit": _edit,
+    "dlq redrive": _redrive,
+    "dlq purge": _purge,
+    "dlq export": _export,
+}

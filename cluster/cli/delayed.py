@@ -5,24 +5,16 @@ from typing import Annotated
 import typer
 
 from cluster.cli.outcome import Failure
-from cluster.cli.session import Cli, client_command
+from cluster.cli.paging import MaxResults
+from cluster.cli.session import Cli
 from cluster.cli.times import show_time
 from cluster.cli.topics import LISTED_DEFAULT
 from tremula.client import DelayedEvent
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="List and cancel delayed events.")
-    client_command(group, "list")(_list)
-    client_command(group, "cancel")(_cancel)
-    app.add_typer(group, name="delayed")
-
-
 async def _list(
     cli: Cli,
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="Maximum number of results.")
-    ] = LISTED_DEFAULT,
+    limit: MaxResults = LISTED_DEFAULT,
 ) -> None:
     """List pending delayed events in the order in which they were submitted."""
     found: list[DelayedEvent] = []
@@ -55,3 +47,6 @@ async def _cancel(
         if not await client.cancel_delayed(identity):
             raise Failure(f"no delayed event has the ID {identity}")
     cli.out.print_result(f"cancelled {identity}", {"id": identity})
+
+
+COMMANDS = {"delayed list": _list, "delayed cancel": _cancel}

@@ -21,10 +21,9 @@ from cluster.cli.dev_file import (
     write_dev_file,
 )
 from cluster.cli.dev_nodes import CLIENT, DevNode, prepare, program
-from cluster.cli.events import show_event
+from cluster.cli.events import show_events
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command
 from cluster.core.node.nonblocking_output import NonBlockingStreams
 from cluster.features.support.diagnosis import named_problem
 from tremula.client import Client, ClientOptions, open_client
@@ -43,11 +42,8 @@ Try, in another terminal:
 """
 
 
-def register(app: typer.Typer) -> None:
-    app.command("dev")(_dev)
-
-
 def _dev(
+    out: Output,
     command: Annotated[
         list[str] | None,
         typer.Argument(
@@ -77,27 +73,21 @@ def _dev(
         bool, typer.Option("--fresh", help="Delete the data of earlier runs first.")
     ] = False,
     quiet: Annotated[bool, typer.Option("--quiet", help="Do not print events.")] = False,
-    as_json: AsJson = False,
 ) -> None:
     """Run a local three-node cluster and print its events until Ctrl-C."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        if command and shutil.which(command[0]) is None:
-            raise Failure(f"program {command[0]!r} not found", code=Exit.USAGE)
-        dev_file = dev_file_path(os.environ)
-        if not command and (running := read_dev_file(dev_file)):
-            raise Failure(
-                f"`cluster dev` is already running (process {running.pid}, data in {running.data})",
-                hint=f"Use it, or stop it: kill {running.pid}",
-            )
-        nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh, etcd=etcd)
-        cluster = _describe(nodes, data.absolute())
-        if command:
-            raise typer.Exit(trio.run(_run_command, out, nodes, cluster, command))
-        trio.run(_run, out, nodes, cluster, dev_file, quiet)
-
-    run_command(out, run)
+    if command and shutil.which(command[0]) is None:
+        raise Failure(f"program {command[0]!r} not found", code=Exit.USAGE)
+    dev_file = dev_file_path(os.environ)
+    if not command and (running := read_dev_file(dev_file)):
+        raise Failure(
+            f"`cluster dev` is already running (process {running.pid}, data in {running.data})",
+            hint=f"Use it, or stop it: kill {running.pid}",
+        )
+    nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh, etcd=etcd)
+    cluster = _describe(nodes, data.absolute())
+    if command:
+        raise typer.Exit(trio.run(_run_command, out, nodes, cluster, command))
+    trio.run(_run, out, nodes, cluster, dev_file, quiet)
 
 
 async def _run(
@@ -270,8 +260,7 @@ async def _follow(out: Output, nodes: list[DevNode], cluster: DevCluster) -> Non
     async with _client(nodes, cluster) as client:
         cluster_id = (await client.status())["cluster_id"]
         async with client.subscribe(">") as events:
-            async for event in events:
-                show_event(out, event, cluster_id)
+            await show_events(out, events, cluster_id)
 
 
 def _describe(nodes: list[DevNode], data: Path) -> DevCluster:
@@ -290,14 +279,15 @@ def _describe(nodes: list[DevNode], data: Path) -> DevCluster:
 
 def _client(nodes: list[DevNode], cluster: DevCluster) -> AbstractAsyncContextManager[Client]:
     options = ClientOptions(token=cluster.token)
-    return open_client(_endpoints(nodes), tls=_tls(cluster), options=options)
-
-
-def _endpoints(nodes: list[DevNode]) -> list[tuple[str, int]]:
-    return [node.config.listen.client for node in nodes]
+    return open_client(
+        [node.config.listen.client for node in nodes], tls=_tls(cluster), options=options
+    )
 
 
 def _tls(cluster: DevCluster) -> ssl.SSLContext | None:
     if cluster.ca is None or cluster.certificate is None or cluster.key is None:
         return None
     return client_context(Path(cluster.ca), Path(cluster.certificate), Path(cluster.key))
+
+
+COMMANDS = {"dev": _dev}

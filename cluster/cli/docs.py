@@ -6,35 +6,28 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command
 from cluster.core.system import manual
 from tremula.events.topics import did_you_mean
 
 
-def register(app: typer.Typer) -> None:
-    app.command("docs")(_docs)
-
-
 def _docs(
+    out: Output,
     page: Annotated[
         str | None,
         typer.Argument(help="A page, such as runbooks/node-down. The folder may be omitted."),
     ] = None,
-    as_json: AsJson = False,
 ) -> None:
     """Print a runbook or another page of the manual, or list them. It needs no network."""
-    out = Output(as_json=as_json)
+    names = [*manual.pages()]
+    if page is None:
+        out.show({"pages": names}, lambda: out.line("\n".join(names)))
+    elif name := manual.find_page(page):
+        text = manual.pages()[name].read_text("utf-8")
+        out.show({"page": name, "text": text}, lambda: out.line(text.rstrip()))
+    else:
+        guess = did_you_mean(page, [*names, *(each.rpartition("/")[2] for each in names)])
+        message = f'the manual has no page "{page}"{guess}'
+        raise Failure(message, hint="`cluster docs` lists the pages.", code=Exit.USAGE)
 
-    def run() -> None:
-        names = [*manual.pages()]
-        if page is None:
-            out.show({"pages": names}, lambda: out.line("\n".join(names)))
-        elif name := manual.find_page(page):
-            text = manual.pages()[name].read_text("utf-8")
-            out.show({"page": name, "text": text}, lambda: out.line(text.rstrip()))
-        else:
-            guess = did_you_mean(page, [*names, *(each.rpartition("/")[2] for each in names)])
-            message = f'the manual has no page "{page}"{guess}'
-            raise Failure(message, hint="`cluster docs` lists the pages.", code=Exit.USAGE)
 
-    run_command(out, run)
+COMMANDS = {"docs": _docs}

@@ -15,7 +15,7 @@ import typer
 
 from cluster.cli.members import PROBE_TIMEOUT_S, probe_all, request_all
 from cluster.cli.output import Output
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.core.node.installation import conflicts
 from cluster.core.security.certs import read_info
 from cluster.core.security.credentials import expiry_finding
@@ -33,10 +33,6 @@ from tremula.errors import TremulaError, UnknownRequest
 from tremula.net.identity import CertificateError
 
 SCAN_TIMEOUT_MS = 600_000  # a scan takes seconds per gigabyte, and nodes allow no more by default
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "doctor")(_doctor)
 
 
 async def _doctor(
@@ -110,3 +106,6 @@ def _show(out: Output, findings: list[Finding]) -> None:
         lines = filter(None, (f"{finding.check}: {finding.detail}", finding.remedy, runbook))
         text = f"\n{'':10}".join(lines)
         out.coloured(f"{finding.level:<8}  ", styles[finding.level], text)
+
+
+COMMANDS = {"doctor": _doctor}

@@ -9,7 +9,7 @@ import typer
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.quantities import seconds_option
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli, Yes
 from cluster.cli.times import show_time
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
@@ -19,24 +19,10 @@ from tremula.errors import TremulaError
 
 GRACE_S: Final = 3.0  # a node that has just returned or been repaired needs a moment to report
 
-Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 WaitSeconds = Annotated[
     float,
     seconds_option("--wait", show_default="1h", help="Stop waiting after this time, and exit 3."),
 ]
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(
-        no_args_is_help=True,
-        help="Erase past values from all nodes. Exits with 3 if a node has not finished.",
-    )
-    client_command(group, "key")(_key)
-    client_command(group, "event")(_event)
-    client_command(group, "delayed")(_delayed)
-    client_command(group, "wait")(_wait)
-    client_command(group, "list")(_list)
-    app.add_typer(group, name="erase")
 
 
 async def _key(
@@ -145,3 +131,13 @@ def _show(cli: Cli, erasure: Erasure) -> None:
 
 def _unfinished(erasure: Erasure) -> list[dict[str, Any]]:
     return [node for node in erasure["nodes"] if node["state"] != "done"]
+
+
+COMMANDS = {
+    "erase": "Erase past values from all nodes. Exits with 3 if a node has not finished.",
+    "erase key": _key,
+    "erase event": _event,
+    "erase delayed": _delayed,
+    "erase wait": _wait,
+    "erase list": _list,
+}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any
 
 import typer
 
@@ -12,10 +12,11 @@ from cluster.cli.events import cluster_id_of, event_line, show_event
 from cluster.cli.files import OutputFile, open_output, progress_bar
 from cluster.cli.import_export.events import EventImporter, Imported, Trace, read_events
 from cluster.cli.importing import IMPORT_TIMEOUT_S, Encoding, Import, ImportContext, Restart
-from cluster.cli.lazy_commands import LazyGroup
+from cluster.cli.lazy_commands import Lazy
 from cluster.cli.outcome import Failure
+from cluster.cli.paging import AllResults, MaxResults
 from cluster.cli.patterns import check_pattern
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli, Local
 from cluster.cli.times import parse_time, show_time
 from cluster.core.system.terminal import count_of
 from pubsub.index import trace
@@ -65,30 +66,6 @@ UntilOption = Annotated[
         "--until", help="Include only events up to this time or age. A date includes the whole day."
     ),
 ]
-LocalOption = Annotated[
-    bool,
-    typer.Option("--local", help="Read from the connected node only. The result may be stale."),
-]
-
-
-class _Commands(LazyGroup):
-    lazy_commands: ClassVar = {
-        "replay": ("replays", "Deliver past events to a group again."),
-        "replays": ("replays", "List running and recently finished replays."),
-        "replay-cancel": ("replays", "Cancel a replay."),
-    }
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(
-        cls=_Commands, no_args_is_help=True, help="Query, export, import and replay the event log."
-    )
-    client_command(group, "query")(_query)
-    client_command(group, "get")(_get)
-    client_command(group, "trace")(_trace)
-    client_command(group, "export")(_export)
-    client_command(group, "import")(_import)
-    app.add_typer(group, name="event")
 
 
 async def _query(
@@ -102,35 +79,28 @@ async def _query(
     to_revision: ToOption = None,
     since: SinceOption = None,
     until: UntilOption = None,
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="Maximum number of results.")
-    ] = LISTED_DEFAULT,
-    every: Annotated[
-        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
-    ] = False,
+    limit: MaxResults = LISTED_DEFAULT,
+    every: AllResults = False,
     oldest_first: Annotated[
         bool,
         typer.Option("--oldest-first", help="Print the oldest events first instead of the newest."),
     ] = False,
-    local: LocalOption = False,
+    local: Local = False,
 ) -> None:
     """Find events by topic, key, actor, correlation ID, causation ID, revision or time."""
     level = LOCAL if local else LINEARIZABLE
     shown = 0
     async with cli.client() as client:
         cluster_id = await cluster_id_of(cli, client)
-        event_filter = _build_filter(
-            cluster_id,
-            pattern=pattern,
+        fields = EventFilter(
             key=key,
             actor=actor,
-            correlation_id=correlation_id,
-            causation_id=causation_id,
+            correlation_id=_identifier(correlation_id, cluster_id),
+            causation_id=_identifier(causation_id, cluster_id),
             from_revision=from_revision,
             to_revision=to_revision,
-            since=since,
-            until=until,
         )
+        event_filter = _build_filter(pattern, since, until, fields)
         pages = client.every_event(
             descending=not oldest_first,
             level=level,
@@ -154,7 +124,7 @@ async def _query(
 async def _get(
     cli: Cli,
     revision: Annotated[int, typer.Argument(min=1, help="Revision of the event.")],
-    local: LocalOption = False,
+    local: Local = False,
 ) -> None:
     """Print all fields of one event."""
     async with cli.client() as client:
@@ -180,7 +150,7 @@ async def _trace(
     target: Annotated[
         str, typer.Argument(help="A correlation ID, or the revision of any event in the trace.")
     ],
-    local: LocalOption = False,
+    local: Local = False,
 ) -> None:
     """Show the causes and effects of an event as a tree."""
     level = LOCAL if local else LINEARIZABLE
@@ -204,32 +174,13 @@ async def _trace(
 
 
 def _build_filter(
-    cluster_id: str,
-    *,
-    correlation_id: str | None,
-    causation_id: str | None,
-    pattern: str | None,
-    since: str | None,
-    until: str | None,
-    key: str | None,
-    actor: str | None,
-    from_revision: int | None,
-    to_revision: int | None,
+    pattern: str | None, since: str | None, until: str | None, rest: EventFilter
 ) -> EventFilter:
-    """Build an event filter from command-line options."""
+    """Add the options that need validation to a filter."""
     if pattern is not None:
         check_pattern(pattern)
-    return {
-        "pattern": pattern,
-        "key": key,
-        "actor": actor,
-        "correlation_id": _identifier(correlation_id, cluster_id),
-        "causation_id": _identifier(causation_id, cluster_id),
-        "from_revision": from_revision,
-        "to_revision": to_revision,
-        "from_ms": _time("--since", since),
-        "to_ms": _time("--until", until),
-    }
+    from_ms, to_ms = _time("--since", since), _time("--until", until)
+    return {**rest, "pattern": pattern, "from_ms": from_ms, "to_ms": to_ms}
 
 
 def parse_identifier(text: str, cluster_id: str) -> Identifier:
@@ -268,18 +219,8 @@ async def _export(
     """Export events in log order as CloudEvents, one per line."""
     async with cli.client(timeout_s=max(cli.timeout_s, IMPORT_TIMEOUT_S)) as client:
         cluster_id = await cluster_id_of(cli, client)
-        event_filter = _build_filter(
-            cluster_id,
-            pattern=pattern,
-            key=key,
-            actor=None,
-            correlation_id=None,
-            causation_id=None,
-            from_revision=from_revision,
-            to_revision=to_revision,
-            since=since,
-            until=until,
-        )
+        fields = EventFilter(key=key, from_revision=from_revision, to_revision=to_revision)
+        event_filter = _build_filter(pattern, since, until, fields)
         # Exclude events that are published during the export.
         newest = (await client.query_events(limit=1, **event_filter)).newest_revision
         event_filter["to_revision"] = min(to_revision or newest, newest)
@@ -359,3 +300,15 @@ async def _import(
         f"{result.skipped} system events skipped",
         {**result._asdict(), "complete": True},
     )
+
+
+COMMANDS = {
+    "event query": _query,
+    "event get": _get,
+    "event trace": _trace,
+    "event export": _export,
+    "event import": _import,
+    "event replay": Lazy("replays", "Deliver past events to a group again."),
+    "event replays": Lazy("replays", "List running and recently finished replays."),
+    "event replay-cancel": Lazy("replays", "Cancel a replay."),
+}

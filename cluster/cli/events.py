@@ -1,5 +1,7 @@
 """Print events as they arrive: one line of text each, or a CloudEvent with `--json`."""
 
+from collections.abc import AsyncIterable
+
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.session import Cli
 from cluster.cli.times import show_time
@@ -46,3 +48,15 @@ def event_line(event: Event) -> str:
     by = f"  by {event.actor}" if event.actor and event.actor != "anonymous" else ""
     line = f"{event.revision:>8}  {show_time(event.wall_ms)}  {event.topic}{key}  {shown}{by}"
     return escape_line(line)
+
+
+async def show_events(
+    out: Output, events: AsyncIterable[Event], cluster_id: str, count: int | None = None
+) -> None:
+    """Print events as they arrive, up to `count`."""
+    seen = 0
+    async for event in events:
+        show_event(out, event, cluster_id)
+        seen += 1
+        if seen == count:
+            return

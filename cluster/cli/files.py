@@ -30,6 +30,7 @@ Payload = Annotated[
 PayloadFile = Annotated[
     Path | None, typer.Option("--file", help="Read the payload from this file.")
 ]
+ValueFile = Annotated[Path | None, typer.Option("--file", help="Read the value from this file.")]
 
 
 def output_path(text: str) -> Path:

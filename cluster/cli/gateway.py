@@ -15,7 +15,7 @@ import trio
 import typer
 
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli, UntilEof
 from cluster.features.tracing.export import exporting
 from hooks.configuration.durations import translate, without_unit
 from tremula.events.topics import did_you_mean
@@ -31,10 +31,6 @@ _OPTIONS: Final = {
     "cors_origins": "--cors-origin", "trusted_proxies": "--trusted-proxy",
 }  # fmt: skip
 """The command-line option for each setting."""
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "gateway")(_gateway)
 
 
 async def _gateway(
@@ -83,9 +79,7 @@ async def _gateway(
         ),
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Log every request.")] = False,
-    until_eof: Annotated[
-        bool, typer.Option("--until-eof", help="Also stop when standard input is closed.")
-    ] = False,
+    until_eof: UntilEof = False,
 ) -> None:
     """Serve the HTTP API and the dashboard in front of the cluster, until Ctrl-C."""
     from cluster.core.config.gateway import Settings, origin_warnings, problems
@@ -164,3 +158,6 @@ def _print_started(cli: Cli, settings: Settings) -> None:
     at = settings.url
     sentence = f"{at}/ui/ is the dashboard, and {at}/api/v1/openapi.json describes the API"
     cli.out.print_result(sentence, {"url": f"{at}/api/v1", "dashboard": f"{at}/ui/"})
+
+
+COMMANDS = {"gateway": _gateway}

@@ -7,10 +7,10 @@ import typer
 from cluster.cli.events import cluster_id_of, show_event
 from cluster.cli.names import GroupName
 from cluster.cli.paging import After, Limit, Search, note_next_page
-from cluster.cli.patterns import check_pattern, warn_if_unmatched
+from cluster.cli.patterns import PatternArgument, check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option, durations_option, with_durations
-from cluster.cli.session import Cli, Wide, client_command
-from cluster.cli.start_position import START_HELP, parse_start
+from cluster.cli.session import Cli, Wide
+from cluster.cli.start_position import START_HELP, Count, Start, parse_start
 from hooks.configuration.definition import handler_of
 from tremula.events.topics import validate_name
 from tremula.limits.events import PARTITIONS_MAX
@@ -22,26 +22,10 @@ COLUMNS = (
 MODES = ("partitioned", "competing")
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Manage consumer groups.")
-    client_command(group, "create")(_create)
-    client_command(group, "list")(_list)
-    client_command(group, "describe")(_describe)
-    client_command(group, "consume")(_consume)
-    client_command(group, "pause")(_pause)
-    client_command(group, "resume")(_resume)
-    client_command(group, "seek")(_seek)
-    client_command(group, "skip")(_skip)
-    client_command(group, "delete")(_delete)
-    app.add_typer(group, name="group")
-
-
 async def _create(
     cli: Cli,
     name: GroupName,
-    pattern: Annotated[
-        str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
-    ],
+    pattern: PatternArgument,
     mode: Annotated[
         str,
         typer.Option(
@@ -49,7 +33,7 @@ async def _create(
             help="partitioned (ordered per key) or competing (any member takes any event).",
         ),
     ] = "partitioned",
-    start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
+    start: Start = "latest",
     partitions: Annotated[
         int | None,
         typer.Option(
@@ -185,9 +169,7 @@ async def _consume(
         str | None,
         typer.Option("--member", help="Member name. Takes over from a process with the same name."),
     ] = None,
-    count: Annotated[
-        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
-    ] = None,
+    count: Count = None,
     prefetch: Annotated[
         int | None, typer.Option("--prefetch", min=2, help="Maximum unacknowledged events.")
     ] = None,
@@ -293,3 +275,16 @@ def summary(group: dict[str, Any], revision: int) -> dict[str, Any]:
 
 def _enable_command(group: str) -> str:
     return f"`cluster hook enable {handler_of(group)}`"
+
+
+COMMANDS = {
+    "group create": _create,
+    "group list": _list,
+    "group describe": _describe,
+    "group consume": _consume,
+    "group pause": _pause,
+    "group resume": _resume,
+    "group seek": _seek,
+    "group skip": _skip,
+    "group delete": _delete,
+}

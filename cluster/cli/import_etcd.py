@@ -15,7 +15,7 @@ from cluster.cli.files import read_file, show_progress
 from cluster.cli.import_export.exports import EXAMPLES_MAX, quoted
 from cluster.cli.importing import IMPORT_TIMEOUT_S
 from cluster.cli.outcome import Exit, Failure, failure_of
-from cluster.cli.session import BreakGlass, Cli, client_command, unwrap_error
+from cluster.cli.session import BreakGlass, Cli, unwrap_error
 from cluster.cli.transfer import entries
 from cluster.core.config.etcd import missing_packages
 from cluster.core.system.terminal import count_of
@@ -34,12 +34,6 @@ CREDENTIAL_BYTES_MAX: Final = 4_096
 QUIET_S: Final = 2.0  # how long the source must be unchanged before anything is written
 _STOP_WRITERS: Final = "Stop all programs that write to etcd"
 _keys = partial(count_of, noun="key")
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Copy the keys and leases of a running etcd.")
-    client_command(group, "etcd")(_import_etcd)
-    app.add_typer(group, name="import")
 
 
 async def _import_etcd(
@@ -251,3 +245,6 @@ def _print_totals(cli: Cli, snapshot: "Snapshot", keys: int, revision: int) -> N
             "revision": revision,
         },
     )
+
+
+COMMANDS = {"import etcd": _import_etcd}

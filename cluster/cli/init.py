@@ -11,18 +11,14 @@ from cluster.cli.deployment import files
 from cluster.cli.deployment.layout import ADMIN, CA, NodeAddress, is_one_machine, parse_nodes
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command
 from cluster.core.config.initial import TOKEN_NAME
 from tremula.net.address import check_host
 
 _NODES = "NAME=HOST[:PORT],..."
 
 
-def register(app: typer.Typer) -> None:
-    app.command("init")(_init)
-
-
 def _init(
+    out: Output,
     directory: Annotated[
         Path, typer.Argument(help="Directory for the files. It is created if needed.")
     ],
@@ -53,52 +49,46 @@ def _init(
             " write a first admin token. Added nodes have a gateway if an existing one does.",
         ),
     ] = False,
-    as_json: AsJson = False,
 ) -> None:
     """Write the configuration, certificates and systemd unit of each node, and an admin credential.
 
     The cluster uses TLS, gives no rights to other certificates, and keeps events for 30 days, up to
     4 GiB. Existing files are never overwritten.
     """
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        if bool(nodes) == bool(add):
-            raise typer.BadParameter(
-                "use either --nodes a=HOST,b=HOST,c=HOST for a new cluster, or --add d=HOST"
-            )
-        existing = files.read_nodes(directory) if add else []
-        if add and not existing:
-            message = f"{directory} has no nodes: name the directory of `cluster init --nodes`"
-            raise Failure(message, code=Exit.USAGE)
-        try:
-            has_gateway = gateway or any(node.has_gateway for node in existing)
-            new = parse_nodes(nodes or add or (), existing, has_gateway=has_gateway)
-            for each in host or ():
-                check_host(each.removeprefix("*."))
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from None
-        try:
-            if add:
-                files.add_nodes(directory, new, existing, host or ())
-            else:
-                files.create_cluster(directory, new, host or ())
-        except FileExistsError as error:
-            raise Failure(
-                f"{error.filename} already exists and is never overwritten",
-                hint="Choose another directory, or add a node to a cluster with --add NAME=HOST.",
-                code=Exit.USAGE,
-            ) from None
-        except OSError as error:
-            if error.errno not in DISK_FULL_ERRNOS:
-                raise
-            raise Failure(f"cannot write to {directory}: {error.strerror}") from None
-        steps = "\n".join(_next_steps(directory, new, existing))
-        out.show(_describe(directory, new, has_token=gateway and not add), lambda: out.line(steps))
-        if nodes and len(new) < 3:
-            out.note("With fewer than three nodes, losing one stops the cluster.", style="yellow")
-
-    run_command(out, run)
+    if bool(nodes) == bool(add):
+        raise typer.BadParameter(
+            "use either --nodes a=HOST,b=HOST,c=HOST for a new cluster, or --add d=HOST"
+        )
+    existing = files.read_nodes(directory) if add else []
+    if add and not existing:
+        message = f"{directory} has no nodes: name the directory of `cluster init --nodes`"
+        raise Failure(message, code=Exit.USAGE)
+    try:
+        has_gateway = gateway or any(node.has_gateway for node in existing)
+        new = parse_nodes(nodes or add or (), existing, has_gateway=has_gateway)
+        for each in host or ():
+            check_host(each.removeprefix("*."))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    try:
+        if add:
+            files.add_nodes(directory, new, existing, host or ())
+        else:
+            files.create_cluster(directory, new, host or ())
+    except FileExistsError as error:
+        raise Failure(
+            f"{error.filename} already exists and is never overwritten",
+            hint="Choose another directory, or add a node to a cluster with --add NAME=HOST.",
+            code=Exit.USAGE,
+        ) from None
+    except OSError as error:
+        if error.errno not in DISK_FULL_ERRNOS:
+            raise
+        raise Failure(f"cannot write to {directory}: {error.strerror}") from None
+    steps = "\n".join(_next_steps(directory, new, existing))
+    out.show(_describe(directory, new, has_token=gateway and not add), lambda: out.line(steps))
+    if nodes and len(new) < 3:
+        out.note("With fewer than three nodes, losing one stops the cluster.", style="yellow")
 
 
 def _describe(
@@ -162,3 +152,6 @@ def _gateway_steps(admin: Path, url: str) -> Iterator[str]:
     yield f'     curl --cacert {ca} -H "Authorization: Bearer $(cat {token})" \\'
     yield f"         {quote(f'{url}/api/v1/whoami')}"
     yield f"   For the dashboard, trust {ca} in your browser, and open {url}/ui/"
+
+
+COMMANDS = {"init": _init}

@@ -6,10 +6,11 @@ from typing import Annotated
 import typer
 
 from cluster.cli import transfer
-from cluster.cli.events import cluster_id_of, show_event
-from cluster.cli.kv import Local, entry_fields
+from cluster.cli.events import cluster_id_of, show_events
+from cluster.cli.kv import entry_fields
 from cluster.cli.output import Brief
-from cluster.cli.session import Cli, client_command
+from cluster.cli.paging import AllResults, MaxResults
+from cluster.cli.session import Cli, Local
 from cluster.cli.start_position import Count, Start, parse_start
 from tremula.client import Client, Entry
 from tremula.protocol import LINEARIZABLE, LOCAL, prefix_range
@@ -19,21 +20,11 @@ LIST_KEYS_DEFAULT = 1_000
 Prefix = Annotated[str, typer.Argument(help="Key prefix. Default: all keys.")]
 
 
-def register(group: typer.Typer) -> None:
-    """Add the commands to `kv`."""
-    client_command(group, "list")(_list)
-    client_command(group, "watch")(_watch)
-
-
 async def _list(
     cli: Cli,
     prefix: Prefix = "",
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="Maximum number of results.")
-    ] = LIST_KEYS_DEFAULT,
-    every: Annotated[
-        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
-    ] = False,
+    limit: MaxResults = LIST_KEYS_DEFAULT,
+    every: AllResults = False,
     keys_only: Annotated[bool, typer.Option("--keys-only", help="Omit the values.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Print only the number of keys.")] = False,
     local: Local = False,
@@ -73,13 +64,8 @@ async def _watch(
     """Print changes to keys as they happen, until Ctrl-C."""
     async with cli.client() as client:
         cluster_id = await cluster_id_of(cli, client)
-        seen = 0
         async with client.watch(prefix, parse_start(start)) as changes:
-            async for event in changes:
-                show_event(cli.out, event, cluster_id)
-                seen += 1
-                if seen == count:
-                    return
+            await show_events(cli.out, changes, cluster_id, count)
 
 
 async def _page(
@@ -95,3 +81,6 @@ async def _page(
                 return entries, True
             entries.append(entry)
     return entries, False
+
+
+COMMANDS = {"kv list": _list, "kv watch": _watch}

@@ -1,17 +1,16 @@
 """`cluster kv put | get | delete`: commands for a single key."""
 
 import re
-from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import typer
 
-from cluster.cli.files import value_bytes
-from cluster.cli.lazy_commands import LazyGroup
+from cluster.cli.files import ValueFile, value_bytes
+from cluster.cli.lazy_commands import Lazy
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli, Local
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from cluster.core.system.terminal import count_of
 from tremula.client import Client, Entry
@@ -36,27 +35,6 @@ Fence = Annotated[
         "--fence", metavar="NAME:TOKEN", help="Apply only if this fencing token holds the lock."
     ),
 ]
-Local = Annotated[
-    bool,
-    typer.Option("--local", help="Read from the connected node only. The result may be stale."),
-]
-
-
-class _Commands(LazyGroup):
-    lazy_commands: ClassVar = {
-        "list": ("keys", "List keys in order."),
-        "watch": ("keys", "Print changes to keys as they happen."),
-        "import": ("transfer", "Import keys from a JSON or CSV file."),
-        "export": ("transfer", "Export keys as NDJSON."),
-    }
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(cls=_Commands, no_args_is_help=True, help="Read, write and watch keys.")
-    client_command(group, "put")(_put)
-    client_command(group, "get")(_get)
-    client_command(group, "delete")(_delete)
-    app.add_typer(group, name="kv")
 
 
 async def _put(
@@ -65,9 +43,7 @@ async def _put(
     value: Annotated[
         str | None, typer.Argument(help="The value, or - to read it from standard input.")
     ] = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", help="Read the value from this file.")
-    ] = None,
+    file: ValueFile = None,
     ttl_ms: Annotated[
         int | None, duration_option("--ttl", min=1, help="Delete the key after this time.")
     ] = None,
@@ -188,3 +164,14 @@ def entry_fields(entry: Entry) -> dict[str, object]:
         "expires_ms": entry.expires_ms,
         "lease": entry.lease and format_lease_id(entry.lease),
     }
+
+
+COMMANDS = {
+    "kv put": _put,
+    "kv get": _get,
+    "kv delete": _delete,
+    "kv list": Lazy("keys", "List keys in order."),
+    "kv watch": Lazy("keys", "Print changes to keys as they happen."),
+    "kv import": Lazy("transfer", "Import keys from a JSON or CSV file."),
+    "kv export": Lazy("transfer", "Export keys as NDJSON."),
+}

@@ -2,6 +2,10 @@
 
 A group lists each by its name and a one-line summary. That keeps help and completion fast, and `kv
 get` does not import what `cluster dev` needs.
+
+Each module ends with a table `COMMANDS`, keyed by whole names such as "kv get". A value is the
+command's function (see `add_command`), `Lazy` if another module has it, or the help text of a group
+if that differs from its summary.
 """
 
 from __future__ import annotations
@@ -9,18 +13,26 @@ from __future__ import annotations
 import gc
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
 
+class Lazy(NamedTuple):
+    """The module of a command or group, below `cluster.cli`, and its summary."""
+
+    module: str
+    summary: str
+
+
 class LazyCommand(TyperCommand):
     """A placeholder for a command or group that has not been imported yet."""
 
-    def __init__(self, name: str, module: str, summary: str) -> None:
-        super().__init__(name, help=summary)
+    def __init__(self, path: str, module: str, summary: str) -> None:
+        super().__init__(path.split()[-1], help=summary)
+        self.path = path
         self.module = module
 
     def load(self, word: str = "") -> Any:
@@ -28,17 +40,37 @@ class LazyCommand(TyperCommand):
 
         If `word` names a command of the group, only that one is built: each takes a millisecond.
         """
-        holder = typer.Typer(rich_markup_mode=None)
-        import_module(f"cluster.cli.{self.module}").register(holder)
-        for group in (info.typer_instance for info in holder.registered_groups):
-            if group and (named := [c for c in group.registered_commands if c.name == word]):
-                group.registered_commands = named
-        assert self.name is not None
-        command = get_group(holder).commands[self.name]
+        module = import_module(f"cluster.cli.{self.module}")
+        if hasattr(module, "register"):
+            module.register(holder := typer.Typer(rich_markup_mode=None))
+            command = get_group(holder).commands[self.path]
+        else:
+            command = self._build(module.COMMANDS, word)
         if not gc.isenabled():  # `main` disabled it for the imports
             gc.freeze()
             gc.enable()
         return command
+
+    def _build(self, table: Mapping[str, Any], word: str) -> Any:
+        if callable(own := table.get(self.path, self.help)):
+            return _command(self.path, own)
+        paths = [path for path in table if path.startswith(f"{self.path} ")]
+        if (chosen := f"{self.path} {word}") in paths:
+            paths = [chosen]
+        commands = [_command(path, table[path]) for path in paths]
+        return LazyGroup(
+            name=self.name, commands=commands, help=own, no_args_is_help=True, rich_markup_mode=None
+        )
+
+
+def _command(path: str, entry: Any) -> Any:
+    from cluster.cli.session import add_command  # `cluster --help` does not need the client
+
+    if isinstance(entry, Lazy):
+        return LazyCommand(path, *entry)
+    holder, name = typer.Typer(rich_markup_mode=None), path.split()[-1]
+    add_command(holder, name, entry)
+    return get_group(holder).commands[name]
 
 
 class LazyGroup(TyperGroup):

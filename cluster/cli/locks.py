@@ -14,7 +14,7 @@ from cluster.cli.kept_command import find_program
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, cell, value_fields
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.cli.stop_signals import until_signal
 from tremula.client import Client
 from tremula.client.locks import Contender, Lock
@@ -44,12 +44,6 @@ Try = Annotated[bool, typer.Option("--try", help="Do not wait: fail if it is hel
 Value = Annotated[
     str | None, typer.Option("--value", help="The value that others see. Default: HOST:PID.")
 ]
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "lock", has_own_timeout=True)(_lock)
-    client_command(app, "elect", has_own_timeout=True)(_elect)
-    client_command(app, "locks")(_locks)
 
 
 async def _lock(
@@ -234,3 +228,6 @@ def _fields(contender: Contender) -> dict[str, object]:
     fields = {**contender._asdict(), "lease": format_lease_id(contender.lease)}
     value = fields.pop("value")
     return fields if value is None else fields | value_fields(value)
+
+
+COMMANDS = {"lock": _lock, "elect": _elect, "locks": _locks}

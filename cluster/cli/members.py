@@ -8,7 +8,7 @@ import typer
 
 from cluster.cli.joining import Joining, request_health
 from cluster.cli.quantities import seconds_option
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli, Yes
 from cluster.core.system.findings import PAUSED
 from tremula.client import Endpoint
 from tremula.errors import Malformed, Overloaded, TremulaError
@@ -38,21 +38,6 @@ WaitOption = Annotated[
     ),
 ]
 WAIT_S = 30.0
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "status")(_status)
-    member = typer.Typer(no_args_is_help=True, help="Manage cluster membership.")
-    client_command(member, "list")(_list)
-    client_command(member, "add")(_add)
-    client_command(member, "promote")(_promote)
-    client_command(member, "remove")(_remove)
-    client_command(member, "replace")(_replace)
-    client_command(member, "ok-to-stop")(_ok_to_stop)
-    app.add_typer(member, name="member")
-    leader = typer.Typer(no_args_is_help=True, help="Transfer leadership.")
-    client_command(leader, "transfer")(_transfer)
-    app.add_typer(leader, name="leader")
 
 
 async def request_all(
@@ -257,7 +242,7 @@ async def _promote(cli: Cli, name: Name) -> None:
 async def _remove(
     cli: Cli,
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Remove a node from the cluster. It can rejoin only by being added again."""
     async with cli.client() as client:
@@ -300,3 +285,15 @@ async def _change(cli: Cli, request: str, args: list[object], sentence: str) -> 
 
 def _print_result(cli: Cli, request: str, result: object, sentence: str) -> None:
     cli.out.print_result(sentence, {"done": request, "result": result})
+
+
+COMMANDS = {
+    "status": _status,
+    "member list": _list,
+    "member add": _add,
+    "member promote": _promote,
+    "member remove": _remove,
+    "member replace": _replace,
+    "member ok-to-stop": _ok_to_stop,
+    "leader transfer": _transfer,
+}

@@ -7,17 +7,15 @@ import socket
 from collections.abc import Sequence
 from functools import partial
 from importlib.metadata import distributions
-from typing import Annotated
 
 import trio
-import typer
 
 from cluster.cli.backup import restore
 from cluster.cli.backup.restore import Config
 from cluster.cli.node_health import health
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command, unwrap_error
+from cluster.cli.session import UntilEof, run_command, unwrap_error
 from cluster.core.config import NodeConfig, load, located
 from cluster.core.config.startup_errors import UnusableResource
 from cluster.core.machine.corruption import CorruptState, UnsupportedState
@@ -48,20 +46,9 @@ _ENVIRONMENT_ERRNOS = frozenset(
 )  # fmt: skip
 
 
-def register(app: typer.Typer) -> None:
-    node = typer.Typer(no_args_is_help=True, help="Start, verify or recover a node.")
-    node.command("start")(_start)
-    node.command("health")(health)
-    node.command("verify")(_verify)
-    node.command("recover")(restore.recover)
-    app.add_typer(node, name="node")
-
-
 def _start(
     config: Config,
-    until_eof: Annotated[
-        bool, typer.Option("--until-eof", help="Also stop when standard input is closed.")
-    ] = False,
+    until_eof: UntilEof = False,
 ) -> None:
     """Run a node in the foreground. SIGTERM or Ctrl-C stops it gracefully."""
 
@@ -123,21 +110,24 @@ def _configuration_problems(cause: BaseException, config: NodeConfig) -> Sequenc
     return []
 
 
-def _verify(config: Config, as_json: AsJson = False) -> None:
+def _verify(out: Output, config: Config) -> None:
     """Check all data of a stopped node or of a backup."""
-    out = Output(as_json=as_json)
+    node_config = load(config, os.environ)
+    directory = node_config.node.data_dir
+    if not (directory / IDENTITY).exists():
+        raise Failure(f"{directory} is not the data directory of a node", code=Exit.USAGE)
+    try:
+        summary, problems = scan_stopped(directory)
+    except DataDirError as error:
+        raise Failure(str(error)) from None
+    if problems:
+        raise Failure("\n".join(problems))
+    out.print_result(f"{directory}: {summary}", {"data_dir": str(directory), "detail": summary})
 
-    def run() -> None:
-        node_config = load(config, os.environ)
-        directory = node_config.node.data_dir
-        if not (directory / IDENTITY).exists():
-            raise Failure(f"{directory} is not the data directory of a node", code=Exit.USAGE)
-        try:
-            summary, problems = scan_stopped(directory)
-        except DataDirError as error:
-            raise Failure(str(error)) from None
-        if problems:
-            raise Failure("\n".join(problems))
-        out.print_result(f"{directory}: {summary}", {"data_dir": str(directory), "detail": summary})
 
-    run_command(out, run)
+COMMANDS = {
+    "node start": _start,
+    "node health": health,
+    "node verify": _verify,
+    "node recover": restore.recover,
+}

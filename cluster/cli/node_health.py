@@ -11,7 +11,6 @@ from cluster.cli.backup.restore import Config
 from cluster.cli.health_checks import ALL_NETWORKS
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command
 from cluster.core.config import NodeConfig, load
 from tremula.net.tls import client_context
 
@@ -20,23 +19,18 @@ BODY_BYTES_MAX: Final = 8192
 
 
 def health(
+    out: Output,
     config: Config,
     live: Annotated[
         bool, typer.Option("--live", help="Check /livez, which does not depend on other nodes.")
     ] = False,
-    as_json: AsJson = False,
 ) -> None:
     """Check /readyz of the node on this machine. Exit with 1 unless it is ready."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        node_config = load(config, os.environ)
-        name, word = node_config.node.name, "live" if live else "ready"
-        if problem := trio.run(_probe, node_config, f"/{word}z"):
-            raise Failure(f"{name} is not {word}: {problem}")
-        out.print_result(f"{name} is {word}", {"node": name, word: True})
-
-    run_command(out, run)
+    node_config = load(config, os.environ)
+    name, word = node_config.node.name, "live" if live else "ready"
+    if problem := trio.run(_probe, node_config, f"/{word}z"):
+        raise Failure(f"{name} is not {word}: {problem}")
+    out.print_result(f"{name} is {word}", {"node": name, word: True})
 
 
 async def _probe(config: NodeConfig, path: str) -> str | None:

@@ -19,6 +19,8 @@ After = Annotated[
 Limit = Annotated[
     int | None, typer.Option("--limit", min=1, help="Maximum number of results. Default: all.")
 ]
+MaxResults = Annotated[int, typer.Option("--limit", min=1, help="Maximum number of results.")]
+AllResults = Annotated[bool, typer.Option("--all", help="Show all results, ignoring --limit.")]
 
 
 def note_next_page(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import typer
 
 from cluster.cli.output import Output
@@ -13,6 +15,10 @@ from tremula.events.catalogue import CATALOGUE, pattern_problem
 from tremula.events.topics import Pattern, did_you_mean, is_reserved
 
 TOPICS_CHECKED_MAX = 10_000  # with more topics than this, no warning is given
+PatternArgument = Annotated[
+    str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
+]
+PatternFilter = Annotated[str, typer.Argument(help="List only topics that match this pattern.")]
 
 
 def check_pattern(text: str) -> Pattern:

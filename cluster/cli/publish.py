@@ -8,7 +8,7 @@ import typer
 
 from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from tremula.events.topics import validate_topic
 from tremula.values import exact_json
@@ -18,10 +18,6 @@ OrderingKey = Annotated[
     str | None,
     typer.Option("--key", help="Ordering key. Events with the same key are handled in order."),
 ]
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "pub")(_pub)
 
 
 async def _pub(
@@ -162,3 +158,6 @@ def json_value(text: str | bytes) -> Any:
         raise typer.BadParameter(f"the payload is not JSON: {error}") from None
     except RecursionError:
         raise typer.BadParameter("the payload is nested too deeply") from None
+
+
+COMMANDS = {"pub": _pub}

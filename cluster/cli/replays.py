@@ -10,7 +10,7 @@ import typer
 
 from cluster.cli.dead_letters import GroupArgument
 from cluster.cli.outcome import Failure
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.cli.times import parse_time
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
@@ -28,11 +28,11 @@ RETENTION_HINT = "Retention may have removed the events. See `cluster retention 
 POSITION_HELP = "A revision, a time (2026-01-31T12:00) or an age (10m)."
 
 
-def register(group: typer.Typer) -> None:
-    """Add the commands to `event`."""
-    client_command(group, "replay")(_replay)
-    client_command(group, "replays")(_list)
-    client_command(group, "replay-cancel")(_cancel)
+ReplayRate = Annotated[
+    int | None, typer.Option("--rate", min=1, help="Maximum events per second. Default: no limit.")
+]
+ReplayKey = Annotated[str | None, typer.Option("--key", help="Replay only events with this key.")]
+ReplayWait = Annotated[bool, typer.Option("--wait", help="Wait until the replay has finished.")]
 
 
 async def _replay(
@@ -48,16 +48,9 @@ async def _replay(
         str | None,
         typer.Option("--pattern", help="Replay only topics that also match this pattern."),
     ] = None,
-    key: Annotated[
-        str | None, typer.Option("--key", help="Replay only events with this key.")
-    ] = None,
-    rate: Annotated[
-        int | None,
-        typer.Option("--rate", min=1, help="Maximum events per second. Default: no limit."),
-    ] = None,
-    wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until the replay has finished.")
-    ] = False,
+    key: ReplayKey = None,
+    rate: ReplayRate = None,
+    wait: ReplayWait = False,
 ) -> None:
     """Deliver past events to a group again, marked as replayed. Its position is unchanged."""
     if pattern is not None and (problem := validate_pattern(pattern)):
@@ -191,3 +184,6 @@ def _row(replay: dict[str, Any]) -> list[object]:
         "pattern", "key", "rate_per_s", "actor",
     )  # fmt: skip
     return [replay[name] for name in names]
+
+
+COMMANDS = {"event replay": _replay, "event replays": _list, "event replay-cancel": _cancel}

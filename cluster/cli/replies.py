@@ -4,13 +4,13 @@ from typing import Annotated
 
 import typer
 
-from cluster.cli.events import cluster_id_of, show_event
+from cluster.cli.events import cluster_id_of, show_events
 from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.outcome import Failure
-from cluster.cli.patterns import check_pattern
+from cluster.cli.patterns import PatternArgument, check_pattern
 from cluster.cli.publish import OrderingKey, content_type_of
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli
 from cluster.cli.start_position import Count, Start, parse_start
 from tremula.client.results import Reply
 from tremula.errors import Timeout
@@ -20,15 +20,6 @@ Raw = Annotated[bool, typer.Option("--raw", help="Print only the reply bytes, wi
 RequestIdArgument = Annotated[
     int, typer.Argument(metavar="ID", min=1, help="Request ID, which is the revision of its event.")
 ]
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Send requests and reply to them.")
-    client_command(group, "send")(_send)
-    client_command(group, "wait")(_wait)
-    client_command(group, "listen")(_listen)
-    client_command(group, "answer")(_answer)
-    app.add_typer(group, name="request")
 
 
 async def _send(
@@ -80,9 +71,7 @@ async def _wait(cli: Cli, identity: RequestIdArgument, raw: Raw = False) -> None
 
 async def _listen(
     cli: Cli,
-    pattern: Annotated[
-        str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
-    ] = ">",
+    pattern: PatternArgument = ">",
     start: Start = "latest",
     count: Count = None,
 ) -> None:
@@ -90,15 +79,10 @@ async def _listen(
     ID."""
     check_pattern(pattern)
     first = parse_start(start)
-    seen = 0
     async with cli.client() as client:
         cluster_id = await cluster_id_of(cli, client)
         async with client.requests(pattern, first) as requests:
-            async for event in requests:
-                show_event(cli.out, event, cluster_id)
-                seen += 1
-                if seen == count:
-                    return
+            await show_events(cli.out, requests, cluster_id, count)
 
 
 async def _answer(
@@ -133,3 +117,11 @@ def _show(cli: Cli, reply: Reply | None, raw: bool) -> None:
         cli.out.json_line({"id": reply.id, **reply.fields()})
     else:
         cli.out.raw(reply.payload if raw else reply.payload + b"\n")
+
+
+COMMANDS = {
+    "request send": _send,
+    "request wait": _wait,
+    "request listen": _listen,
+    "request answer": _answer,
+}

@@ -6,9 +6,9 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.patterns import check_pattern, warn_if_unmatched
+from cluster.cli.patterns import PatternArgument, check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option, show_size, size_option
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from tremula.values.units import format_duration
 
 WHOLE_LOG = "(whole log)"
@@ -16,9 +16,6 @@ COLUMNS = (
     "pattern", "max_age", "max_events", "max_bytes", "events", "bytes", "gone_to", "waits_for",
 )  # fmt: skip
 
-PatternArgument = Annotated[
-    str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
-]
 MaxAge = Annotated[
     int | None, duration_option("--max-age", min=1, help="Maximum age of events, such as 7d.")
 ]
@@ -28,15 +25,6 @@ MaxEvents = Annotated[
 MaxBytes = Annotated[
     int | None, size_option("--max-bytes", help="Maximum total size, such as 2GB.")
 ]
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Manage retention of the event log.")
-    client_command(group, "list")(_list)
-    client_command(group, "set")(_set)
-    client_command(group, "delete")(_delete)
-    client_command(group, "cap")(_cap)
-    app.add_typer(group, name="retention")
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
@@ -134,3 +122,11 @@ def _row(rule: dict[str, Any]) -> list[object]:
         rule["trimmed_to"],
         None if holder is None else f"{holder} at {rule['holder_floor']}",
     ]
+
+
+COMMANDS = {
+    "retention list": _list,
+    "retention set": _set,
+    "retention delete": _delete,
+    "retention cap": _cap,
+}

@@ -1,8 +1,4 @@
-"""Connection options and error handling for commands that connect to a cluster.
-
-`client_command` turns an async function into a command with the common options. The function
-receives a `Cli`.
-"""
+"""The options and the error handling that commands share."""
 
 import errno
 import inspect
@@ -76,6 +72,15 @@ BreakGlass = Annotated[
         help="Bypass veto rules. Your name and this reason are logged.",
     ),
 ]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
+Local = Annotated[
+    bool,
+    typer.Option("--local", help="Read from the connected node only. The result may be stale."),
+]
+UntilEof = Annotated[
+    bool, typer.Option("--until-eof", help="Also stop when standard input is closed.")
+]
+Reason = Annotated[str | None, typer.Option("--reason", help="A reason to show in status output.")]
 
 
 class Cli:
@@ -129,31 +134,35 @@ class Cli:
             yield client if break_glass is None else client.breaking_glass(break_glass)
 
 
-def client_command(
-    app: typer.Typer, name: str, *, has_own_timeout: bool = False
-) -> Callable[[Callable[..., Awaitable[None]]], None]:
-    """Register an async function as command `name`; its first parameter is the `Cli`.
+def add_command(app: typer.Typer, name: str, function: Callable[..., Any]) -> None:
+    """Add a command with the common options that its first parameter asks for.
 
-    If it has its own `--timeout`, the common one is called `--request-timeout`.
+    `cli` is the `Cli` of an async function that connects to a cluster. `out` is the `Output` of a
+    function that needs none.
     """
-    options = dict(_COMMON)
-    if has_own_timeout:
+    first, *own = inspect.signature(function, eval_str=True).parameters.values()
+    if first.name not in ("cli", "out"):
+        app.command(name)(function)
+        return
+    options = dict(_COMMON) if first.name == "cli" else {"as_json": _COMMON["as_json"]}
+    if any(each.name == "timeout_ms" for each in own):  # it has its own --timeout
         options["timeout_s"] = _option("timeout_s", RequestTimeoutSeconds, 10.0)
 
-    def register(function: Callable[..., Awaitable[None]]) -> None:
-        def command(**arguments: Any) -> None:
-            common = {key: arguments.pop(key) for key in _COMMON}
-            out = Output(as_json=common.pop("as_json"))
-            run_command(out, partial(_run, out, common, partial(function, **arguments)))
+    def command(**arguments: Any) -> None:
+        common = {key: arguments.pop(key) for key in options}
+        out, call = Output(as_json=common.pop("as_json")), partial(function, **arguments)
+        run_command(out, partial(_run, out, common, call) if common else partial(call, out))
 
-        own = list(inspect.signature(function, eval_str=True).parameters.values())[1:]
-        keyword = [p.replace(kind=inspect.Parameter.KEYWORD_ONLY) for p in own]
-        command.__signature__ = inspect.Signature([*keyword, *options.values()])  # type: ignore[attr-defined]
-        command.__annotations__ = {p.name: p.annotation for p in (*keyword, *options.values())}
-        command.__doc__ = function.__doc__
-        app.command(name)(command)
+    keyword = [p.replace(kind=inspect.Parameter.KEYWORD_ONLY) for p in own]
+    command.__signature__ = inspect.Signature([*keyword, *options.values()])  # type: ignore[attr-defined]
+    command.__annotations__ = {p.name: p.annotation for p in (*keyword, *options.values())}
+    command.__doc__ = function.__doc__
+    app.command(name)(command)
 
-    return register
+
+def client_command(app: typer.Typer, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Return `add_command` as a decorator."""
+    return partial(add_command, app, name)
 
 
 def run_command(out: Output, run: Callable[[], None]) -> None:

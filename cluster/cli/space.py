@@ -12,7 +12,7 @@ from cluster.cli.members import probe_all
 from cluster.cli.outcome import Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.patterns import check_pattern
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from tremula.client import Client, Endpoint
 from tremula.errors import Forbidden, TremulaError
 from tremula.events.topics import did_you_mean
@@ -22,11 +22,6 @@ from tremula.values.units import format_size
 
 POLL_INTERVAL_S: Final = 0.1
 _TITLES: Final = {"keys": ("prefix", "keys"), "topics": ("topic", "events")}
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "usage")(_usage)
-    client_command(app, "defrag")(_defrag)
 
 
 async def _usage(
@@ -166,3 +161,6 @@ async def _defragment(out: Output, client: Client, name: str) -> dict[str, Any]:
     if status["state"] != "done":
         raise Failure(status["error"] or "the node has restarted: run the command again")
     return status
+
+
+COMMANDS = {"usage": _usage, "defrag": _defrag}

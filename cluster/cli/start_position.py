@@ -13,6 +13,12 @@ START_HELP: Final = (
 )
 Start = Annotated[str, typer.Option("--from", help=START_HELP)]
 Count = Annotated[int | None, typer.Option("--count", min=1, help="Exit after this many events.")]
+ResumeAt = Annotated[
+    str | None,
+    typer.Option(
+        "--from", help=f"Resume at this position instead of the current one. {START_HELP}"
+    ),
+]
 
 
 def parse_start(text: str, now_ms: int | None = None) -> int | str | list[object]:

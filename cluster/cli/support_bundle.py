@@ -18,7 +18,7 @@ from cluster.cli.doctor import check_handlers, check_installation
 from cluster.cli.files import output_path
 from cluster.cli.members import PROBE_TIMEOUT_S
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.core.config import ConfigError, load
 from cluster.core.system.findings import Finding
 from cluster.core.system.private_files import open_private
@@ -43,10 +43,6 @@ class _Node:
     def as_status(self) -> dict[str, Any]:
         """Return its entry as in `cluster status --json`."""
         return {"endpoint": str(self.endpoint), **(self.status or {"unreachable": str(self.error)})}
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "support-bundle")(_support_bundle)
 
 
 async def _support_bundle(
@@ -165,3 +161,6 @@ def _write_archive(path: Path, files: dict[str, object], now: datetime) -> None:
         if not isinstance(error, FileExistsError) and os.path.isfile(path):
             path.unlink()
         raise Failure(f"cannot write {path}: {error.strerror}") from None
+
+
+COMMANDS = {"support-bundle": _support_bundle}

@@ -15,7 +15,7 @@ from cluster.cli.files import output_path, read_file
 from cluster.cli.outcome import Exit, Failure, failure_of, report
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.cli.template_store import ClusterStore, ReadForbidden
 from cluster.core.config.validate import read_handlers
 from hooks.configuration.definition import HandlerDefinition, HandlerType
@@ -40,13 +40,6 @@ _OPTION_OF_KEY: Final = {
     "check_command": "--check", "reload_command": "--reload", "mode": "--mode",
     "timeout_ms": "--step-timeout", "path": "DESTINATION",
 }  # fmt: skip
-
-
-def register(app: typer.Typer) -> None:
-    template = typer.Typer(no_args_is_help=True, help="Render files from keys and members.")
-    client_command(template, "render")(_render)
-    client_command(template, "watch")(_watch)
-    app.add_typer(template, name="template")
 
 
 async def _render(
@@ -247,3 +240,6 @@ def _managed_file(handler: HandlerDefinition, store: Store, source: bytes | None
 def _failure(error: Exception) -> Failure:
     cause = error.__cause__ if isinstance(error, ReadForbidden) else None
     return failure_of(cause or error) or Failure(str(error))
+
+
+COMMANDS = {"template render": _render, "template watch": _watch}

@@ -14,7 +14,7 @@ import typer
 from cluster.cli.output import Brief
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.quantities import duration_option, parse_size
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.core.machine.access.grants import parse
 from tremula.client import Client
 from tremula.client.tokens import NEVER
@@ -72,24 +72,6 @@ Quota = Annotated[
         help=f"How much it may write per day (UTC), such as 1GiB, or {NO_QUOTA}.",
     ),
 ]
-
-
-def register(app: typer.Typer) -> None:
-    token = typer.Typer(
-        no_args_is_help=True, help="Manage access tokens and certificate permissions."
-    )
-    client_command(token, "create")(_create)
-    client_command(token, "list")(_list)
-    client_command(token, "show")(_show)
-    client_command(token, "change")(_change)
-    client_command(token, "rotate")(_rotate)
-    client_command(token, "revoke")(_revoke)
-    app.add_typer(token, name="token")
-    role = typer.Typer(no_args_is_help=True, help="Manage roles, which are named sets of grants.")
-    client_command(role, "set")(_set_role)
-    client_command(role, "list")(_list_roles)
-    client_command(role, "remove")(_remove_role)
-    app.add_typer(role, name="role")
 
 
 async def _create(
@@ -317,3 +299,16 @@ def _format_minute(wall_ms: int | None) -> str | None:
     if wall_ms is None:
         return None
     return datetime.fromtimestamp(wall_ms / 1000).strftime("%Y-%m-%d %H:%M")
+
+
+COMMANDS = {
+    "token create": _create,
+    "token list": _list,
+    "token show": _show,
+    "token change": _change,
+    "token rotate": _rotate,
+    "token revoke": _revoke,
+    "role set": _set_role,
+    "role list": _list_roles,
+    "role remove": _remove_role,
+}

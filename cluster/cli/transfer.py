@@ -25,7 +25,7 @@ from cluster.cli.import_export.records import (
 )
 from cluster.cli.importing import Encoding, Import, ImportContext, Restart, spooled
 from cluster.cli.output import value_fields
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli
 from cluster.core.system.terminal import count_of
 from tremula.client import Client, Entry
 from tremula.protocol import LINEARIZABLE, prefix_range
@@ -36,12 +36,6 @@ FORMATS: Final = {
     **dict.fromkeys((".csv", ".tsv", ".tab"), "csv"),
 }
 SEPARATORS: Final = {"comma": ",", "semicolon": ";", "tab": "\t", r"\t": "\t"}
-
-
-def register(group: typer.Typer) -> None:
-    """Add the commands to `kv`."""
-    client_command(group, "import")(_import)
-    client_command(group, "export")(_export)
 
 
 async def entries(
@@ -241,3 +235,6 @@ def _reader(
     if chosen not in ("ndjson", CONSUL, ETCD):
         raise typer.BadParameter(f"--format must be ndjson, csv, consul or etcd, got {chosen!r}")
     return read_json
+
+
+COMMANDS = {"kv import": _import, "kv export": _export}

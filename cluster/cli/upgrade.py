@@ -1,19 +1,11 @@
 """`cluster upgrade status | confirm`: the data format during a rolling upgrade."""
 
 import sys
-from typing import Annotated
 
 import typer
 
 from cluster.cli.joining import request_health
-from cluster.cli.session import Cli, client_command
-
-
-def register(app: typer.Typer) -> None:
-    upgrade = typer.Typer(no_args_is_help=True, help="Show and confirm an upgrade's data format.")
-    client_command(upgrade, "status")(_status)
-    client_command(upgrade, "confirm")(_confirm)
-    app.add_typer(upgrade, name="upgrade")
+from cluster.cli.session import Cli, Yes
 
 
 async def _status(cli: Cli) -> None:
@@ -52,7 +44,7 @@ async def _status(cli: Cli) -> None:
 
 async def _confirm(
     cli: Cli,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Enable the data format that `cluster.hold_entry_version` holds back.
 
@@ -64,3 +56,6 @@ async def _confirm(
         await request_health(client)  # explains an older release
         version = await client.request("upgrade.confirm")
     cli.out.print_result(f"entry version {version} is in use", {"entry_version": version})
+
+
+COMMANDS = {"upgrade status": _status, "upgrade confirm": _confirm}

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli.outcome import Failure
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.cli.times import show_time
 from tremula.events.topics import did_you_mean
 
@@ -17,17 +17,6 @@ COLUMNS = ("rule", "about", "asks", "mode", "refused", "passed", "nodes", "note"
 FIRST_COLUMNS = ("rule", "about", "mode", "refused", "passed", "note")
 
 Name = Annotated[str, typer.Argument(help="The rule's name.")]
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Manage veto rules, which can reject writes.")
-    client_command(group, "list")(_list)
-    client_command(group, "show")(_show)
-    client_command(group, "set")(_set)
-    client_command(group, "remove")(_remove)
-    client_command(group, "enable")(_enable)
-    client_command(group, "disable")(_disable)
-    app.add_typer(group, name="veto")
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
@@ -188,3 +177,13 @@ def _cells(item: tuple[str, Any]) -> list[object]:
     if isinstance(value, dict):
         return [key, json.dumps(value, ensure_ascii=False)]
     return [key, ", ".join(map(str, value)) if isinstance(value, list) else value]
+
+
+COMMANDS = {
+    "veto list": _list,
+    "veto show": _show,
+    "veto set": _set,
+    "veto remove": _remove,
+    "veto enable": _enable,
+    "veto disable": _disable,
+}

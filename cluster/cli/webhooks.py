@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import tomllib
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -19,8 +18,8 @@ from cluster.cli.output import Brief
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import Cli, Wide, client_command
-from cluster.cli.start_position import START_HELP, parse_start
+from cluster.cli.session import Cli, Reason, Wide
+from cluster.cli.start_position import ResumeAt, parse_start
 from cluster.cli.times import parse_time, show_time
 from hooks.configuration.stored_webhook_settings import content_keys
 from tremula.client.webhook_changes import TABLES
@@ -76,11 +75,10 @@ Verify = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Manage outgoing webhooks.")
-    for name, function in _COMMANDS.items():
-        client_command(group, name)(function)
-    app.add_typer(group, name="webhook")
+SecretFrom = Annotated[
+    Path | None,
+    typer.Option("--secret-from", help="Read the secret from this file instead of generating one."),
+]
 
 
 async def _create(
@@ -98,12 +96,7 @@ async def _create(
         str | None,
         typer.Option("--signature", help="Signature scheme: v1 (shared secret) or v2a (key pair)."),
     ] = None,
-    secret_from: Annotated[
-        Path | None,
-        typer.Option(
-            "--secret-from", help="Read the secret from this file instead of generating one."
-        ),
-    ] = None,
+    secret_from: SecretFrom = None,
     verify: Verify = None,
 ) -> None:
     """Create a webhook and print its signing secret. The secret cannot be shown again."""
@@ -310,12 +303,7 @@ async def _rotate(
             "--overlap", help="How long requests are also signed with the old secret. Default: 1d."
         ),
     ] = None,
-    secret_from: Annotated[
-        Path | None,
-        typer.Option(
-            "--secret-from", help="Read the secret from this file instead of generating one."
-        ),
-    ] = None,
+    secret_from: SecretFrom = None,
 ) -> None:
     """Generate a new signing secret and print it once."""
     secret = None if secret_from is None else _read_secret_file(secret_from)
@@ -327,12 +315,7 @@ async def _rotate(
 async def _enable(
     cli: Cli,
     webhook: Webhook,
-    start: Annotated[
-        str | None,
-        typer.Option(
-            "--from", help=f"Resume at this position instead of the current one. {START_HELP}"
-        ),
-    ] = None,
+    start: ResumeAt = None,
 ) -> None:
     """Resume delivery where it stopped. An unverified receiver is verified again."""
     position = None if start is None else parse_start(start)
@@ -347,31 +330,13 @@ async def _enable(
 async def _disable(
     cli: Cli,
     webhook: Webhook,
-    reason: Annotated[
-        str | None, typer.Option("--reason", help="A reason to show in status output.")
-    ] = None,
+    reason: Reason = None,
 ) -> None:
     """Stop delivery. Events wait until the webhook is enabled again."""
     async with cli.client() as client:
         is_new = await client.webhooks.disable(webhook, reason)
     fields = {"webhook": webhook, "changed": is_new}
     cli.out.print_result(f"{'disabled' if is_new else 'already disabled'}: {webhook}", fields)
-
-
-_COMMANDS: Final[dict[str, Callable[..., Awaitable[None]]]] = {
-    "create": _create,
-    "list": _list,
-    "show": _show,
-    "update": _update,
-    "delete": _delete,
-    "test": _test,
-    "deliveries": _deliveries,
-    "resend": _resend,
-    "recover": _recover,
-    "rotate": _rotate,
-    "enable": _enable,
-    "disable": _disable,
-}
 
 
 def _print_secret(cli: Cli, created: dict[str, Any]) -> None:
@@ -496,3 +461,19 @@ def _secrets(secrets: dict[str, list[int | None]]) -> list[str]:
 
 def _format_value(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value)
+
+
+COMMANDS = {
+    "webhook create": _create,
+    "webhook list": _list,
+    "webhook show": _show,
+    "webhook update": _update,
+    "webhook delete": _delete,
+    "webhook test": _test,
+    "webhook deliveries": _deliveries,
+    "webhook resend": _resend,
+    "webhook recover": _recover,
+    "webhook rotate": _rotate,
+    "webhook enable": _enable,
+    "webhook disable": _disable,
+}

@@ -20,7 +20,7 @@ from cluster.cli.backup.files import (
 from cluster.cli.files import show_progress
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, Cli, run_command
+from cluster.cli.session import Cli, Yes
 from cluster.cli.times import show_time
 from cluster.features.backup import archive
 
@@ -57,76 +57,66 @@ Paused = Annotated[
 
 
 def restore(
+    out: Output,
     file: BackupFile,
     config: Config,
     paused: Paused = False,
     margin: Margin = None,
     passphrase_file: PassphraseFile = None,
-    as_json: AsJson = False,
 ) -> None:
     """Create a new single-node cluster from a backup, in this node's empty data directory.
 
     Run it on one node only, under any node name. Then start that node, and add the others. If the
     backup is truncated or corrupt, nothing changes and the exit code is 1.
     """
-    out = Output(as_json=as_json)
+    from cluster.core.config import load
+    from cluster.core.storage import recovery
+    from cluster.core.storage.datadir import DataDir
 
-    def run() -> None:
-        from cluster.core.config import load
-        from cluster.core.storage import recovery
-        from cluster.core.storage.datadir import DataDir
-
-        node_config, passphrase = load(config, os.environ), load_passphrase(passphrase_file)
-        node = node_config.node
-        with (
-            open_backup(file) as stream,
-            _storage_errors(node.data_dir),
-            DataDir.restoring(node.data_dir, node.name) as directory,
-        ):
-            with show_progress(out, "restoring") as progress:
-                manifest = archive.unpack(stream, directory.state_path, passphrase, progress)
-            done = recovery.restore(directory, _plan(node_config, margin, paused))
-        _report(out, node_config, done, f"restored {describe(manifest)}")
-
-    run_command(out, run)
+    node_config, passphrase = load(config, os.environ), load_passphrase(passphrase_file)
+    node = node_config.node
+    with (
+        open_backup(file) as stream,
+        _storage_errors(node.data_dir),
+        DataDir.restoring(node.data_dir, node.name) as directory,
+    ):
+        with show_progress(out, "restoring") as progress:
+            manifest = archive.unpack(stream, directory.state_path, passphrase, progress)
+        done = recovery.restore(directory, _plan(node_config, margin, paused))
+    _report(out, node_config, done, f"restored {describe(manifest)}")
 
 
 def recover(
+    out: Output,
     config: Config,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
+    yes: Yes = False,
     paused: Paused = False,
     margin: Margin = None,
-    as_json: AsJson = False,
 ) -> None:
     """Create a new single-node cluster from this node's data directory.
 
     Use it after a majority of the voters is lost, or on a copy of a data directory. It cannot be
     undone.
     """
-    out = Output(as_json=as_json)
+    from cluster.core.config import load
+    from cluster.core.storage import recovery
+    from cluster.core.storage.datadir import DataDir
 
-    def run() -> None:
-        from cluster.core.config import load
-        from cluster.core.storage import recovery
-        from cluster.core.storage.datadir import DataDir
-
-        node_config = load(config, os.environ)
-        node = node_config.node
-        with (
-            _storage_errors(node.data_dir),
-            closing(DataDir.open_copy(node.data_dir, node.name)) as directory,
-        ):
-            source = recovery.preview(directory)
-            if not yes:
-                if not out.is_interactive:
-                    raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
-                typer.confirm(f"{_recovery_warning(source)} Continue?", abort=True)
-            with out.progress("recovering"):
-                done = recovery.recover(directory, _plan(node_config, margin, paused))
-        state = f"revision {done.source.revision}, written {show_time(done.source.wall_ms)}"
-        _report(out, node_config, done, f"recovered {state}")
-
-    run_command(out, run)
+    node_config = load(config, os.environ)
+    node = node_config.node
+    with (
+        _storage_errors(node.data_dir),
+        closing(DataDir.open_copy(node.data_dir, node.name)) as directory,
+    ):
+        source = recovery.preview(directory)
+        if not yes:
+            if not out.is_interactive:
+                raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
+            typer.confirm(f"{_recovery_warning(source)} Continue?", abort=True)
+        with out.progress("recovering"):
+            done = recovery.recover(directory, _plan(node_config, margin, paused))
+    state = f"revision {done.source.revision}, written {show_time(done.source.wall_ms)}"
+    _report(out, node_config, done, f"recovered {state}")
 
 
 async def resume(cli: Cli) -> None:

@@ -2,21 +2,20 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import value_bytes
+from cluster.cli.files import PayloadFile, value_bytes
 from cluster.cli.hooks.attempts import warn_of_missing_nodes
-from cluster.cli.lazy_commands import LazyGroup
+from cluster.cli.lazy_commands import Lazy
 from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName
 from cluster.cli.output import Brief
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.features.support.diagnosis import format_load_problem
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from tremula.errors import Rejected, TremulaError
@@ -52,36 +51,6 @@ _INFO_TABLES = (
 )  # fmt: skip
 
 ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_failure")
-
-
-class _Commands(LazyGroup):
-    lazy_commands: ClassVar = {
-        "enable": ("hooks.switches", "Enable a disabled handler on every node."),
-        "disable": ("hooks.switches", "Disable a handler on every node."),
-        "forget": ("hooks.switches", "Delete the state of a handler that no node defines."),
-        "settings": ("hooks.switches", "Show or set which system events are published."),
-        "explain": ("hooks.explain", "Show how each handler treats an event."),
-        "test": ("hooks.history", "Test a handler on past events."),
-        "history": ("hooks.history", "List the recent attempts of a handler."),
-        "replay": ("hooks.history", "Deliver past events to a handler again."),
-        "validate": ("hooks.files", "Validate handler definitions without a cluster."),
-        "events": ("hooks.files", "List the system event types."),
-        "capture": (
-            "hooks.capture",
-            "Control how much of each value the event log stores.",
-        ),
-    }
-
-
-def register(app: typer.Typer) -> None:
-    hook = typer.Typer(
-        cls=_Commands, no_args_is_help=True, help="Inspect and control event handlers."
-    )
-    client_command(hook, "list")(_list)
-    client_command(hook, "info")(_info)
-    client_command(hook, "metrics")(_metrics)
-    client_command(hook, "trigger")(_trigger)
-    app.add_typer(hook, name="hook")
 
 
 async def _list(
@@ -186,9 +155,7 @@ async def _trigger(
         str | None,
         typer.Argument(help="The payload, or - to read standard input. JSON for system topics."),
     ] = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", help="Read the payload from this file.")
-    ] = None,
+    file: PayloadFile = None,
     key: Annotated[str | None, typer.Option("--key", help="The event's key.")] = None,
     content_type: Annotated[
         str | None,
@@ -262,3 +229,22 @@ def _rows(dicts: list[dict[str, Any]], columns: tuple[str, ...]) -> list[list[ob
         [Brief(each[name]) if name == "problem" else each.get(name) for name in columns]
         for each in dicts
     ]
+
+
+COMMANDS = {
+    "hook list": _list,
+    "hook info": _info,
+    "hook metrics": _metrics,
+    "hook trigger": _trigger,
+    "hook enable": Lazy("hooks.switches", "Enable a disabled handler on every node."),
+    "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
+    "hook forget": Lazy("hooks.switches", "Delete the state of a handler that no node defines."),
+    "hook settings": Lazy("hooks.switches", "Show or set which system events are published."),
+    "hook explain": Lazy("hooks.explain", "Show how each handler treats an event."),
+    "hook test": Lazy("hooks.history", "Test a handler on past events."),
+    "hook history": Lazy("hooks.history", "List the recent attempts of a handler."),
+    "hook replay": Lazy("hooks.history", "Deliver past events to a handler again."),
+    "hook validate": Lazy("hooks.files", "Validate handler definitions without a cluster."),
+    "hook events": Lazy("hooks.files", "List the system event types."),
+    "hook capture": Lazy("hooks.capture", "Control how much of each value the event log stores."),
+}

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from cluster.cli.quantities import show_size, size_option
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from hooks.capture import FULL, MODES, TRUNCATED
 from tremula.events.topics import did_you_mean
 
@@ -15,17 +15,6 @@ COLUMNS = ("prefix", "mode", "bytes")
 EVERY_KEY = "(every key)"
 
 Prefix = Annotated[str, typer.Argument(help='Key prefix. Use "" for all keys.')]
-
-
-def register(hook: typer.Typer) -> None:
-    """Add the commands to `cluster hook`."""
-    group = typer.Typer(
-        no_args_is_help=True, help="Control how much of each written value the event log stores."
-    )
-    client_command(group, "list")(_list)
-    client_command(group, "set")(_set)
-    client_command(group, "delete")(_delete)
-    hook.add_typer(group, name="capture")
 
 
 async def _list(cli: Cli) -> None:
@@ -79,3 +68,11 @@ async def _delete(cli: Cli, prefix: Prefix) -> None:
     async with cli.client() as client:
         await client.request("capture.delete", [prefix])
     cli.out.print_result(f"deleted: {prefix or EVERY_KEY}", {"prefix": prefix})
+
+
+COMMANDS = {
+    "hook capture": "Control how much of each written value the event log stores.",
+    "hook capture list": _list,
+    "hook capture set": _set,
+    "hook capture delete": _delete,
+}

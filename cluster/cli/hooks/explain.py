@@ -11,16 +11,11 @@ from cluster.cli.events import cluster_id_of
 from cluster.cli.hooks.attempts import ATTEMPT_COLUMNS, attempt_row, warn_of_missing_nodes
 from cluster.cli.members import request_all
 from cluster.cli.publish import json_value
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.core.system.terminal import escape_line
 from hooks.control.stage import Stage, merge
 from hooks.routing import Verdict
 from tremula.errors import Rejected, TremulaError
-
-
-def register(hook: typer.Typer) -> None:
-    """Add the command to `cluster hook`."""
-    client_command(hook, "explain")(_explain)
 
 
 async def _explain(
@@ -137,3 +132,6 @@ def _format_clause_result(value: object) -> str:
     if value is None:
         return "depends"
     return str(value).lower() if isinstance(value, bool) else f"error: {value}"
+
+
+COMMANDS = {"hook explain": _explain}

@@ -10,8 +10,7 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.patterns import check_pattern
-from cluster.cli.session import AsJson, run_command
+from cluster.cli.patterns import PatternFilter, check_pattern
 from cluster.core.config.validate import validate_path
 from cluster.core.system.terminal import count_of
 from tremula.events.catalogue import CATALOGUE, document
@@ -19,53 +18,42 @@ from tremula.events.catalogue import CATALOGUE, document
 EVENT_COLUMNS = ("topic", "version", "what it says")
 
 
-def register(hook: typer.Typer) -> None:
-    """Add the commands to `cluster hook`."""
-    hook.command("validate")(_validate)
-    hook.command("events")(_events)
-
-
 def _validate(
+    out: Output,
     path: Annotated[
         Path,
         typer.Argument(
             help="A node configuration, a file with [[handlers]], a module or a directory."
         ),
     ],
-    as_json: AsJson = False,
 ) -> None:
     """Load handlers as a node would, and list every problem."""
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        if not path.exists():
-            raise Failure(f"{path}: no such file", code=Exit.USAGE)
-        found, handlers, schedules, warnings, vetoes = validate_path(path, os.environ)
-        for warning in warnings:
-            out.note(warning, style="yellow")
-        problems = [str(problem) for problem in found]
-        parts = [_counted("handler", handlers)]
-        if schedules:
-            parts.append(_counted("schedule", schedules))
-        if vetoes:
-            parts.append(_counted("veto rule", [*vetoes]))
-        lines = problems or [f"{path}: ok, {'; '.join(parts)}"]
-        out.show(
-            {
-                "path": str(path),
-                "handlers": handlers,
-                "schedules": schedules,
-                "vetoes": vetoes,
-                "problems": problems,
-                "warnings": warnings,
-            },
-            lambda: out.line("\n".join(lines)),
-        )
-        if problems:
-            out.note(count_of(len(problems), "problem"), style="red")
-            raise typer.Exit(Exit.USAGE)
-
-    run_command(out, run)
+    if not path.exists():
+        raise Failure(f"{path}: no such file", code=Exit.USAGE)
+    found, handlers, schedules, warnings, vetoes = validate_path(path, os.environ)
+    for warning in warnings:
+        out.note(warning, style="yellow")
+    problems = [str(problem) for problem in found]
+    parts = [_counted("handler", handlers)]
+    if schedules:
+        parts.append(_counted("schedule", schedules))
+    if vetoes:
+        parts.append(_counted("veto rule", [*vetoes]))
+    lines = problems or [f"{path}: ok, {'; '.join(parts)}"]
+    out.show(
+        {
+            "path": str(path),
+            "handlers": handlers,
+            "schedules": schedules,
+            "vetoes": vetoes,
+            "problems": problems,
+            "warnings": warnings,
+        },
+        lambda: out.line("\n".join(lines)),
+    )
+    if problems:
+        out.note(count_of(len(problems), "problem"), style="red")
+        raise typer.Exit(Exit.USAGE)
 
 
 def _counted(noun: str, names: list[str]) -> str:
@@ -74,33 +62,27 @@ def _counted(noun: str, names: list[str]) -> str:
 
 
 def _events(
-    pattern: Annotated[
-        str, typer.Argument(help="List only topics that match this pattern.")
-    ] = "hooks.>",
-    as_json: AsJson = False,
+    out: Output,
+    pattern: PatternFilter = "hooks.>",
 ) -> None:
     """List the system event types. With --json, include the JSON Schema of each payload."""
-    out = Output(as_json=as_json)
+    matches = check_pattern(pattern).matches
+    types = [each for each in CATALOGUE.values() if matches(each.topic)]
+    if not types:
+        raise typer.BadParameter(f'no system event type matches "{pattern}"')
+    known = document()
+    known["events"] = [each for each in known["events"] if matches(each["topic"])]
 
-    def run() -> None:
-        matches = check_pattern(pattern).matches
-        types = [each for each in CATALOGUE.values() if matches(each.topic)]
-        if not types:
-            raise typer.BadParameter(f'no system event type matches "{pattern}"')
-        known = document()
-        known["events"] = [each for each in known["events"] if matches(each["topic"])]
+    def print_text() -> None:
+        if len(types) == 1:
+            (only,) = types
+            out.line(f"{only.topic} (version {only.version}): {only.summary}\n")
+            rows = [(name, field.kind, field.description) for name, field in only.fields.items()]
+            out.table(("field", "type", "meaning"), rows)
+            return
+        out.table(EVENT_COLUMNS, [(each.topic, each.version, each.summary) for each in types])
 
-        def print_text() -> None:
-            if len(types) == 1:
-                (only,) = types
-                out.line(f"{only.topic} (version {only.version}): {only.summary}\n")
-                rows = [
-                    (name, field.kind, field.description) for name, field in only.fields.items()
-                ]
-                out.table(("field", "type", "meaning"), rows)
-                return
-            out.table(EVENT_COLUMNS, [(each.topic, each.version, each.summary) for each in types])
+    out.show(known, print_text)
 
-        out.show(known, print_text)
 
-    run_command(out, run)
+COMMANDS = {"hook validate": _validate, "hook events": _events}

@@ -17,14 +17,18 @@ from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, cell
+from cluster.cli.paging import MaxResults
 from cluster.cli.replays import (
     EARLIEST,
     RETENTION_HINT,
+    ReplayKey,
+    ReplayRate,
+    ReplayWait,
     check_retained,
     revision_at,
     wait_for_replay,
 )
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.core.system.terminal import count_of
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import Verdict
@@ -38,14 +42,6 @@ RANGE_HELP = (
     "An inclusive range of revisions, times (2026-01-31T12:00) or ages (10m). "
     "Omit FROM to start at the oldest event, or TO to end at the newest."
 )
-Limit = Annotated[int, typer.Option("--limit", min=1, help="Maximum number of results.")]
-
-
-def register(hook: typer.Typer) -> None:
-    """Add the commands to `cluster hook`."""
-    client_command(hook, "test")(_test)
-    client_command(hook, "history")(_history)
-    client_command(hook, "replay")(_replay)
 
 
 async def _test(
@@ -60,7 +56,7 @@ async def _test(
         Path | None,
         typer.Option("--file", help="Use the definition in this file instead of the active one."),
     ] = None,
-    limit: Limit = SHOWN_DEFAULT,
+    limit: MaxResults = SHOWN_DEFAULT,
 ) -> None:
     """Test a handler's pattern and filter on past events.
 
@@ -182,7 +178,7 @@ async def _endpoint_with_code(cli: Cli, name: str) -> list[tuple[str, int]]:
 
 
 async def _history(
-    cli: Cli, name: HandlerName, limit: Limit = SHOWN_DEFAULT, wide: Wide = False
+    cli: Cli, name: HandlerName, limit: MaxResults = SHOWN_DEFAULT, wide: Wide = False
 ) -> None:
     """List a handler's recent attempts, newest first."""
     responses = await request_all(cli, "hooks.history", [name, limit])
@@ -214,16 +210,9 @@ async def _replay(
     cli: Cli,
     name: HandlerName,
     place: Annotated[str, typer.Argument(metavar="FROM..TO", help=RANGE_HELP)],
-    rate: Annotated[
-        int | None,
-        typer.Option("--rate", min=1, help="Maximum events per second. Default: no limit."),
-    ] = None,
-    key: Annotated[
-        str | None, typer.Option("--key", help="Replay only events with this key.")
-    ] = None,
-    wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until the replay has finished.")
-    ] = False,
+    rate: ReplayRate = None,
+    key: ReplayKey = None,
+    wait: ReplayWait = False,
 ) -> None:
     """Deliver past events to a handler again, marked as replayed. Its position is unchanged."""
     given = {"key": key, "rate_per_s": rate}
@@ -278,3 +267,6 @@ def _format_arguments(arguments: list[Any], *, whole: bool) -> str:
     while kept and kept[-1] is None:
         kept.pop()
     return " ".join(cell(argument, whole=whole) for argument in kept)
+
+
+COMMANDS = {"hook test": _test, "hook history": _history, "hook replay": _replay}

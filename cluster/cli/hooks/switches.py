@@ -9,30 +9,17 @@ import typer
 from cluster.cli.names import HandlerName
 from cluster.cli.outcome import Failure
 from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.cli.session import Cli, client_command
-from cluster.cli.start_position import START_HELP, parse_start
+from cluster.cli.session import Cli, Reason
+from cluster.cli.start_position import ResumeAt, parse_start
 from cluster.features.support.diagnosis import format_load_problem
 from tremula.client import Client
 from tremula.events.catalogue import publish_problem
 
 
-def register(hook: typer.Typer) -> None:
-    """Add the commands to `cluster hook`."""
-    client_command(hook, "enable")(_enable)
-    client_command(hook, "disable")(_disable)
-    client_command(hook, "forget")(_forget)
-    client_command(hook, "settings")(_settings)
-
-
 async def _enable(
     cli: Cli,
     name: HandlerName,
-    start: Annotated[
-        str | None,
-        typer.Option(
-            "--from", help=f"Resume at this position instead of the current one. {START_HELP}"
-        ),
-    ] = None,
+    start: ResumeAt = None,
 ) -> None:
     """Enable a disabled handler on every node. A paused group stays paused."""
     position = None if start is None else parse_start(start)
@@ -53,9 +40,7 @@ async def _enable(
 async def _disable(
     cli: Cli,
     name: HandlerName,
-    reason: Annotated[
-        str | None, typer.Option("--reason", help="A reason to show in status output.")
-    ] = None,
+    reason: Reason = None,
 ) -> None:
     """Disable a handler on every node. Its events wait until it is enabled again."""
     async with cli.client() as client:
@@ -122,3 +107,11 @@ async def _require_handler(client: Client, name: str) -> dict[str, Any]:
             error_code="unknown_handler",
         )
     return found
+
+
+COMMANDS = {
+    "hook enable": _enable,
+    "hook disable": _disable,
+    "hook forget": _forget,
+    "hook settings": _settings,
+}

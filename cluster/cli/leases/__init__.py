@@ -1,14 +1,15 @@
 """`cluster lease grant | keep-alive | revoke | list | show`."""
 
 from collections.abc import Callable
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, Final
 
 import trio
 import typer
 
-from cluster.cli.lazy_commands import LazyGroup
+from cluster.cli.lazy_commands import Lazy
+from cluster.cli.paging import AllResults, MaxResults
 from cluster.cli.quantities import duration_option
-from cluster.cli.session import BreakGlass, Cli, client_command
+from cluster.cli.session import BreakGlass, Cli
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.call import is_permanent
@@ -33,24 +34,6 @@ TtlOption = Annotated[
 LeaseId = Annotated[
     int, typer.Argument(parser=parse_lease_id, metavar="ID", help="The lease id, in hexadecimal.")
 ]
-
-
-class _Commands(LazyGroup):
-    lazy_commands: ClassVar = {
-        "run": ("leases.run", "Register a key while a command runs and is healthy."),
-    }
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(
-        cls=_Commands, no_args_is_help=True, help="Manage leases, which keep keys alive."
-    )
-    client_command(group, "grant")(_grant)
-    client_command(group, "keep-alive")(_keep_alive)
-    client_command(group, "revoke")(_revoke)
-    client_command(group, "list")(_list)
-    client_command(group, "show")(_show)
-    app.add_typer(group, name="lease")
 
 
 async def _grant(
@@ -131,12 +114,8 @@ async def _revoke(cli: Cli, lease_id: LeaseId, break_glass: BreakGlass = None) -
 
 async def _list(
     cli: Cli,
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="Maximum number of results.")
-    ] = LIST_LEASES_DEFAULT,
-    every: Annotated[
-        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
-    ] = False,
+    limit: MaxResults = LIST_LEASES_DEFAULT,
+    every: AllResults = False,
 ) -> None:
     """List leases with their remaining time."""
     async with cli.client() as client:
@@ -165,3 +144,13 @@ def _with_hex_id(lease: dict[str, Any]) -> dict[str, Any]:
 def _row(lease: dict[str, Any]) -> list[object]:
     ttl, remaining = format_duration(lease["ttl_ms"]), f"{lease['remaining_ms'] / 1000:.1f}s"
     return [lease["id"], ttl, remaining, lease["key_count"], lease["owner"]]
+
+
+COMMANDS = {
+    "lease grant": _grant,
+    "lease keep-alive": _keep_alive,
+    "lease revoke": _revoke,
+    "lease list": _list,
+    "lease show": _show,
+    "lease run": Lazy("leases.run", "Register a key while a command runs and is healthy."),
+}

@@ -1,20 +1,19 @@
 """`cluster lease run`: keep a key registered while a command runs and its health check passes."""
 
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Final
 
 import trio
 import typer
 
-from cluster.cli.files import value_bytes
+from cluster.cli.files import ValueFile, value_bytes
 from cluster.cli.foreground import CommandLine, ForegroundCommand, dying_from_signals
 from cluster.cli.health_checks import HealthCheck, make_probes
 from cluster.cli.kept_command import find_program
 from cluster.cli.leases import TtlOption, renew_until_gone
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from hooks.processes.process_tree import GRACE_S
 from tremula.client import Client
 from tremula.client.call import is_permanent
@@ -26,19 +25,12 @@ from tremula.values.lease_ids import format_lease_id
 RETRY_S: Final = 1.0
 
 
-def register(group: typer.Typer) -> None:
-    """Add the command to `lease`."""
-    client_command(group, "run")(_run)
-
-
 async def _run(
     cli: Cli,
     command: CommandLine,
     key: Annotated[str, typer.Option("--key", help="The key to register.")],
     value: Annotated[str | None, typer.Option("--value", help="Its value.")] = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", help="Read the value from this file.")
-    ] = None,
+    file: ValueFile = None,
     ttl_ms: TtlOption = None,
     url: Annotated[
         str | None,
@@ -171,3 +163,6 @@ class _Registration:
         elif state != self._last_state:
             self._out.note(f"{self._key}: {state}: {detail}")
         self._last_state = state
+
+
+COMMANDS = {"lease run": _run}

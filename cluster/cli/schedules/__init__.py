@@ -16,7 +16,7 @@ from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option
 from cluster.cli.schedules.crontab import import_crontab
 from cluster.cli.schedules.zones import check_zone
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.cli.times import parse_time
 from hooks import zone_data
 from hooks.schedules.cron_syntax import step_warning
@@ -30,21 +30,6 @@ from tremula.values.units import format_duration
 
 SLOTS_SHOWN: int = 5
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Manage schedules, which fire once per cluster.")
-    client_command(group, "add")(_add)
-    client_command(group, "list")(_list)
-    client_command(group, "show")(_show)
-    client_command(group, "next")(_next)
-    client_command(group, "pause")(_pause)
-    client_command(group, "resume")(_resume)
-    client_command(group, "run")(_run)
-    client_command(group, "backfill")(_backfill)
-    client_command(group, "remove")(_remove)
-    client_command(group, "import")(import_crontab)
-    app.add_typer(group, name="schedule")
 
 
 async def _add(
@@ -333,3 +318,17 @@ def _parse_past_time(text: str) -> int:
     if found is None or found > time.time() * 1000:
         raise typer.BadParameter(f"expected a time in the past, got {text!r}")
     return found
+
+
+COMMANDS = {
+    "schedule add": _add,
+    "schedule list": _list,
+    "schedule show": _show,
+    "schedule next": _next,
+    "schedule pause": _pause,
+    "schedule resume": _resume,
+    "schedule run": _run,
+    "schedule backfill": _backfill,
+    "schedule remove": _remove,
+    "schedule import": import_crontab,
+}

@@ -118,12 +118,11 @@ import signal
 import trio
 import typer
 
-from cluster.cli.session import client_command
+from cluster.cli.session import add_command
 
 app = typer.Typer()
 
 
-@client_command(app, "wait")
 async def wait(cli):
     async def of_the_client():
         signal.raise_signal(signal.SIGINT)
@@ -135,6 +134,7 @@ async def wait(cli):
         await trio.sleep_forever()
 
 
+add_command(app, "wait", wait)
 app()
 """
 
