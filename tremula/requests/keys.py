@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tremula.requests.row import (
+    ALL_EFFECTS,
     BOUNDED,
     BY_CONTENT,
     GROWS,
@@ -66,7 +67,7 @@ def delete(key: str, expected_revision: t.ExpectedRevision | None = None) -> int
     BY_CONTENT,
     effect=True,
     nests="items",
-    vetoed="put delete publish job",
+    vetoed=ALL_EFFECTS,
 )
 def batch(items: list[Operation]) -> t.BatchResult:
     """Apply several operations atomically. It takes the same operations as `txn`."""
@@ -80,15 +81,15 @@ def batch(items: list[Operation]) -> t.BatchResult:
     BY_CONTENT,
     effect=True,
     nests="branches",
-    vetoed="put delete publish job",
+    vetoed=ALL_EFFECTS,
 )
 def txn(
     compares: list[t.Compare], success: list[Operation], failure: list[Operation] | None = None
 ) -> t.TxnResult:
     """Run `success` if all comparisons hold, and otherwise `failure`, atomically. An item is a
-    request name followed by its arguments: `put`, `delete`, `publish`, `emit`, `job.submit`, `get`,
-    or `range`, which returns `[rows, more]`. A `lock` comparison with `=` is true while that token
-    holds the lock."""
+    request name followed by its arguments: `put`, `delete`, `publish`, `publish_later`, `emit`,
+    `respond`, `job.submit`, `get`, or `range`, which returns `[rows, more]`. A `lock` comparison
+    with `=` is true while that token holds the lock."""
 
 
 @Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)

@@ -33,7 +33,12 @@ from cluster.core.machine import kv, replies
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
-from cluster.core.machine.publishing import is_conditional, publish, publish_item_problem
+from cluster.core.machine.publishing import (
+    is_conditional,
+    publish,
+    publish_item_problem,
+    publish_later,
+)
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
@@ -55,6 +60,8 @@ FEWER_ROWS_SINCE: Final = 10
 _OLDER_ROWS_MAX: Final = 20_000
 MIXED_BATCH_SINCE: Final = 10
 """The entry version from which a batch takes the same items as a transaction."""
+MORE_ITEMS_SINCE: Final = 11
+"""The entry version from which `publish_later` and `respond` are items too."""
 
 
 def batch(apply: ApplyContext, items: Any) -> list[int] | Rejection:
@@ -252,6 +259,8 @@ def _txn_items(version: int) -> dict[str, _Item]:
     _, most = REQUESTS["put"].argument_counts(version)
     items = {**_FIRST_TXN_ITEMS, "put": _BATCH_ITEMS["put"]._replace(arguments_max=most)}
     added = {"emit": replies.emit, **plugins().txn_items}
+    if version >= MORE_ITEMS_SINCE:
+        added |= {"publish_later": publish_later, "respond": replies.respond}
     for row in sorted((REQUESTS[name] for name in added), key=lambda row: row.since):
         if row.since <= version:
             items[row.name] = _operation_item(added[row.name], *row.argument_counts(version))

@@ -29,6 +29,7 @@ import msgpack
 from cluster.core.machine import kv
 from cluster.core.machine.apply_context import Admitted, ApplyContext
 from cluster.core.machine.operations import EACH, is_text
+from cluster.core.machine.transactions import MORE_ITEMS_SINCE
 from cluster.features.etcd import vetoes as etcd_vetoes
 from cluster.features.leases import table as lease_table
 from hooks.configuration.definition import GROUP_PREFIX
@@ -125,16 +126,21 @@ def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted |
     assert active is not None, "there were rules once"
     if name == WITH_VERDICT:
         return _with_verdict(apply, active, args)
-    if may_apply(active, name, args) and not _is_from_handlers(apply.actor, name, args):
+    needs_verdict = may_apply(active, name, args, apply.version)
+    if needs_verdict and not _is_from_handlers(apply.actor, name, args):
         return Rejection(UNEVALUATED, "the cluster's veto rules were not evaluated")
     return name, args, None
 
 
-def may_apply(active: veto_state.ActiveRules, name: str, args: list[Any]) -> bool:
+def may_apply(
+    active: veto_state.ActiveRules, name: str, args: list[Any], version: int = MORE_ITEMS_SINCE
+) -> bool:
     """Return whether a rule may apply to a request, without examining its keys or topics."""
     if name == EACH and args and args[0].__class__ is str:
         name = args[0]
     operations = OPERATIONS.get(name)
+    if version < MORE_ITEMS_SINCE and name in ("batch", "txn"):
+        operations = OPERATIONS[name] - {Operation.RESPOND.value}
     if operations is None or active.operations.isdisjoint(operations):
         return False
     return name not in WITH_EFFECTS or _has_effects(args)
