@@ -66,6 +66,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "pytest_plugin",
     "tremula/handlers": "context",
+    "tremula/outbox": "metrics relay table term",
     "tremula/tasks": "callables callback_result",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.

@@ -37,6 +37,7 @@ class _Commands(LazyGroup):
         "job": ("jobs", "Submit, inspect and run jobs."),
         "queue": ("jobs.queues", "Manage job queues."),
         "schedule": ("schedules", "Manage schedules, which fire once per cluster."),
+        "outbox": ("outbox", "Relay effects from SQL transactions."),
         "hook": ("hooks", "Inspect and control event handlers."),
         "template": ("templates", "Render files from keys and members."),
         "webhook": ("webhooks", "Manage outgoing webhooks."),

@@ -131,6 +131,14 @@ ERASURES_KEPT_MAX: Final = 1_000  # records of erasures, including the running o
 ERASURE_SLICE_COST_MAX: Final = 10_000  # estimated microseconds of one slice
 ERASURE_LEFTOVERS_MAX: Final = 20  # files that one node reports as not purged
 
+# SQL outbox. The relay and the inbox apply these, not the nodes.
+OUTBOX_ROW_BYTES_MAX: Final = 10 * MIB  # the largest value, with every byte escaped in JSON
+OUTBOX_SCAN_ROWS_MAX: Final = 10_000  # rows that one query reads
+OUTBOX_BATCH_ROWS_MAX: Final = 500  # rows in one transaction of the cluster
+OUTBOX_BATCH_BYTES_MAX: Final = 512 * KIB  # their size, unless a single row is larger
+OUTBOX_ERROR_BYTES_MAX: Final = 500  # the reason in a refused row; a longer one is shortened
+INBOX_ID_BYTES_MAX: Final = 512  # an id that the inbox records
+
 # Internal limits.
 DIGESTS_MAX: Final = 4_096  # entry digests that a node keeps to compare with its peers
 INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit

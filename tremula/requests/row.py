@@ -142,6 +142,11 @@ class Request(_Columns):
         """The names of `arguments`, without the cost of importing their types."""
         return tuple(signature(self._declaration).parameters)
 
+    @property
+    def argument_annotations(self) -> dict[str, str]:
+        """The types of `arguments` as source text, for a client, which cannot import them."""
+        return {name: self._declaration.__annotations__[name] for name in self.argument_names}
+
     @cached_property
     def logged_arguments(self) -> tuple[Argument, ...]:
         """The arguments of the log operation."""

@@ -1,0 +1,165 @@
+"""Writing to the outbox and the inbox in the transactions of each library."""
+
+import asyncio
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from cluster.gateway.arguments import effects_of
+from tests.outbox.support import only_postgres, only_servers, only_sqlite, status, transaction
+from tremula import Effect, HookContext, LimitExceeded, Malformed, effects, outbox
+from tremula.events.event import Event
+from tremula.handlers.delivery import Delivery
+from tremula.outbox import inbox
+from tremula.outbox.rows import decode, encode
+
+DJANGO_PROGRAM = """
+import sys
+from django.conf import settings
+from django.db import connection, transaction
+from tremula import outbox
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}
+settings.configure(DATABASES={"default": database})
+for rolls_back in (True, False, False):
+    with transaction.atomic():
+        if outbox.inbox.record(connection, "event"):
+            outbox.publish(connection, "a", "100%")
+        transaction.set_rollback(rolls_back)
+assert not {"cluster", "hooks", "pubsub", "sqlalchemy", "tremula.requests.types"} & {*sys.modules}
+"""
+
+
+@pytest.mark.parametrize(
+    "effect",
+    [
+        effects.put("k", b"\xff", lease=2**62 + 1),
+        effects.put("k", "", ttl="1h", expected_revision=0),
+        effects.delete("k"),
+        effects.publish("a", {"é": 1.5}, key="k", headers={"a": "b"}, schema_version="2"),
+        effects.submit("q", "n", None, delay="1m", tags=["a"]),
+        effects.respond(2**60, "\0"),
+    ],
+)
+def test_a_row_is_an_effect_of_the_http_api(effect: Effect):
+    row = encode(effect)
+    ((name, arguments),) = effects_of([json.loads(row)])
+    item = decode(row)
+    for expected in ([name, *arguments], [effect.name, *effect.arguments]):
+        assert item == expected + [None] * (len(item) - len(expected))
+
+
+@only_sqlite
+def test_bad_arguments_write_nothing(url: str):
+    from sqlalchemy import create_engine
+
+    with transaction(url) as connection:
+        with pytest.raises(LimitExceeded, match="send a reference"):
+            outbox.add(connection, effects.delete("k"), effects.publish("a", bytes(2 << 20)))
+        with pytest.raises(Malformed, match='no effect "txn"'):
+            outbox.txn(connection, [])
+        with pytest.raises(LimitExceeded):
+            inbox.record(connection, "x" * 513)
+    with pytest.raises(TypeError, match="connection first"):
+        outbox.publish("a", 1)
+    with pytest.raises(TypeError, match="got Engine"):
+        outbox.publish(create_engine(url), "a", 1)
+    assert status(url).backlog == 0
+
+
+def test_sqlalchemy(url: str):
+    from sqlalchemy import NullPool, create_engine
+    from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+    address = url.replace("mysql:", "mysql+pymysql:").replace("gresql:", "gresql+psycopg:")
+    engine = create_engine(address, poolclass=NullPool)
+    sessions = Session(engine), scoped_session(sessionmaker(engine)), engine.connect()
+    for name, session in zip(("a", "A", "a "), sessions, strict=True):
+        for finish in (session.rollback, session.commit, session.commit):
+            if inbox.record(session, name):
+                outbox.publish(session, "a", ":v 100%")
+            finish()
+        session.close()
+    assert status(url).backlog == 3
+
+
+async def redeliver(connection) -> None:
+    for finish in (connection.rollback, connection.commit, connection.commit):
+        if await inbox.record(connection, type(connection).__name__):
+            await outbox.publish(connection, "a", 1)
+        await finish()
+
+
+@pytest.mark.parametrize("url", ["sqlite", "postgres"], indirect=True)
+def test_async_sqlalchemy(url: str):
+    from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+    async def write() -> None:
+        driver = "+aiosqlite:" if url.startswith("sqlite") else "+asyncpg:"
+        engine = create_async_engine(url.replace(":", driver, 1))
+        async with AsyncSession(engine) as session, engine.connect() as connection:
+            await redeliver(session)
+            await redeliver(connection)
+        await engine.dispose()
+
+    asyncio.run(write())
+    assert status(url).backlog == 2
+
+
+@only_postgres
+def test_async_drivers(url: str):
+    import asyncpg
+    import psycopg
+
+    async def write() -> None:
+        async with await psycopg.AsyncConnection.connect(url) as connection:
+            await redeliver(connection)
+        async with asyncpg.create_pool(url, min_size=1) as pool, pool.acquire() as connection:
+            with pytest.raises(TypeError, match="got Pool"):
+                outbox.publish(pool, "a", 1)
+            for _ in range(2):
+                async with connection.transaction():
+                    if await inbox.record(connection, "asyncpg"):
+                        await outbox.publish(connection, "a", 1)
+
+    asyncio.run(write())
+    assert status(url).backlog == 2
+
+
+@only_sqlite
+def test_django_without_the_server_packages(url: str):
+    path = url.removeprefix("sqlite:///")
+    subprocess.run([sys.executable, "-c", DJANGO_PROGRAM, path], check=True)
+    assert status(url).backlog == 1
+
+
+@only_servers
+def test_one_of_several_concurrent_deliveries_is_new(url: str):
+    def deliver(_: int) -> bool:
+        with transaction(url) as connection:
+            return inbox.record(connection, "event")
+
+    with ThreadPoolExecutor(4) as threads:
+        assert sum(threads.map(deliver, range(4))) == 1
+
+
+@only_sqlite
+def test_the_inbox_records_each_event_for_each_handler(url: str):
+    blank = Event._make([None] * len(Event._fields))
+    first, second = (Delivery(blank._replace(revision=each), "a", False) for each in (1, 2))
+    context = HookContext(
+        deliveries=(first,), handler="h", attempt=1, fencing_token=1, cluster_id="c", log=None
+    )
+    batch = replace(context, deliveries=(first, second))
+    with transaction(url) as connection:
+        assert not inbox.record(connection, replace(context, fencing_token=0)), "a dry run"
+        assert inbox.record(connection, context)
+        assert not inbox.record(connection, replace(context, attempt=2, fencing_token=2))
+        assert inbox.record(connection, replace(context, handler="other"))
+        assert [inbox.record(connection, batch, each) for each in batch.events] == [False, True]
+        with pytest.raises(TypeError, match="pass each"):
+            inbox.record(connection, batch)

@@ -1,0 +1,187 @@
+"""The queries of the relay and the operator on the table `tremula_outbox`."""
+
+import secrets
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import Any, Final, NamedTuple, Self
+
+from tremula.limits.keys import OUTBOX_ERROR_BYTES_MAX, OUTBOX_SCAN_ROWS_MAX
+from tremula.outbox.drivers import Database, OutboxError
+from tremula.outbox.statements import DIALECTS, schema
+from tremula.values.encoding import shorten
+
+POSTPONED: Final = "postponed: "  # begins the error of a row that the relay will try again
+POLL_S: Final = 0.05
+LISTEN_S: Final = 0.5  # Postgres is polled too, because a connection pooler may drop notifications
+_SMALL_ROW_BYTES: Final = 2_048  # a scan leaves out larger effects, which bounds its memory
+_REFUSED: Final = f"substr(error, 1, {len(POSTPONED)}) <> '{POSTPONED}'"
+
+Row = Sequence[Any]  # begins with the id and the nonce, which identify a row forever
+
+
+class Status(NamedTuple):
+    """The rows that wait for delivery, the age of the oldest, and the rows that were set aside."""
+
+    backlog: int
+    oldest_age_ms: int
+    refused: int
+
+
+class RefusedRow(NamedTuple):
+    """A row that was set aside or postponed, with the first 1,000 characters of its effect."""
+
+    id: int
+    created_ms: int
+    error: str
+    effect: str
+
+
+class Table:
+    """The outbox of the database at a URL, for one thread. Every method may raise OutboxError."""
+
+    def __init__(self, url: str) -> None:
+        self.database = Database(url)
+        self._sql = DIALECTS[self.database.dialect]
+        self._connection: Any = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def create(self) -> None:
+        """Create the tables of the outbox and the inbox, unless they exist."""
+        with self:
+            self._connection = self._connection or self.database.connect(may_create=True)
+            for statement in schema(self.database.dialect):
+                self._change(statement)
+
+    def status(self) -> Status:
+        """Count the rows."""
+        ((rows, refused, age_ms),) = self._query(
+            f"SELECT count(*), count(CASE WHEN {_REFUSED} THEN 1 END), {self._sql.now_ms}"
+            f" - min(CASE WHEN {_REFUSED} THEN NULL ELSE created_ms END) FROM tremula_outbox"
+        )
+        return Status(rows - refused, max(int(age_ms or 0), 0), refused)
+
+    def refused(self, limit: int = 100) -> list[RefusedRow]:
+        """Return the oldest rows that were set aside or postponed."""
+        rows = self._query(
+            "SELECT id, created_ms, error, substr(effect, 1, 1000) FROM tremula_outbox"
+            f" WHERE error IS NOT NULL ORDER BY id LIMIT {limit:d}"
+        )
+        return [RefusedRow(*row) for row in rows]
+
+    def retry(self, ids: Iterable[int] | None = None) -> int:
+        """Return these refused rows, or all, to the backlog. Return their number."""
+        chosen = "" if ids is None else f" AND {self._is_in('id', ids)}"
+        return self._change(f"UPDATE tremula_outbox SET error = NULL WHERE {_REFUSED}{chosen}")
+
+    def _is_in(self, column: str, numbers: Iterable[int]) -> str:
+        listed = ",".join([str(int(number)) for number in numbers]) or "NULL"
+        if self.database.dialect == "postgresql":  # it parses one array much faster than a list
+            return f"{column} = ANY('{{{listed}}}')"
+        return f"{column} IN ({listed})"
+
+    def _query(self, statement: str) -> Sequence[Any]:
+        with self._cursor() as cursor:
+            cursor.execute(statement)
+            return list(cursor.fetchall())
+
+    def _change(self, statement: str, *values: str) -> int:
+        with self._cursor() as cursor:
+            cursor.execute(statement, values)
+            return int(cursor.rowcount)
+
+    @contextmanager
+    def _cursor(self) -> Iterator[Any]:
+        self._connection = self._connection or self.database.connect()
+        try:
+            with closing(self._connection.cursor()) as cursor:
+                yield cursor
+        except self.database.driver.Error as error:
+            hint = "check that the database is running, and lets this user change tremula_outbox*"
+            raise self.database.explain(error, hint) from None
+
+
+class RelayTable(Table):
+    """The outbox as a relay uses it. Only the last relay to `claim` it can scan and mark rows."""
+
+    _is_claimed = "false"
+
+    def name(self) -> int:
+        """Return the random name that distinguishes this outbox from those of other databases."""
+        self._query("SELECT id, nonce, effect, error FROM tremula_outbox WHERE false")
+        while not (rows := self._query("SELECT name FROM tremula_outbox_relay")):
+            is_mysql = self.database.dialect == "mysql"
+            self._change(
+                f"INSERT INTO tremula_outbox_relay VALUES (1, {secrets.randbits(63)}, 0)"
+                + (" ON DUPLICATE KEY UPDATE id = 1" if is_mysql else " ON CONFLICT DO NOTHING")
+            )
+        return int(rows[0][0])
+
+    def claim(self, name: int, token: int) -> None:
+        """Store the fencing token of the relay that has won the election for this name."""
+        self._change(f"UPDATE tremula_outbox_relay SET token = {token} WHERE name = {name}")
+        self._is_claimed = f"(SELECT token FROM tremula_outbox_relay WHERE name = {name}) = {token}"
+        if self.database.dialect == "postgresql":
+            self._change("LISTEN tremula_outbox")
+
+    def is_claimed(self) -> bool:
+        return bool(self._query(f"SELECT {self._is_claimed}")[0][0])
+
+    def scan(self) -> Sequence[Row]:
+        """Return the first rows of the backlog: id, nonce, size, and the effect if it is small.
+
+        Every scan starts at the lowest id, because a transaction may commit long after it took one.
+        """
+        size = self._sql.effect_bytes
+        return self._query(
+            f"SELECT id, nonce, {size}, CASE WHEN {size} <= {_SMALL_ROW_BYTES} THEN effect END"
+            f" FROM tremula_outbox WHERE error IS NULL AND {self._is_claimed}"
+            f" ORDER BY id LIMIT {OUTBOX_SCAN_ROWS_MAX}"
+        )
+
+    def read(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Read scanned rows again, with effects of any size."""
+        columns = f"id, nonce, {self._sql.effect_bytes}, effect"
+        return sorted(self._query(f"SELECT {columns} FROM tremula_outbox WHERE {self._are(rows)}"))
+
+    def delete(self, rows: Sequence[Row]) -> None:
+        """Delete delivered rows. This is safe for any relay at any time."""
+        if not rows:
+            return
+        target = "tremula_outbox" if self.database.dialect == "mysql" else ""
+        deleted = self._change(f"DELETE {target} FROM {self._sql.by_id} WHERE {self._are(rows)}")
+        if deleted < len(rows) and self.read(rows):  # they would be delivered again and again
+            raise OutboxError("a trigger or policy prevents deletes in tremula_outbox; remove it")
+
+    def mark(self, rows: Sequence[Row], error: str) -> None:
+        """Take rows out of the scans."""
+        placeholder = "?" if self.database.dialect == "sqlite" else "%s"
+        self._change(
+            f"UPDATE {self._sql.by_id} SET error = {placeholder}"
+            f" WHERE {self._are(rows)} AND {self._is_claimed}",
+            shorten(error, OUTBOX_ERROR_BYTES_MAX),
+        )
+
+    def resume_postponed(self) -> None:
+        self._change(
+            f"UPDATE tremula_outbox SET error = NULL WHERE NOT ({_REFUSED}) AND {self._is_claimed}"
+        )
+
+    def wait(self, *, is_idle: bool) -> None:
+        """Consume the notifications so far. If `is_idle`, wait until there may be new rows."""
+        if self.database.dialect == "postgresql":
+            with self._cursor():
+                list(self._connection.notifies(timeout=LISTEN_S * is_idle, stop_after=1))
+        elif is_idle:
+            time.sleep(POLL_S)
+
+    def _are(self, rows: Sequence[Row]) -> str:
+        ids, nonces, *_ = zip(*rows, strict=True)
+        return f"{self._is_in('id', ids)} AND {self._is_in('nonce', nonces)}"

@@ -1,0 +1,185 @@
+"""Deliver rows while one relay is active (docs/adr/0065-sql-outbox.md).
+
+A batch is one fenced transaction with the rows' effects and a receipt: a key that lists the rows.
+They are deleted before that key is written again. Any error ends the term, and the next term first
+deletes the rows in the receipts. Its new fencing token has by then decided every unknown outcome.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from itertools import islice
+from threading import Event
+from typing import Any, Final
+
+import msgpack
+
+from tremula import errors
+from tremula.client.blocking import BlockingClient
+from tremula.client.client import Client
+from tremula.client.locks.facade import BlockingHeldLock
+from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
+from tremula.outbox.drivers import OutboxError
+from tremula.outbox.rows import decode
+from tremula.outbox.table import POSTPONED, RelayTable, Row
+
+log: Final = logging.getLogger("tremula.outbox")
+POSTPONE_S: Final = 1.0
+POSTPONE_ROW_S: Final = 0.001  # added for each row, so that retries take a small share of the time
+_CAUSED_BY_A_ROW: Final = (
+    errors.Rejected, errors.Vetoed, errors.Forbidden, errors.Malformed, errors.LimitExceeded,
+    errors.QuotaExceeded, errors.NodeFault,
+)  # fmt: skip
+
+Batch = list[tuple[int, int, list[Any]]]  # the id, nonce and operation of each row
+
+
+class Replaced(Exception):
+    """Another relay has become active."""
+
+
+class Term:
+    """The work of a relay from its election to its first error."""
+
+    def __init__(
+        self, client: BlockingClient, table: RelayTable, held: BlockingHeldLock, prefix: str
+    ) -> None:
+        self._client = client
+        self._table = table
+        self._held = held
+        # With two receipts, one batch is deleted while the next is sent. The first key is free.
+        self._receipts = [f"{prefix}/receipt-{number}" for number in range(2)]
+        self._refused: dict[str, list[Row]] = defaultdict(list)  # not yet marked, by reason
+        self._full: dict[str, str] = {}  # the reason for each full queue or topic
+        self._resume_at = 0.0
+
+    def recover(self) -> None:
+        """Finish the work of the previous term."""
+        for key in self._receipts:
+            entry = self._client.get(key)
+            try:
+                self._table.delete(msgpack.unpackb(entry.value) if entry else [])
+            except (TypeError, ValueError):
+                raise OutboxError(f"another program has overwritten {key}; delete it") from None
+        self._table.resume_postponed()
+
+    def deliver(self, stop: Event) -> Iterator[int]:
+        """Deliver the rows of one scan. Yield the number that each request has delivered."""
+        self._held.check()
+        if self._full and time.monotonic() >= self._resume_at:
+            self._table.resume_postponed()
+            self._full.clear()
+        rows = self._table.scan()
+        if not rows and not self._table.is_claimed():
+            raise Replaced
+        batches = map(self._decode, _split(rows))
+        stack = [*islice(batches, 1)]
+        delivered: Batch = []
+        while stack and not stop.is_set():
+            batch = self._without_postponed(stack.pop())
+            response = self._send(batch)
+            self._table.delete(delivered)
+            stack = stack or [*islice(batches, 1)]
+            try:
+                _confirm(response)
+            except _CAUSED_BY_A_ROW as error:
+                delivered = []
+                stack += self._isolate(batch, error)
+            else:
+                delivered = batch
+                self._receipts.reverse()
+            yield len(delivered)
+        self._table.delete(delivered)
+        self._mark_refused()
+
+    def _decode(self, rows: Sequence[Row]) -> Batch:
+        if (size := rows[0][2]) > OUTBOX_ROW_BYTES_MAX:  # such a row is alone
+            too_large = errors.LimitExceeded("outbox_row_bytes", size, OUTBOX_ROW_BYTES_MAX)
+            self._refused[_reason(too_large)].append(rows[0][:2])
+            return []
+        if None in [row[3] for row in rows]:
+            rows = self._table.read(rows)
+        batch = []
+        for row_id, nonce, _, effect in rows:
+            try:
+                batch.append((row_id, nonce, decode(effect)))
+            except errors.DefiniteError as error:
+                self._refused[_reason(error)].append((row_id, nonce))
+        return batch
+
+    def _without_postponed(self, batch: Batch) -> Batch:
+        """Postpone the rows that would overtake a postponed row."""
+        if not self._full:
+            return batch
+        kept = []
+        for row in batch:
+            if reason := self._full.get(_destination(row[2])):
+                self._refused[reason].append(row[:2])
+                self._resume_at += POSTPONE_ROW_S
+            else:
+                kept.append(row)
+        return kept
+
+    def _send(self, batch: Batch) -> Future[Any]:
+        receipt = ["put", self._receipts[0], msgpack.packb([row[:2] for row in batch])]
+        items = [*[row[2] for row in batch], receipt]
+        return self._client._begin(Client.request, "txn", [[self._held.fence], items, []])
+
+    def _isolate(self, batch: Batch, error: errors.DefiniteError) -> list[Batch]:
+        """Return the halves of a refused batch, last first, or decide about its only row."""
+        if half := len(batch) // 2:
+            return [batch[half:], batch[:half]]
+        if not batch or (
+            isinstance(error, errors.QuotaExceeded) and error.request_bytes <= error.quota_bytes
+        ):
+            self._mark_refused()
+            raise error
+        reason = _reason(error)
+        if reason not in self._refused:
+            _confirm(self._send([]))  # raises if the cluster refuses the relay, and not the row
+        if isinstance(error, errors.Rejected) and error.reason == "limit_exceeded":
+            if not self._full:
+                self._resume_at = time.monotonic() + POSTPONE_S
+            reason = self._full[_destination(batch[0][2])] = POSTPONED + reason
+        self._refused[reason].append(batch[0][:2])
+        return []
+
+    def _mark_refused(self) -> None:
+        for reason, rows in self._refused.items():
+            self._table.mark(rows, reason)
+            hint = "" if reason.startswith(POSTPONED) else "; fix it and run `cluster outbox retry`"
+            log.warning("set aside %d row(s) from id %d: %s%s", len(rows), rows[0][0], reason, hint)
+        self._refused.clear()
+
+
+def _split(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+    start = size = 0
+    for end, row in enumerate(rows):
+        size += row[2]
+        if end > start and (size > OUTBOX_BATCH_BYTES_MAX or end - start == OUTBOX_BATCH_ROWS_MAX):
+            yield rows[start:end]
+            start, size = end, row[2]
+    if rows:
+        yield rows[start:]
+
+
+def _confirm(response: Future[Any]) -> None:
+    is_active, _ = response.result()
+    if not is_active:
+        raise Replaced
+
+
+def _destination(operation: list[Any]) -> str:
+    """Return the kind of an effect with its queue, topic or key, which may have any type."""
+    return repr(operation[:2])
+
+
+def _reason(error: Exception) -> str:
+    """Describe a refusal in printable ASCII, which every database can store."""
+    return (
+        "; ".join((str(error), *getattr(error, "__notes__", ()))).encode("unicode_escape").decode()
+    )
