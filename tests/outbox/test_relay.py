@@ -52,7 +52,10 @@ def crash_before_deleting(client: Client, url: str) -> None:
     assert status(url).backlog
 
 
-def test_committed_rows_arrive_in_order_and_are_deleted(client: Client, url: str, topic: str):
+def test_committed_rows_arrive_in_order_and_are_deleted(
+    client: Client, url: str, topic: str
+) -> None:
+    """Several batches, with binary, escaped and large payloads."""
     with transaction(url) as connection:
         outbox.publish(connection, topic, "rolled back")
         connection.rollback()
@@ -66,7 +69,8 @@ def test_committed_rows_arrive_in_order_and_are_deleted(client: Client, url: str
 
 
 @only_sqlite
-def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str):
+def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str) -> None:
+    """Each effect is an item of the fenced transaction."""
     client.put(f"{topic}/old", "1")
     request = client.request(*effects.emit(f"{topic}.request", ""))
     with transaction(url) as connection:
@@ -86,7 +90,10 @@ def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str):
 
 
 @only_servers
-def test_a_late_commit_is_not_skipped_and_blocks_nothing(client: Client, url: str, topic: str):
+def test_a_late_commit_is_not_skipped_and_blocks_nothing(
+    client: Client, url: str, topic: str
+) -> None:
+    """An open transaction holds a low id while later rows are deleted and set aside."""
     commit(url, publish(topic, "first"))
     with transaction(url) as slow:
         outbox.publish(slow, topic, "late")
@@ -97,14 +104,18 @@ def test_a_late_commit_is_not_skipped_and_blocks_nothing(client: Client, url: st
     assert contents(client, topic) == ["first", *range(50), "late"]
 
 
-def test_rows_that_were_delivered_but_not_deleted_arrive_once(client: Client, url: str, topic: str):
+def test_rows_that_were_delivered_but_not_deleted_arrive_once(
+    client: Client, url: str, topic: str
+) -> None:
+    """The next relay finds them in the receipt."""
     commit(url, *(publish(topic, each) for each in range(600)))
     crash_before_deleting(client, url)
     drain(client, url)
     assert contents(client, topic) == [*range(600)]
 
 
-def test_a_receipt_does_not_match_a_reused_id(client: Client, url: str, topic: str):
+def test_a_receipt_does_not_match_a_reused_id(client: Client, url: str, topic: str) -> None:
+    """The first row of a recreated table has the same id and the same effect."""
     commit(url, publish(topic, "same"))
     crash_before_deleting(client, url)
     execute(url, "DROP TABLE tremula_outbox")
@@ -115,7 +126,10 @@ def test_a_receipt_does_not_match_a_reused_id(client: Client, url: str, topic: s
 
 
 @only_sqlite
-def test_databases_have_separate_receipts(client: Client, url: str, topic: str, tmp_path: Path):
+def test_databases_have_separate_receipts(
+    client: Client, url: str, topic: str, tmp_path: Path
+) -> None:
+    """They have separate elections too."""
     other = f"sqlite:///{tmp_path}/other.db"
     outbox.Table(other).create()
     commit(url, publish(topic, 1))
@@ -127,7 +141,10 @@ def test_databases_have_separate_receipts(client: Client, url: str, topic: str, 
     assert contents(client, topic) == [1, 2]
 
 
-def test_a_relay_that_wakes_after_its_term_changes_nothing(client: Client, url: str, topic: str):
+def test_a_relay_that_wakes_after_its_term_changes_nothing(
+    client: Client, url: str, topic: str
+) -> None:
+    """It can neither deliver rows, nor delete a reused id, nor set a row aside."""
     commit(url, *(publish(topic, each) for each in range(600)))
     with elected(client, url) as (table, term):
         paused = term.deliver(Event())
@@ -146,7 +163,10 @@ def test_a_relay_that_wakes_after_its_term_changes_nothing(client: Client, url: 
     assert contents(client, topic) == [*range(600), "new"]
 
 
-def test_relays_take_over_and_survive_recreated_tables(client: Client, url: str, topic: str):
+def test_relays_take_over_and_survive_recreated_tables(
+    client: Client, url: str, topic: str
+) -> None:
+    """One relay is active at a time, and follows the new name of the outbox."""
     with outbox.Relay(client, url) as first:
         until_sync(lambda: first.is_active)
         with outbox.Relay(client, url) as second:
@@ -166,7 +186,8 @@ def test_relays_take_over_and_survive_recreated_tables(client: Client, url: str,
 @only_postgres
 def test_a_trigger_fills_the_table_and_wakes_the_relay(
     client: Client, url: str, monkeypatch: pytest.MonkeyPatch
-):
+) -> None:
+    """The guide's trigger works, and numbers keep their spelling."""
     guide = (Path(__file__).parents[2] / "docs/guides/outbox.md").read_text()
     execute(
         url, "CREATE TABLE orders (id int, total numeric)", guide.split("```sql")[1].split("```")[0]
@@ -202,7 +223,8 @@ BAD_ROWS = {
 }
 
 
-def test_bad_rows_are_set_aside_and_block_nothing(client: Client, url: str, topic: str):
+def test_bad_rows_are_set_aside_and_block_nothing(client: Client, url: str, topic: str) -> None:
+    """Each has its own reason, and the rows between them arrive in order."""
     with transaction(url) as connection:
         for number, row in enumerate(BAD_ROWS):
             insert(connection, "tremula_outbox (effect)", [row])
@@ -214,7 +236,10 @@ def test_bad_rows_are_set_aside_and_block_nothing(client: Client, url: str, topi
         assert reason in row.error
 
 
-def test_a_row_is_retried_after_a_grant_is_added(node: Node, client: Client, url: str, topic: str):
+def test_a_row_is_retried_after_a_grant_is_added(
+    node: Node, client: Client, url: str, topic: str
+) -> None:
+    """The commands show the refused rows and return them to the backlog."""
     token = client.tokens.create(topic, RELAY_GRANTS)["token"]
 
     def cli(*words: str) -> dict:
@@ -240,14 +265,18 @@ def test_a_row_is_retried_after_a_grant_is_added(node: Node, client: Client, url
 
 @only_sqlite
 @pytest.mark.parametrize("missing", RELAY_GRANTS)
-def test_a_relay_names_its_missing_grant(node: Node, client: Client, url: str, topic: str, missing):
+def test_a_relay_names_its_missing_grant(
+    node: Node, client: Client, url: str, topic: str, missing
+) -> None:
+    """The documented grants are all required."""
     token = client.tokens.create(topic, {*RELAY_GRANTS} - {missing})["token"]
     with node.client(token) as narrow, pytest.raises(outbox.OutboxError, match=f"grant {missing}"):
         drain(narrow, url)
 
 
 @only_sqlite
-def test_rows_wait_for_a_quota(node: Node, client: Client, url: str, topic: str):
+def test_rows_wait_for_a_quota(node: Node, client: Client, url: str, topic: str) -> None:
+    """A small row does not overtake one that waits."""
     token = client.tokens.create(topic, roles=["developer"], quota_bytes=100_000)["token"]
     commit(url, *(publish(topic, "x" * size) for size in (200_000, 60_000, 60_001, 1)))
     with node.client(token) as limited, pytest.raises(QuotaExceeded):
@@ -258,7 +287,10 @@ def test_rows_wait_for_a_quota(node: Node, client: Client, url: str, topic: str)
 
 
 @only_sqlite
-def test_rows_wait_for_a_new_token(node: Node, client: Client, url: str, topic: str, caplog):
+def test_rows_wait_for_a_new_token(
+    node: Node, client: Client, url: str, topic: str, caplog
+) -> None:
+    """The relay keeps running. Deleting its old election key saves waiting for the lease."""
     tokens = [client.tokens.create(topic, roles=["developer"])["token"]]
     with node.client(lambda: tokens[-1]) as renewing, outbox.Relay(renewing, url) as relay:
         until_sync(lambda: relay.is_active)
@@ -273,7 +305,8 @@ def test_rows_wait_for_a_new_token(node: Node, client: Client, url: str, topic: 
 
 
 @only_sqlite
-def test_vetoes_apply_to_rows_and_to_the_relay(client: Client, url: str, topic: str):
+def test_vetoes_apply_to_rows_and_to_the_relay(client: Client, url: str, topic: str) -> None:
+    """A vetoed row is set aside, but a vetoed receipt is not blamed on a row."""
     request = client.request(*effects.emit(f"{topic}.request", ""))
     client.vetoes.set(topic, "false", topics=f"{topic}.request", operations=["respond"])
     commit(url, effects.respond(request, "yes"))
@@ -288,7 +321,8 @@ def test_vetoes_apply_to_rows_and_to_the_relay(client: Client, url: str, topic: 
 
 
 @only_sqlite
-def test_rows_that_cannot_be_deleted_arrive_once(client: Client, url: str, topic: str):
+def test_rows_that_cannot_be_deleted_arrive_once(client: Client, url: str, topic: str) -> None:
+    """The relay stops delivering if its deletes are silently ignored."""
     execute(url, "CREATE TRIGGER t BEFORE DELETE ON tremula_outbox BEGIN SELECT RAISE(IGNORE); END")
     commit(url, publish(topic, 1))
     for _ in range(2):
@@ -310,7 +344,8 @@ def test_a_full_destination_postpones_only_its_own_rows(client: Client, url: str
         assert (client.get(topic).value, client.get(topic).version) == (b"2", 2)
 
 
-def test_a_standby_serves_the_backlog_and_its_age(client: Client, url: str, topic: str):
+def test_a_standby_serves_the_backlog_and_its_age(client: Client, url: str, topic: str) -> None:
+    """The metrics come from the database, not from the active relay."""
     commit(url, publish(topic, 1))
     execute(url, "UPDATE tremula_outbox SET created_ms = created_ms - 3600000")
     address = f"{HOST}:{free_port_numbers(1)[0]}"
@@ -321,7 +356,8 @@ def test_a_standby_serves_the_backlog_and_its_age(client: Client, url: str, topi
     assert found["tremula_outbox_oldest_age_seconds"] // 3600 == 1
 
 
-def test_a_missing_table_names_the_command(client: Client, url: str):
+def test_a_missing_table_names_the_command(client: Client, url: str) -> None:
+    """Both the relay and a writer get the advice."""
     execute(url, "DROP TABLE tremula_outbox")
     with pytest.raises(outbox.OutboxError, match="cluster outbox init"):
         drain(client, url)
@@ -343,7 +379,8 @@ def test_a_missing_table_names_the_command(client: Client, url: str):
         ("sqlite:///missing/app.db", "does not exist"),
     ],
 )
-def test_an_unusable_url_is_explained_without_its_password(client: Client, bad_url, advice):
+def test_an_unusable_url_is_explained_without_its_password(client: Client, bad_url, advice) -> None:
+    """Drivers would quote some of these passwords."""
     with pytest.raises(outbox.OutboxError, match=advice) as raised:
         drain(client, bad_url.format(f"{HOST}:{free_port_numbers(1)[0]}"))
     assert "secret" not in str(raised.value)

@@ -45,7 +45,8 @@ assert not {"cluster", "hooks", "pubsub", "sqlalchemy", "tremula.requests.types"
         effects.respond(2**60, "\0"),
     ],
 )
-def test_a_row_is_an_effect_of_the_http_api(effect: Effect):
+def test_a_row_is_an_effect_of_the_http_api(effect: Effect) -> None:
+    """The relay and the gateway decode it to the same operation."""
     row = encode(effect)
     ((name, arguments),) = effects_of([json.loads(row)])
     item = decode(row)
@@ -54,7 +55,8 @@ def test_a_row_is_an_effect_of_the_http_api(effect: Effect):
 
 
 @only_sqlite
-def test_bad_arguments_write_nothing(url: str):
+def test_bad_arguments_write_nothing(url: str) -> None:
+    """The error is raised in the transaction, which stays usable."""
     from sqlalchemy import create_engine
 
     with transaction(url) as connection:
@@ -71,7 +73,8 @@ def test_bad_arguments_write_nothing(url: str):
     assert status(url).backlog == 0
 
 
-def test_sqlalchemy(url: str):
+def test_sqlalchemy(url: str) -> None:
+    """Rows follow the transaction, and inbox ids are compared exactly."""
     from sqlalchemy import NullPool, create_engine
     from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -95,7 +98,8 @@ async def redeliver(connection) -> None:
 
 
 @pytest.mark.parametrize("url", ["sqlite", "postgres"], indirect=True)
-def test_async_sqlalchemy(url: str):
+def test_async_sqlalchemy(url: str) -> None:
+    """A rollback and a redelivery leave no row."""
     from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
     async def write() -> None:
@@ -111,7 +115,8 @@ def test_async_sqlalchemy(url: str):
 
 
 @only_postgres
-def test_async_drivers(url: str):
+def test_async_drivers(url: str) -> None:
+    """A pool is refused, because it would write outside the transaction."""
     import asyncpg
     import psycopg
 
@@ -131,14 +136,17 @@ def test_async_drivers(url: str):
 
 
 @only_sqlite
-def test_django_without_the_server_packages(url: str):
+def test_django_without_the_server_packages(url: str) -> None:
+    """Rows follow `atomic`, and only the client is imported."""
     path = url.removeprefix("sqlite:///")
     subprocess.run([sys.executable, "-c", DJANGO_PROGRAM, path], check=True)
     assert status(url).backlog == 1
 
 
 @only_servers
-def test_one_of_several_concurrent_deliveries_is_new(url: str):
+def test_one_of_several_concurrent_deliveries_is_new(url: str) -> None:
+    """The primary key makes the other transactions wait."""
+
     def deliver(_: int) -> bool:
         with transaction(url) as connection:
             return inbox.record(connection, "event")
@@ -148,7 +156,8 @@ def test_one_of_several_concurrent_deliveries_is_new(url: str):
 
 
 @only_sqlite
-def test_the_inbox_records_each_event_for_each_handler(url: str):
+def test_the_inbox_records_each_event_for_each_handler(url: str) -> None:
+    """The attempt, the owner and the batch do not matter."""
     blank = Event._make([None] * len(Event._fields))
     first, second = (Delivery(blank._replace(revision=each), "a", False) for each in (1, 2))
     context = HookContext(

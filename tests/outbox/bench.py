@@ -1,0 +1,140 @@
+"""Compare the relay with direct publishing, on Postgres and three nodes.
+
+throughput: a backlog against `publish_batch` with the same events and batch size.
+latency: from the start of COMMIT, or of `publish`, until a subscriber has the event.
+memory: the relay's peak memory after a backlog of a tenth of the rows, and after all of them.
+"""
+
+import argparse
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median
+
+import psycopg
+
+from tests.cleanup import kill_at_exit, scratch_folder
+from tests.databases import Postgres
+from tests.outbox.support import running_cluster
+from tests.real.processes import NAMES
+from tremula import Client, open_client, outbox, publish
+from tremula.limits.keys import OUTBOX_BATCH_ROWS_MAX
+from tremula.outbox.rows import encode
+
+PAYLOAD = {"order": 17, "note": "x" * 78}  # 100 bytes
+EVENTS = {
+    "JSON": publish("bench.events", PAYLOAD, key="customer-17"),
+    "bytes": publish("bench.events", b"x" * 100, key="customer-17"),
+}
+ROUNDS = 3
+SAMPLES = 300
+
+
+@contextmanager
+def relay_process(url: str, environment: dict[str, str]) -> Iterator[int]:
+    command = [sys.executable, "-m", "cluster.cli", "outbox", "relay", "--database", url]
+    with subprocess.Popen(command, env=environment, start_new_session=True) as process:
+        kill_at_exit(process.pid)
+        try:
+            yield process.pid
+        finally:
+            process.terminate()
+
+
+def relay_rate(
+    client: Client, database: psycopg.Connection, rows: int, kind: str = "JSON"
+) -> float:
+    """Commit a backlog at once, and time it until its last row has arrived."""
+    with client.subscribe("bench.end") as ends:
+        insert = "INSERT INTO tremula_outbox (effect) SELECT %s FROM generate_series(1, %s)"
+        database.execute(insert, (encode(EVENTS[kind]), rows))
+        outbox.publish(database, "bench.end", "")
+        database.commit()
+        started = time.perf_counter()
+        next(ends)
+        return rows / (time.perf_counter() - started)
+
+
+def direct_rate(client: Client, rows: int, in_flight: int, kind: str) -> float:
+    """The events are encoded beforehand, which favors direct publishing."""
+    batches = [[EVENTS[kind]] * OUTBOX_BATCH_ROWS_MAX] * (rows // OUTBOX_BATCH_ROWS_MAX)
+    started = time.perf_counter()
+    with ThreadPoolExecutor(in_flight) as threads:
+        count = sum(written.number for written in threads.map(client.publish_batch, batches))
+    return count / (time.perf_counter() - started)
+
+
+def throughput(client: Client, database: psycopg.Connection, rows: int, kind: str) -> None:
+    ratios: dict[int, list[float]] = {1: [], 4: []}
+    for _ in range(ROUNDS):
+        relayed = relay_rate(client, database, rows, kind)
+        for in_flight, found in ratios.items():
+            direct = direct_rate(client, rows, in_flight, kind)
+            found.append(relayed / direct)
+            print(f"relay {relayed:,.0f}/s, publish_batch ({in_flight} in flight) {direct:,.0f}/s")
+    for in_flight, found in ratios.items():
+        print(f"ratio for {kind}, {in_flight} in flight: {median(found):.2f} (target: 0.5 or more)")
+
+
+def latency(client: Client, database: psycopg.Connection) -> None:
+    relayed, after_commit, direct = [], [], []
+    with client.subscribe("bench.latency") as events:
+        for _ in range(SAMPLES):
+            outbox.publish(database, "bench.latency", PAYLOAD)
+            time.sleep(0.01)  # each sample starts on an idle system
+            started = time.perf_counter()
+            database.commit()
+            committed = time.perf_counter()
+            next(events)
+            relayed.append(time.perf_counter() - started)
+            after_commit.append(time.perf_counter() - committed)
+            time.sleep(0.01)
+            started = time.perf_counter()
+            client.publish("bench.latency", PAYLOAD)
+            next(events)
+            direct.append(time.perf_counter() - started)
+    print(f"median of a direct publish: {median(direct) * 1000:.2f} ms")
+    for name, times in ("start", relayed), ("end", after_commit):
+        ratio = median(times) / median(direct)
+        print(f"latency ratio from the {name} of COMMIT: {ratio:.2f} (target: 3 or less)")
+
+
+def memory(client: Client, database: psycopg.Connection, rows: int, pid: int) -> None:
+    for backlog in (rows // 10, rows):
+        rate = relay_rate(client, database, backlog)
+        peak_kib = int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
+        print(f"backlog {backlog:,}: {rate:,.0f}/s, peak memory {peak_kib / 1024:.1f} MiB")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rows", type=int, default=50_000, help="for throughput; 0 skips it")
+    parser.add_argument("--backlog", type=int, default=1_000_000, help="for memory; 0 skips it")
+    arguments = parser.parse_args()
+    with (
+        scratch_folder("tremula-outbox-") as folder,
+        Postgres(is_durable=True) as server,
+        running_cluster(folder, NAMES) as cluster,
+    ):
+        url, environment = server.create_database(), cluster.cli_environment()
+        outbox.Table(url).create()
+        with (
+            open_client(environment["TREMULA_ENDPOINTS"]) as client,
+            psycopg.connect(url) as database,
+            relay_process(url, environment) as pid,
+        ):
+            relay_rate(client, database, 1_000)  # waits for the election
+            latency(client, database)
+            for kind in EVENTS if arguments.rows else ():
+                throughput(client, database, arguments.rows, kind)
+            if arguments.backlog:
+                memory(client, database, arguments.backlog, pid)
+
+
+if __name__ == "__main__":
+    main()
