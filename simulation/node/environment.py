@@ -49,6 +49,12 @@ class Environment(Hosts):
         leader = self.leader()
         return leader.node if leader is not None and leader.is_up else None
 
+    def final_node(self) -> Node:
+        """Return a node for the checks at the end of a run."""
+        node = self.any_node()
+        assert node is not None, "all nodes agree by then"
+        return node
+
     def revision(self) -> int:
         """Return the newest revision that any node has applied."""
         nodes = (machine.node for machine in self.machines.values() if machine.has_core)

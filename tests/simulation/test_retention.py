@@ -30,7 +30,7 @@ class _World:
 
 def follower(seen: list[Event], newest: int) -> Follower:
     """Return a follower that has seen these events and reached revision `newest`."""
-    follows = Follower(cast(Any, _World()), 1, Random(0))
+    follows = Follower(cast(Any, _World()), 1, Random(0), cast(Any, None))
     follows.seen, follows.newest = seen, newest
     return follows
 

@@ -5,19 +5,19 @@ Each module is one workload; `simulation/node/world.py` chooses some of them for
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Any, TypeVar
 
 import trio
 
 from hooks.registry import Registry
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import Model
 from tremula.events.event import Event
 
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
+T = TypeVar("T")
 
 
 class Workload:
@@ -30,15 +30,32 @@ class Workload:
         self.world = world
         self.random = random
         self.models: Sequence[Model] = ()  # checked against each committed operation
+        self.tasks: list[Callable[[], Awaitable[None]]] = []  # started by `begin`
+        self.has_certificates = False  # whether it needs each client's host to be a principal
+        self.stopping = False
+
+    def fork_random(self) -> Random:
+        """Return an independent Random for a part of the workload."""
+        return Random(self.random.getrandbits(64))
+
+    def create(
+        self, make: Callable[[Environment, int, Random, Any], T], numbers: Iterable[int]
+    ) -> list[T]:
+        """Create a client for each number."""
+        return [make(self.world, number, self.fork_random(), self) for number in numbers]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """Register the workload's in-process handlers on this machine."""
 
     def begin(self, nursery: trio.Nursery) -> None:
         """Start the clients."""
+        self.world.site.links.has_certificates |= self.has_certificates
+        for task in self.tasks:
+            nursery.start_soon(task)
 
     def stop(self) -> None:
         """Finish the work in progress and start nothing new. Called when the faults are over."""
+        self.stopping = True
 
     def is_done(self) -> bool:
         """Return whether all work is finished and all readers have caught up.

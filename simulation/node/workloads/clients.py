@@ -9,20 +9,19 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
+from simulation.node.hosts import client_host
 from simulation.node.workloads import Workload
 from simulation.violation import Violation
+from tremula.client import Client
+from tremula.client.subscription import Subscription
 from tremula.errors import Compacted, DefiniteError, TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.subscription import Subscription
 
 W = TypeVar("W")
 
@@ -52,8 +51,8 @@ class RequestResult(NamedTuple):
     error: str = ""
 
 
-class LoopingClient(ABC, Generic[W]):
-    """A client that calls `operate` in a loop."""
+class Actor(ABC, Generic[W]):
+    """A program of a workload, on a host of its own."""
 
     def __init__(self, world: Environment, number: int, random: Random, workload: W) -> None:
         """`number` identifies its host, and must be unique among clients."""
@@ -61,9 +60,18 @@ class LoopingClient(ABC, Generic[W]):
         self.workload = workload
         self.world = world
         self.random = random
-        self.stopping = False
-        self.stopped = False
-        self._until_s = 0.0  # when to reconnect, at the latest
+
+    def record(self, what: str) -> None:
+        """Add a line to the trace."""
+        self.world.record(client_host(self.number), what)
+
+
+class LoopingClient(Actor[W]):
+    """A client that calls `operate` in a loop."""
+
+    stopping = False
+    stopped = False
+    _until_s = 0.0  # when to reconnect, at the latest
 
     def disconnect(self) -> None:
         """Close the connection after this step."""
@@ -92,7 +100,7 @@ class LoopingClient(ABC, Generic[W]):
 
     async def call(self, what: str, request: Awaitable[Any]) -> RequestResult:
         """Await a request, and record its start and its end in the trace."""
-        self.world.record(f"client-{self.number}", what)
+        self.record(what)
         try:
             response = RequestResult(Outcome.OK, await request)
         except DefiniteError as error:
@@ -100,8 +108,13 @@ class LoopingClient(ABC, Generic[W]):
         except TremulaError as error:
             response = RequestResult(Outcome.INFO, None, error.code)
         ended = f"{what} {response.outcome.value} {response.error or response.result}"
-        self.world.record(f"client-{self.number}", ended)
+        self.record(ended)
         return response
+
+    async def send(self, client: Client, name: str, *args: object) -> RequestResult:
+        """Send one request, and return its outcome."""
+        request = client.request(name, args, timeout_ms=self.timeout_ms())
+        return await self.call(f"{name} {list(args)}", request)
 
     async def call_or_disconnect(self, what: str, request: Awaitable[Any]) -> RequestResult:
         """Await a request, or sometimes crash before the response arrives."""
@@ -112,7 +125,7 @@ class LoopingClient(ABC, Generic[W]):
         )
         with trio.move_on_after(timeout_s):
             return await self.call(what, request)
-        self.world.record(f"client-{self.number}", f"{what} and crashes")
+        self.record(f"{what} and crashes")
         self.disconnect()
         return RequestResult(Outcome.INFO, None, "crashed")
 
@@ -127,10 +140,7 @@ class RoundsClient(LoopingClient[W]):
     """
 
     ROUNDS: int
-
-    def __init__(self, world: Environment, number: int, random: Random, workload: W) -> None:
-        super().__init__(world, number, random, workload)
-        self._rounds = 0
+    _rounds = 0
 
     async def run(self) -> None:
         """Play the rounds, then finish once the faults are over."""
@@ -161,25 +171,18 @@ class RoundsClient(LoopingClient[W]):
     async def finish(self, client: Client) -> bool:
         """Make progress on the remaining work, and return whether none is left."""
 
-    async def send(self, client: Client, name: str, *args: object) -> RequestResult:
-        """Send one request, and return its outcome."""
-        request = client.request(name, args, timeout_ms=TIMEOUTS_MS[0])
-        return await self.call(f"{name} {list(args)}", request)
+    def timeout_ms(self) -> int:
+        return TIMEOUTS_MS[0]
 
 
-class FollowingClient(ABC):
+class FollowingClient(Actor[W]):
     """A client that follows events until the run ends.
 
     It regularly reconnects, often to another node, and resumes by revision.
     """
 
     connection_s = (0.5 * CONNECTION_S, 1.5 * CONNECTION_S)
-
-    def __init__(self, world: Environment, number: int, random: Random) -> None:
-        self.newest = 0  # the last revision seen, or reported as compacted
-        self.world = world
-        self.number = number
-        self.random = random
+    newest = 0  # the last revision seen, or reported as compacted
 
     async def run(self) -> None:
         while True:
@@ -211,6 +214,33 @@ class FollowingClient(ABC):
         self.newest = first_revision - 1
 
 
+class RestartingClient(Actor[W]):
+    """A consumer process that crashes or leaves at random, and is restarted until the run ends."""
+
+    LIFETIME_S: float  # on average
+    runs = 0
+
+    async def run(self, is_ready: Callable[[], bool]) -> None:
+        """Run one process after another, as soon as the group or queue `is_ready`."""
+        random = self.random
+        while True:
+            await trio.sleep(random.random() * 0.5)
+            if not is_ready():
+                continue
+            self.runs += 1
+            life_s = random.expovariate(1 / self.LIFETIME_S) + 0.2
+            crashes = random.random() < 0.5
+            leaves = trio.CancelScope(deadline=trio.current_time() + (1e9 if crashes else life_s))
+            with trio.CancelScope(deadline=trio.current_time() + (life_s if crashes else 1e9)):
+                async with self.world.open_client(self.number, random) as client:
+                    await self.consume(client, leaves)
+            self.record("crashes" if crashes else "leaves")
+
+    @abstractmethod
+    async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
+        """Consume inside `leaves`, which ends a clean run."""
+
+
 class ClientsWorkload(Workload):
     """A workload that consists of several looping clients."""
 
@@ -222,15 +252,17 @@ class ClientsWorkload(Workload):
         numbers: Iterable[int],
     ) -> None:
         super().__init__(world, random)
-        self.clients = [make(world, n, Random(random.getrandbits(64)), self) for n in numbers]
+        self.clients = self.create(make, numbers)
 
     def begin(self, nursery: trio.Nursery) -> None:
         for client in self.clients:
             nursery.start_soon(client.run)
+        super().begin(nursery)
 
     def stop(self) -> None:
         for client in self.clients:
             client.stopping = True
+        super().stop()
 
     def is_done(self) -> bool:
         return all(client.stopped for client in self.clients)

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
 from cluster.core.machine import state
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import REGULAR
+from simulation.node.environment import Environment
 from tremula.errors import RIGHTS_CHANGED, VETO_REEVALUATE_CODES
 from tremula.values.rejection import Rejection
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
 
 
 class CommittedEntry(NamedTuple):

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads import consumers
 from simulation.node.workloads.consumers import LEASE_MS, TTL_MS, Consumers, Member, Plan
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from simulation.node.environment import Environment
-    from tremula.client.consumer import Consumer
-    from tremula.client.delivery import Delivery
-    from tremula.events.event import Event
+from tremula.client.consumer import Consumer
+from tremula.client.delivery import Delivery
+from tremula.events.event import Event
 
 SLOW: Final = b"slow"
 """The payload of the event whose first delivery takes longer than a lease."""
@@ -36,8 +33,7 @@ class CheckedConsumers(Consumers):
         self.health = Health(world)
         self.in_progress: list[Delivery] = []
         self.auto_acked: set[int] = set()  # these may be completed without an effect
-        numbers = range(self.producer.number + 1, self.producer.number + 1 + consumers.MEMBERS)
-        self.members = [CheckedMember(self, number) for number in numbers]
+        self.add_members(CheckedMember, consumers.MEMBERS)
 
     def check_missing(self, events: Sequence[Event], missing: set[int]) -> None:
         """See `Consumers`."""
@@ -58,12 +54,7 @@ class Competing(CheckedConsumers):
         super().__init__(world, random, consumers.competing(random, "competing", 20))
         self.models = [CompetingModel(self.group, self.topic, self.options)]
         self._has_slow_event = False
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        """See `Workload`."""
-        super().begin(nursery)
-        nursery.start_soon(self.health.run)
-        nursery.start_soon(self._publish_slow_event)
+        self.tasks += [self.health.run, self._publish_slow_event]
 
     def is_done(self) -> bool:
         """See `Workload`."""
@@ -78,17 +69,13 @@ class Competing(CheckedConsumers):
             self._has_slow_event = response.outcome is Outcome.OK
 
 
-class CheckedMember(Member):
+class CheckedMember(Member[CheckedConsumers]):
     """Checks automatic acks, repeated deliveries, nack delays, `is_valid` and lease extension."""
-
-    def __init__(self, group: CheckedConsumers, number: int) -> None:
-        super().__init__(group, number)
-        self._group = group
 
     @property
     def auto_ack(self) -> bool:
         """See `Member`."""
-        return (self._number + self._runs) % 2 == 0
+        return (self.number + self.runs) % 2 == 0
 
     async def _iterate(self, consumer: Consumer) -> None:
         seen: dict[tuple[int, int, int], Delivery] = {}  # by session, revision and token
@@ -100,19 +87,19 @@ class CheckedMember(Member):
             self._check_repetition(delivery, seen.get(key))
             self._check_exclusive(delivery)
             seen[key] = previous = delivery
-            self._group.in_progress.append(delivery)
+            self.workload.in_progress.append(delivery)
             try:
                 await self._process(delivery)
             finally:
-                self._group.in_progress.remove(delivery)
+                self.workload.in_progress.remove(delivery)
 
     async def _process(self, delivery: Delivery) -> None:
         if delivery.event.payload == SLOW and delivery.attempt == 1:
             await trio.sleep(SLOW_S)
-            if not delivery.is_valid and self._group.health.has_lasted(TTL_MS / 1000 + SLOW_S):
+            if not delivery.is_valid and self.workload.health.has_lasted(TTL_MS / 1000 + SLOW_S):
                 raise Violation(f"the lease of {delivery} was not extended")
-        if self.auto_ack and self._random.random() < AUTO_ACKED_SHARE:
-            self._group.auto_acked.add(delivery.revision)
+        if self.auto_ack and self.random.random() < AUTO_ACKED_SHARE:
+            self.workload.auto_acked.add(delivery.revision)
         else:
             await self._handle(delivery)
 
@@ -129,9 +116,9 @@ class CheckedMember(Member):
 
     def _check_exclusive(self, delivery: Delivery) -> None:
         """Check that the previous holder of an event knows that it has lost the event."""
-        if self._group.world.observer.true_time.slept_ms:
+        if self.world.observer.true_time.slept_ms:
             return  # a client's clock stands still while its machine sleeps
-        for other in self._group.in_progress:
+        for other in self.workload.in_progress:
             is_older = other.revision == delivery.revision and other.token < delivery.token
             if is_older and other.is_valid:
                 raise Violation(f"{other} is still valid although another member has the event")

@@ -9,34 +9,32 @@ only, and a redelivery has a higher token.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import trio
 
 from pubsub import groups
 from pubsub.group_state.group_settings import COMPETING, PARTITIONED
+from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
-from simulation.node.workloads.clients import LoopingClient
+from simulation.node.workloads.clients import LoopingClient, RestartingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, log_of
 from simulation.violation import Violation
+from tremula.client import Client
+from tremula.client.consumer import Consumer
+from tremula.client.delivery import Delivery
 from tremula.client.effects import publish
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
 
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.consumer import Consumer
-    from tremula.client.delivery import Delivery
-
+C = TypeVar("C", bound="Consumers")
 MEMBERS = 3
 NUMBER_FROM = 600
 KEYS = [f"k{number}" for number in range(5)]
 BATCH_MAX = 4
-MEMBER_LIFETIME_S = 5.0
-"""The average lifetime of a member before it crashes or leaves."""
 TTL_MS = 2_000
 LEASE_MS = 1_000
 MAX_DELIVERIES = 40
@@ -94,19 +92,17 @@ class Consumers(Workload):
         self.keeps_order = plan.mode == PARTITIONED or self.options["ordered"]
         self.dead_letter_probability = dead_letter_probability
         self.is_defined = False
-        self.stopping = False
         self.delivered_to: dict[tuple[int, int], str] = {}  # member process by (revision, token)
         self.tokens: dict[int, int] = {}  # the highest, by revision
         self.dead_lettered: set[int] = set()
         self._number = NUMBER_FROM + plan.number
-        self.producer = Producer(world, self._number, Random(random.getrandbits(64)), self)
-        self.members = [Member(self, self._number + 1 + number) for number in range(members)]
+        self.producer = Producer(world, self._number, self.fork_random(), self)
+        self.tasks += [self._define, self.producer.run]
+        self.add_members(Member, members)
 
-    def begin(self, nursery: trio.Nursery) -> None:
-        nursery.start_soon(self._define)
-        nursery.start_soon(self.producer.run)
-        for member in self.members:
-            nursery.start_soon(member.run)
+    def add_members(self, kind: type[Member[Any]], count: int) -> None:
+        members = self.create(kind, range(self._number + 1, self._number + 1 + count))
+        self.tasks += [partial(member.run, lambda: self.is_defined) for member in members]
 
     def stop(self) -> None:
         self.stopping = self.producer.stopping = True
@@ -171,8 +167,7 @@ class Consumers(Workload):
             raise Violation(f"{self.group}: never completed {sorted(missing)[:10]}")
 
     def _dead_letters(self) -> set[int]:
-        node = self.world.any_node()
-        assert node is not None, "checked when all agree"
+        node = self.world.final_node()
         letters = groups.dead_letters(node.machine.connection, self.group)
         return {int(letter["revision"]) for letter in letters}
 
@@ -201,14 +196,13 @@ class Producer(LoopingClient[Consumers]):
         await self.call(f"publish {len(items)} to {topic}", request)
 
 
-class Member:
+class Member(RestartingClient[C]):
     """A consumer process that is restarted again and again."""
 
-    def __init__(self, consumers: Consumers, number: int) -> None:
-        self._consumers = consumers
-        self._number = number
-        self._random = Random(consumers.random.getrandbits(64))
-        self._runs = 0
+    LIFETIME_S = 5.0
+
+    def __init__(self, world: Environment, number: int, random: Random, workload: C) -> None:
+        super().__init__(world, number, random, workload)
         self.nacked: dict[tuple[int, int], float] = {}  # when (revision, token) may come again
 
     @property
@@ -216,25 +210,9 @@ class Member:
         """Whether the current process uses automatic acks."""
         return False
 
-    async def run(self) -> None:
-        """Consume until the run ends, with random crashes, clean exits and changes of name."""
-        consumers, random = self._consumers, self._random
-        while True:
-            await trio.sleep(random.random() * 0.5)
-            if not consumers.is_defined:
-                continue
-            self._runs += 1
-            life_s = random.expovariate(1 / MEMBER_LIFETIME_S) + 0.2
-            crashes = random.random() < 0.5
-            leaves = trio.CancelScope(deadline=trio.current_time() + (1e9 if crashes else life_s))
-            with trio.CancelScope(deadline=trio.current_time() + (life_s if crashes else 1e9)):
-                async with consumers.world.open_client(self._number, random) as client:
-                    await self._consume(client, leaves)
-            consumers.world.record(f"client-{self._number}", "crashes" if crashes else "leaves")
-
-    async def _consume(self, client: Client, leaves: trio.CancelScope) -> None:
-        consumers, random = self._consumers, self._random
-        name = f"m{self._number}" if random.random() < 0.5 else f"m{self._number}.{self._runs}"
+    async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
+        consumers, random = self.workload, self.random
+        name = f"m{self.number}" if random.random() < 0.5 else f"m{self.number}.{self.runs}"
         group = client.group(consumers.group)
         prefetch = random.choice([2, 8, 64])
         consumer = group.consume(name, prefetch=prefetch, auto_ack=self.auto_ack, ttl_ms=TTL_MS)
@@ -247,11 +225,11 @@ class Member:
             await self._handle(delivery)
 
     async def _handle(self, delivery: Delivery) -> None:
-        consumers, random = self._consumers, self._random
+        consumers, random = self.workload, self.random
         revision = delivery.revision
-        run = f"m{self._number}.{self._runs}"
+        run = f"m{self.number}.{self.runs}"
         consumers.deliver(run, delivery)
-        consumers.world.record(f"client-{self._number}", f"gets {revision} {delivery.token}")
+        self.record(f"gets {revision} {delivery.token}")
         slow = random.random() < 0.03
         await trio.sleep(random.random() * (2.0 if slow else 0.05))
         chance = random.random()
@@ -275,4 +253,4 @@ class Member:
                 if was_redelivered:
                     raise Violation(f"{revision} was acked with a stale token: {run}")
         except TremulaError as error:
-            consumers.world.record(f"client-{self._number}", f"{revision}: {error.code}")
+            self.record(f"{revision}: {error.code}")

@@ -6,15 +6,13 @@ It needs no checks of its own: the states of all nodes must stay equal, and noth
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
+from tremula.client import Client
 
 NUMBER: Final = 1_710
 """Chosen so that no other client has the same host."""

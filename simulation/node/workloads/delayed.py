@@ -14,19 +14,17 @@ from collections import defaultdict
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster.core.raft.clock import DRIFT_MAX
 from pubsub.publishing import delayed
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models.delayed import DelayedModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 CLIENTS = 3
 NUMBER_FROM = 700

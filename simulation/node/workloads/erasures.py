@@ -9,17 +9,15 @@ from __future__ import annotations
 import shutil
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER = 2_900
 PREFIX = "erased/"

@@ -9,24 +9,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from cluster.core.machine.operations import pack
 from cluster.features.etcd.operations import declaration_of
-from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.key_history import Change, HistoryModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.client.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER_FROM = 3_100
 PREFIX = "etcd/"
@@ -73,19 +70,13 @@ class Etcd(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Writer, [NUMBER_FROM, NUMBER_FROM + 1])
-        self.clients += [
-            Watcher(world, NUMBER_FROM + number, Random(random.getrandbits(64)), self)
-            for number in (2, 3)
-        ]
+        self.clients += self.create(Watcher, [NUMBER_FROM + 2, NUMBER_FROM + 3])
         self.model = HistoryModel(PREFIX)
         self.models = [self.model]
         self.revisions = [0]  # that writers have seen, in order
         self.reads: list[tuple[int, list[Any]]] = []
         self.watches: list[Observed] = []
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        super().begin(nursery)
-        nursery.start_soon(self._declare_ports)
+        self.tasks += [self._declare_ports]
 
     async def _declare_ports(self) -> None:
         """Keep the history on. A simulated node has no port, so it withdraws it when it starts."""
@@ -144,15 +135,15 @@ class Writer(LoopingClient[Etcd]):
                     client, "etcd.txn", [], [["delete", *random.choice(RANGES), False]]
                 )
             case 4 | 5:
-                await self._send(client, "txn", [], native, [])
+                await self.send(client, "txn", [], native, [])
             case 6:
-                await self._send(client, "batch", native)
+                await self.send(client, "batch", native)
             case 7:
-                await self._send(client, native[0][0], *native[0][1:])  # type: ignore[arg-type]
-            case 8 if lease_id := await self._send(client, "lease.grant", 500):
+                await self.send(client, native[0][0], *native[0][1:])  # type: ignore[arg-type]
+            case 8 if lease_id := (await self.send(client, "lease.grant", 500)).result:
                 await self._etcd(client, "etcd.txn", [], [[*p[:3], lease_id, False] for p in puts])
                 if random.random() < 0.5:
-                    await self._send(client, "lease.revoke", lease_id)
+                    await self.send(client, "lease.revoke", lease_id)
             case 9 | 10:
                 revision = random.choice([0, *seen[-5:]])
                 if page := await self._etcd(client, "etcd.range", *ALL, {"revision": revision}):
@@ -164,16 +155,11 @@ class Writer(LoopingClient[Etcd]):
         """Send a request whose revision must not be below any that was seen before."""
         seen = self.workload.revisions
         before = seen[-1]
-        if result := await self._send(client, name, *args):
+        if result := (await self.send(client, name, *args)).result:
             if result[0] < before:
                 raise Violation(f"{name} returned revision {result[0]} after {before} was seen")
             seen.append(max(result[0], seen[-1]))
         return result
-
-    async def _send(self, client: Client, name: str, *args: object) -> Any:
-        request = client.request(name, args, timeout_ms=self.timeout_ms())
-        response = await self.call(f"{name} {list(args)}", request)
-        return response.result if response.outcome is Outcome.OK else None
 
 
 class Watcher(LoopingClient[Etcd]):
@@ -239,7 +225,7 @@ class Watcher(LoopingClient[Etcd]):
         if self.random.random() < 0.05:  # as the port does when its backlog is full
             self._is_paused = True
             return False
-        self.world.record(f"client-{self.number}", f"{watch.key!r} up to {revision}: {changes}")
+        self.record(f"{watch.key!r} up to {revision}: {changes}")
         if sum(self._unreleased) >= WINDOW_BYTES:
             raise Violation(f"a watcher that does not read holds {sum(self._unreleased)} bytes")
         self._open[watch].responses.append((revision, changes))
@@ -258,7 +244,7 @@ class Watcher(LoopingClient[Etcd]):
                 observed.responses.append((revision, []))
 
     def on_end(self, watch: Watch | None, error: TremulaError) -> None:
-        self.world.record(f"client-{self.number}", f"a watch ends: {error.code}")
+        self.record(f"a watch ends: {error.code}")
         if watch is not None and isinstance(error, Compacted):
             self._open.pop(watch).compacted = error.first_revision
         elif error.code in ("etcd_off", "closed"):

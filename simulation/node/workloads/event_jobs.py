@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -17,6 +17,7 @@ from hooks.configuration.definition import group_name
 from hooks.ports import Unavailable
 from hooks.registry import Registry
 from pubsub.jobs import queues
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
@@ -35,9 +36,6 @@ from tremula.events.event import Event
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import hook
 
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-
 NAME: Final = "in_jobs"
 QUEUE: Final = "events"
 DONE: Final = "done.in_jobs"
@@ -55,6 +53,7 @@ class EventJobs(Workload):
         super().__init__(world, random)
         self._jobs = JobsModel([QUEUE])
         self.models = [self._jobs]
+        self.tasks += [self._define]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """Register the handler on one node."""
@@ -70,10 +69,6 @@ class EventJobs(Workload):
             return [effects.publish(DONE, str(context.revision), key=context.key)]
 
         registry.add(in_jobs)
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        """See `Workload`."""
-        nursery.start_soon(self._define)
 
     def is_done(self) -> bool:
         """See `Workload`."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -18,6 +18,7 @@ from cluster.features.forwarding.handler import Forwarder as Runner
 from hooks.configuration.definition import HandlerType
 from hooks.registry import Registry
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.handler_checks import WRITES
@@ -25,12 +26,9 @@ from simulation.node.workloads.health import wait_until
 from simulation.node.workloads.remote_cluster import POISON, Commit, RemoteClient, RemoteCluster
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.effects import Effect, delete, emit, publish, put
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER: Final = 1_600
 """Chosen so that no other client has the same host."""
@@ -147,8 +145,7 @@ class Forwards(ClientsWorkload):
 
     def check(self, events: Sequence[Event]) -> None:
         """See `Workload`."""
-        node = self.world.any_node()
-        assert node is not None, "all nodes agree"
+        node = self.world.final_node()
         cluster_id = str(node.cluster_id)
         is_first_copy = False
         for commit in self.remote.commits:

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from simulation.node.environment import Environment
 from simulation.violation import Violation
 from tremula.errors import TremulaError
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
 
 POLL_S: Final = 0.1
 SETTLE_S: Final = 0.5

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING
 
 import trio
 
 from hooks.registry import Registry
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
@@ -29,9 +29,6 @@ from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import hook
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
 
 NAME = "recorder"
 GROUP = f"hook.{NAME}"

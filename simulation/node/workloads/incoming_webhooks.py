@@ -16,7 +16,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 from starlette.requests import Request
@@ -27,6 +27,7 @@ from cluster.gateway.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from hooks.registry import Registry
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_senders
 from simulation.node.workloads.clients import (
@@ -39,14 +40,11 @@ from simulation.node.workloads.handler_checks import WRITES, work
 from simulation.node.workloads.health import Health
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.effects import Effect, respond
 from tremula.events.event import Event
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import hook
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER: Final = 1_200
 """The host of the gateways, chosen so that no other client has the same."""
@@ -225,7 +223,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
 
     def _check_response(self, delivery: Delivery, response: Response, is_healthy: bool) -> None:
         name, status = f"delivery {delivery.number} of {delivery.kind}", response.status_code
-        self.world.record(f"client-{self.number}", f"{name}: {status}")
+        self.record(f"{name}: {status}")
         if status == 503:
             return
         if status not in (200, 202, 204):

@@ -10,13 +10,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from hooks.registry import Registry
 from pubsub.group_state import job_tables as tables
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
 from simulation.node.models.jobs import JobsModel
@@ -24,16 +25,13 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.violation import Violation
 from tremula import effects
+from tremula.client import Client
 from tremula.client.jobs import worker as job_worker
+from tremula.client.jobs.handle import Job
 from tremula.events.event import Event
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import job
 from tremula.handlers.exceptions import GiveUp, Snooze
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.jobs.handle import Job
 
 PRODUCER, WORKERS = 930, (931, 932)
 ON_NODES, ON_CLIENTS = "handled", "worked"
@@ -75,7 +73,7 @@ class JobHandlers(ClientsWorkload):
         """See `Workload`."""
         super().begin(nursery)
         for number in WORKERS:
-            nursery.start_soon(self._work, number, Random(self.random.getrandbits(64)))
+            nursery.start_soon(self._work, number, self.fork_random())
 
     def check(self, events: Sequence[Event]) -> None:
         """Check the settlements, and that notes arrive. A partitioned worker may lose its notes."""

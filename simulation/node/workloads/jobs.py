@@ -8,26 +8,25 @@ and a unique key is released as soon as its job finishes.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from pubsub.jobs import queues
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
-from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RestartingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.client.effects import publish, submit
+from tremula.client.jobs.handle import Job
 from tremula.errors import JobFailed, Rejected, TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.jobs.handle import Job
 
 NUMBER_FROM = 900
 """Chosen so that no other client has the same host."""
@@ -38,8 +37,6 @@ KEYS = ("a", "b", "c")
 LEASE_MS = 1_000
 WAITED_SHARE = 0.15
 ENDS = {f"hooks.job.{state}": state for state in ("completed", "dead", "cancelled")}
-WORKER_LIFETIME_S = 4.0
-"""The average lifetime of a worker before it crashes or leaves."""
 OPTIONS = {"lease_ms": LEASE_MS, "max_attempts": 40, "losses_max": 40, "backoff_ms": [0, 200]}
 """Enough attempts that the workers' constant random crashes and failures never exhaust them."""
 
@@ -57,12 +54,8 @@ class Jobs(ClientsWorkload):
         self.dead_lettered: set[int] = set()
         self.duplicates: list[tuple[int, int]] = []  # (job holding a unique key, revision before)
         first = NUMBER_FROM + PRODUCERS
-        self.workers = [Worker(self, first + number) for number in range(WORKERS)]
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        super().begin(nursery)
-        for worker in self.workers:
-            nursery.start_soon(worker.run)
+        workers = self.create(Worker, range(first, first + WORKERS))
+        self.tasks += [partial(worker.run, lambda: self.is_defined) for worker in workers]
 
     def is_done(self) -> bool:
         """Return whether this workload's queue has no unfinished jobs."""
@@ -165,38 +158,20 @@ class Producer(LoopingClient[Jobs]):
         expect(f"the outcome of waiting for job {job_id}", found, (state, job_id))
 
 
-class Worker:
+class Worker(RestartingClient[Jobs]):
     """A worker process that is restarted repeatedly."""
 
-    def __init__(self, jobs: Jobs, number: int) -> None:
-        self._jobs = jobs
-        self._number = number
-        self._random = Random(jobs.random.getrandbits(64))
+    LIFETIME_S = 4.0
 
-    async def run(self) -> None:
-        """Consume jobs until the run ends, with random crashes and clean exits."""
-        jobs, random = self._jobs, self._random
-        while True:
-            await trio.sleep(random.random() * 0.5)
-            if not jobs.is_defined:
-                continue
-            life_s = random.expovariate(1 / WORKER_LIFETIME_S) + 0.2
-            crashes = random.random() < 0.5
-            leaves = trio.CancelScope(deadline=trio.current_time() + (1e9 if crashes else life_s))
-            with trio.CancelScope(deadline=trio.current_time() + (life_s if crashes else 1e9)):
-                async with jobs.world.open_client(self._number, random) as client:
-                    await self._consume(client, leaves)
-            jobs.world.record(f"client-{self._number}", "crashes" if crashes else "leaves")
-
-    async def _consume(self, client: Client, leaves: trio.CancelScope) -> None:
-        async with client.jobs(QUEUE, f"w{self._number}") as found:
+    async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
+        async with client.jobs(QUEUE, f"w{self.number}") as found:
             with leaves:
                 async for job in found:
                     await self._work(job)
 
     async def _work(self, job: Job) -> None:
-        jobs, random, token = self._jobs, self._random, job.delivery.token
-        jobs.world.record(f"client-{self._number}", f"gets {job.id} {token}")
+        jobs, random, token = self.workload, self.random, job.delivery.token
+        self.record(f"gets {job.id} {token}")
         jobs.tokens[job.id] = max(token, jobs.tokens.get(job.id, 0))
         await trio.sleep(random.random() * (2.0 if random.random() < 0.05 else 0.05))
         chance = random.random()
@@ -214,4 +189,4 @@ class Worker:
                 if was_redelivered:
                     raise Violation(f"job {job.id} was completed with a stale token")
         except TremulaError as error:
-            jobs.world.record(f"client-{self._number}", f"{job.id}: {error.code}")
+            self.record(f"{job.id}: {error.code}")

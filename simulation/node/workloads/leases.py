@@ -9,23 +9,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING
 
 import trio
 
+from simulation.node.environment import Environment
 from simulation.node.models.key_leases import LeaseModel
 from simulation.node.workloads.clients import ClientsWorkload
 from simulation.node.workloads.faulty_clients import FaultyClient
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula import effects
+from tremula.client import Client
+from tremula.client.leases.lease import Lease
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.leases.lease import Lease
 
 CLIENTS = 3
 NUMBER_FROM = 1_100
@@ -49,11 +46,7 @@ class Leases(ClientsWorkload):
         self._health = Health(world)
         self._leaderless_s: list[float] = []  # the starts of sample intervals without a leader
         self._is_probed = False
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        super().begin(nursery)
-        for task in (self._health.run, self._sample_leaders, self._probe):
-            nursery.start_soon(task)
+        self.tasks += [self._health.run, self._sample_leaders, self._probe]
 
     def is_done(self) -> bool:
         return super().is_done() and self._is_probed and not has_leases(self.world)
@@ -127,7 +120,7 @@ class LeaseClient(FaultyClient[Leases]):
                 await self._write(client, lease_id)
                 return
             async with client.lease(ttl_ms=ttl_ms) as lease:
-                self.world.record(f"client-{self.number}", f"holds {lease}")
+                self.record(f"holds {lease}")
                 self.maybe_fail(ttl_ms, ttl_ms / 1000)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._record_deadlines, lease)

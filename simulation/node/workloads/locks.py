@@ -11,10 +11,11 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
+from simulation.node.environment import Environment
 from simulation.node.models.key_leases import LeaseModel, lease_in_key
 from simulation.node.models.locks import LockModel
 from simulation.node.workloads.clients import ClientsWorkload
@@ -23,14 +24,11 @@ from simulation.node.workloads.health import Health
 from simulation.node.workloads.leases import has_leases
 from simulation.violation import Violation
 from tremula import effects
+from tremula.client import Client
+from tremula.client.locks import Lock
+from tremula.client.locks.held_lock import HeldLock
 from tremula.errors import LockLost, LockTimeout, TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.locks import Lock
-    from tremula.client.locks.held_lock import HeldLock
 
 CLIENTS = 3
 NUMBER_FROM = 1_200
@@ -70,11 +68,7 @@ class Locks(ClientsWorkload):
         self._health = Health(world)
         self._observed: list[tuple[int, bytes | None] | None] = []  # tokens and values
         self._is_probed = False
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        super().begin(nursery)
-        for task in (self._health.run, self._observe, self._deliver_late_writes, self._probe):
-            nursery.start_soon(task)
+        self.tasks += [self._health.run, self._observe, self._deliver_late_writes, self._probe]
 
     def is_done(self) -> bool:
         """Return whether all leases are gone, and the observer sees no leader."""
@@ -182,7 +176,7 @@ class Contender(FaultyClient[Locks]):
             if random.random() < 0.3:
                 self.maybe_fail(ttl_ms, STEP_S * 4)  # probably while it waits
             async with self._lock(client, name, ttl_ms) as held:
-                self.world.record(f"client-{self.number}", f"holds {name} with {held.token}")
+                self.record(f"holds {name} with {held.token}")
                 self.maybe_fail(ttl_ms, STEP_S)
                 await self._work(client, held)
 

@@ -7,16 +7,13 @@ disk is lost is removed before its successor is added.
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING
 
 import trio
 
+from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
 from tremula.client import Client
 from tremula.errors import Rejected, TremulaError
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
 
 NUMBER = 900
 TIMEOUT_MS = 2_000
@@ -37,15 +34,9 @@ class Operator(Workload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
-        self._stopping = False
         self._is_done = False
         self._joined = 0
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        nursery.start_soon(self._run)
-
-    def stop(self) -> None:
-        self._stopping = True
+        self.tasks += [self._run]
 
     def is_done(self) -> bool:
         return self._is_done
@@ -56,9 +47,9 @@ class Operator(Workload):
         while True:
             await trio.sleep(min(random.expovariate(rate), 3.0))
             rotten = [machine for machine in world.machines.values() if machine.is_corrupt]
-            if self._stopping and not rotten:
+            if self.stopping and not rotten:
                 break
-            ended = [m.name for m in rotten if self._stopping or not m.is_up]
+            ended = [m.name for m in rotten if self.stopping or not m.is_up]
             if world.leader() is None:
                 continue
             world.is_changing_members = True

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -25,14 +25,12 @@ from simulation.node.workloads.health import Health, wait_until
 from simulation.node.workloads.policy_checks import DONE, PARTITIONS, TOPIC, Call, HandlerCheck
 from simulation.node.workloads.policy_timing import ProbeCheck
 from tremula import effects
+from tremula.client import Client
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import hook
 from tremula.handlers.exceptions import GiveUp
-
-if TYPE_CHECKING:
-    from tremula.client import Client
 
 NUMBER: Final = 1_500
 POLICIES: Final[dict[str, dict[str, Any]]] = {
@@ -66,11 +64,7 @@ class Policies(ClientsWorkload):
         self._calls: dict[str, list[Call]] = {name: [] for name in POLICIES}
         self.health = Health(world)
         self.probe: list[int] = []  # its revisions, if the cluster stayed healthy
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        """See `Workload`."""
-        super().begin(nursery)
-        nursery.start_soon(self.health.run)
+        self.tasks += [self.health.run]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""

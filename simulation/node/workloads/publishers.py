@@ -9,17 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submissions
+from tremula.client import Client
 from tremula.events.event import Event
 from tremula.protocol import IDEMPOTENT
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 PUBLISHERS = 3
 NUMBER_FROM = 500

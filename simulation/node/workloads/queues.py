@@ -7,19 +7,17 @@ client library would not send. `models/jobs.py` checks the result of each one.
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models.dispatch import PRIORITIES
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
+from tremula.client import Client
 
 NUMBERS: Final = (920, 921)
 KEYED: Final = ("one", "two")

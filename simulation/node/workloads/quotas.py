@@ -8,20 +8,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.quotas import NAME, QuotaModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER: Final = 1_700
 """Chosen so that no other client has the same host."""
@@ -38,10 +36,7 @@ class Quotas(ClientsWorkload):
         super().__init__(world, random, MeteredClient, [NUMBER])
         self._model = QuotaModel()
         self.models = [self._model]
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        self.world.site.links.has_certificates = True
-        super().begin(nursery)
+        self.has_certificates = True
 
     def check(self, events: Sequence[Event]) -> None:
         """Check that no event got past the model, as those of a series could."""

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from simulation.history import Outcome
-from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
+from simulation.node.environment import Environment
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER: Final = 1_800
 """Chosen so that no other client has the same host."""
@@ -40,10 +38,7 @@ class Races(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Racer, [NUMBER])
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        self.world.site.links.has_certificates = True
-        super().begin(nursery)
+        self.has_certificates = True
 
     def check(self, events: Sequence[Event]) -> None:
         """See the module's docstring."""
@@ -74,26 +69,26 @@ class Racer(LoopingClient[Races]):
 
     async def _prepare(self, client: Client) -> str | None:
         rule = {"name": NAME, "keys": KEPT, "operations": ["delete"], "require": "false"}
-        if (await self._send(client, "veto.set", rule)).outcome is not Outcome.OK:
+        if (await self.send(client, "veto.set", rule)).outcome is not Outcome.OK:
             return None
-        await self._send(client, "queue.define", FOREIGN)
-        await self._send(client, "token.create", NAME, GRANTS)
-        rotated = await self._send(client, "token.rotate", NAME)  # the first secret may be lost
+        await self.send(client, "queue.define", FOREIGN)
+        await self.send(client, "token.create", NAME, GRANTS)
+        rotated = await self.send(client, "token.rotate", NAME)  # the first secret may be lost
         return rotated.result and rotated.result["token"]  # type: ignore[no-any-return]
 
     async def _revoke(self, operator: Client, narrow: Client) -> None:
-        if lease := (await self._send(narrow, "lease.grant", LEASE_TTL_MS)).result:
+        if lease := (await self.send(narrow, "lease.grant", LEASE_TTL_MS)).result:
             key = self.random.choice((KEPT, f"{FOREIGN}/", f"{NAME}/")) + str(lease)
             await self._race(
-                lambda: self._send(operator, "put", key, b"", None, None, lease),
-                lambda: self._send(narrow, "lease.revoke", lease),
+                lambda: self.send(operator, "put", key, b"", None, None, lease),
+                lambda: self.send(narrow, "lease.revoke", lease),
             )
 
     async def _cancel(self, operator: Client, narrow: Client) -> None:
-        if job := (await self._send(operator, "job.submit", NAME, NAME, b"")).result:
+        if job := (await self.send(operator, "job.submit", NAME, NAME, b"")).result:
             await self._race(
-                lambda: self._send(operator, "job.move", NAME, job[:1], FOREIGN),
-                lambda: self._send(narrow, "job.cancel", NAME, job[:1]),
+                lambda: self.send(operator, "job.move", NAME, job[:1], FOREIGN),
+                lambda: self.send(narrow, "job.cancel", NAME, job[:1]),
             )
 
     async def _race(self, *requests: Callable[[], Awaitable[object]]) -> None:
@@ -101,7 +96,3 @@ class Racer(LoopingClient[Races]):
             for request in requests:
                 nursery.start_soon(request)
                 await trio.sleep(self.random.random() * APART_S)
-
-    async def _send(self, client: Client, name: str, *args: object) -> RequestResult:
-        request = client.request(name, args, timeout_ms=self.timeout_ms())
-        return await self.call(f"{name} {list(args)}", request)

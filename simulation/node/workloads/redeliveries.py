@@ -6,18 +6,16 @@
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
+from tremula.client import Client
 
 NUMBER: Final = 940
 TOPIC: Final = "work.redelivered"

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING
 
 import trio
 
 from simulation.history import History, Kind, Outcome
 from simulation.linearizability import Linearizable, check
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-
 
 BURST_PROBABILITY = 0.3
 """The share of a client's steps that run several operations concurrently."""

@@ -11,22 +11,20 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import trio
 
 from pubsub.consumer_groups import replays
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.workloads import Workload, consumers
 from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.consumers import Consumers
 from simulation.violation import Violation
+from tremula.client import Client
+from tremula.client.delivery import Delivery
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.delivery import Delivery
 
 TOPIC = "work.again"
 REPLAYED = "hooks.group.event_replayed"
@@ -65,7 +63,6 @@ class ReplayedGroup(Consumers):
             members=MEMBERS,
             dead_letter_probability=DEAD_LETTER_PROBABILITY,
         )
-        self.deliveries: dict[int, ExpectedDelivery] = {}
         self.redriven: dict[int, int] = {}  # new revision by dead letter
 
     def must_consume(self, event: Event) -> bool:
@@ -153,20 +150,15 @@ class Replays(Workload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self.replayed_groups = [
-            ReplayedGroup(world, Random(random.getrandbits(64)), number) for number in NUMBERS
+            ReplayedGroup(world, self.fork_random(), number) for number in NUMBERS
         ]
         self.replayed_groups[1].producer.stopping = True  # one producer is enough
         self.replays: list[Replay] = []
-        self.operators = [
-            ReplayOperator(world, OPERATORS_FROM + number, Random(random.getrandbits(64)), self)
-            for number in range(OPERATORS)
-        ]
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        for taker in self.replayed_groups:
-            taker.begin(nursery)
-        for operator in self.operators:
-            nursery.start_soon(operator.run)
+        self.operators = self.create(
+            ReplayOperator, range(OPERATORS_FROM, OPERATORS_FROM + OPERATORS)
+        )
+        self.tasks += [task for group in self.replayed_groups for task in group.tasks]
+        self.tasks += [operator.run for operator in self.operators]
 
     def stop(self) -> None:
         for taker in self.replayed_groups:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -21,6 +21,7 @@ from hooks.configuration.definition import group_name
 from hooks.registry import Registry
 from pubsub.publishing import replies
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import (
     TIMEOUTS_MS,
@@ -38,16 +39,13 @@ from simulation.node.workloads.handler_checks import floor_of, work
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula import effects
+from tremula.client import Client
 from tremula.client.results import Reply
+from tremula.client.subscription import Subscription
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import hook
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.subscription import Subscription
 
 NUMBER_FROM: Final = 1_100
 """Chosen so that no other client has the same host."""
@@ -113,10 +111,10 @@ class Requests(ClientsWorkload):
         self.wants_late_fetch = random.random() < 0.5  # it makes the run longer
         self.late_fetches = 0  # in progress
         self._replies = 0
-        self._responders = [
-            Responder(world, number, Random(random.getrandbits(64)), self)
-            for number in range(numbers.stop, OTHER_CLIENT)
-        ]
+        self._responders = self.create(Responder, range(numbers.stop, OTHER_CLIENT))
+        self.has_certificates = True
+        self.tasks += [responder.run for responder in self._responders]
+        self.tasks += [self.health.run, self._stop_when_healthy]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
@@ -131,15 +129,6 @@ class Requests(ClientsWorkload):
             ]
 
         registry.add(respond)
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        """See `Workload`."""
-        self.world.site.links.has_certificates = True  # each host is a principal
-        super().begin(nursery)
-        for responder in self._responders:
-            nursery.start_soon(responder.run)
-        nursery.start_soon(self.health.run)
-        nursery.start_soon(self._stop_when_healthy)
 
     def stop(self) -> None:
         """Keep running for a while, because some guarantees need a healthy cluster."""
@@ -205,8 +194,7 @@ class Requests(ClientsWorkload):
 
     def _check_cleanup(self, ends_ms: dict[int, int], now_ms: int) -> None:
         """Check that expired requests are gone, and that the totals count exactly the others."""
-        node = self.world.any_node()
-        assert node is not None, "all nodes agree"
+        node = self.world.final_node()
         execute = node.machine.connection.execute
         rows: list[Any] = execute(
             "SELECT id, coalesce(length(reply), 0) FROM reply_waits"
@@ -407,13 +395,12 @@ class Requester(LoopingClient[Requests]):
             await trio.sleep(0.25)
 
 
-class Responder(FollowingClient):
+class Responder(FollowingClient[Requests]):
     """Replies to requests at once or close to their deadline, and to some of them twice."""
 
     def __init__(self, world: Environment, number: int, random: Random, workload: Requests) -> None:
-        super().__init__(world, number, random)
+        super().__init__(world, number, random, workload)
         self.seen: list[int] = []
-        self._workload = workload
 
     async def run(self) -> None:
         async with (
@@ -433,7 +420,7 @@ class Responder(FollowingClient):
 
     async def _respond(self, request: Event) -> None:
         random, world = self.random, self.world
-        question = self._workload.records[request.payload]
+        question = self.workload.records[request.payload]
         due_s = world.archive.seen_s[request.revision - 1] + question.within_ms / 1000
         if question.within_ms < 1_000 and random.random() < 0.8:
             round_trip_s = 4 * sum(world.options.latency_s)
@@ -441,7 +428,7 @@ class Responder(FollowingClient):
             await trio.sleep(max(0.0, aim_s - world.time_s()))
         else:
             await trio.sleep(random.random() * 0.3)
-        reply = self._workload.record_reply(request, f"client-{self.number}")
+        reply = self.workload.record_reply(request, f"client-{self.number}")
         try:
             is_accepted = await self._client.respond(
                 request.revision, reply, timeout_ms=random.choice(TIMEOUTS_MS), **_metadata(reply)

@@ -9,27 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import trio
 
 from cluster.core.machine import state
+from cluster.core.node.node import Node
 from pubsub.wall_clock import newest_wall_ms
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.workloads import Workload, consumers
 from simulation.node.workloads.clients import FollowingClient, LoopingClient
 from simulation.node.workloads.consumers import Consumers
 from simulation.node.workloads.handler_checks import floor_of, log_of
 from simulation.node.workloads.retention_cap import check_cap
 from simulation.violation import Violation
+from tremula.client import Client
+from tremula.client.subscription import Subscription
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from cluster.core.node.node import Node
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.subscription import Subscription
 
 HELD, FREE = TOPICS = ["kept.held", "kept.free"]
 PATTERN = "kept.*"
@@ -85,30 +83,18 @@ class Retention(Workload):
         chosen = {PATTERN: TOPICS} if both else {HELD: [HELD], FREE: [FREE]}
         self.rules = [self._draw_rule(pattern, topics) for pattern, topics in chosen.items()]
         self.removed: set[int] = set()  # known to be removed, so no new request may return them
-        self.followers = [
-            Follower(world, NUMBER_FROM + number, Random(random.getrandbits(64)))
-            for number in range(FOLLOWERS)
-        ]
-        self.readers = [
-            Reader(world, NUMBER_FROM + FOLLOWERS + number, Random(random.getrandbits(64)), self)
-            for number in range(READERS)
-        ]
+        first = NUMBER_FROM + FOLLOWERS
+        self.followers = self.create(Follower, range(NUMBER_FROM, first))
+        self.readers = self.create(Reader, range(first, first + READERS))
         world.trimmed_topics += TOPICS
+        self.tasks += [*self.group.tasks, self._set_rules, self._poll]
+        self.tasks += [each.run for each in self.followers] + [each.run for each in self.readers]
 
     def _draw_rule(self, pattern: str, topics: Sequence[str]) -> Rule:
         random = self.random
         by_age, by_count = random.choice([(True, False), (False, True), (True, True)])
         max_age_ms = random.choice(AGES_MS) if by_age else None
         return Rule(pattern, topics, max_age_ms, random.choice(COUNTS) if by_count else None)
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        self.group.begin(nursery)
-        nursery.start_soon(self._set_rules)
-        nursery.start_soon(self._poll)
-        for follower in self.followers:
-            nursery.start_soon(follower.run)
-        for reader in self.readers:
-            nursery.start_soon(reader.run)
 
     def stop(self) -> None:
         self.group.stop()
@@ -138,8 +124,7 @@ class Retention(Workload):
     def check(self, events: Sequence[Event]) -> None:
         """Compare what the readers saw with the full log."""
         self.group.check(events)
-        node = self.world.any_node()
-        assert node is not None, "checked when all agree"
+        node = self.world.final_node()
         kept, mine = self._retained_events(node), self.events()
         if reappeared := self.removed & kept.keys():
             raise Violation(f"removed events have reappeared: {sorted(reappeared)[:10]}")
@@ -199,11 +184,13 @@ def _has_lost_a_transaction(node: Node) -> bool:
     return not connection.in_transaction and state.load(connection).applied_index < applied
 
 
-class Follower(FollowingClient):
+class Follower(FollowingClient[Retention]):
     """A slow subscriber of the topics, on unreliable links."""
 
-    def __init__(self, world: Environment, number: int, random: Random) -> None:
-        super().__init__(world, number, random)
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: Retention
+    ) -> None:
+        super().__init__(world, number, random, workload)
         self.seen: list[Event] = []
         self._missed: list[range] = []  # revisions reported as partly compacted
 
@@ -216,7 +203,7 @@ class Follower(FollowingClient):
             await trio.sleep(self.random.random() * 2.0)
 
     def on_compacted(self, first_revision: int) -> None:
-        self.world.record(f"client-{self.number}", f"missed {self.newest + 1}-{first_revision - 1}")
+        self.record(f"missed {self.newest + 1}-{first_revision - 1}")
         if first_revision <= self.newest + 1:
             raise Violation(f"a follower at {self.newest} must resume at {first_revision}")
         self._missed.append(range(self.newest + 1, first_revision))

@@ -8,20 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.hosts import client_host
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.errors import Unauthorized
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBERS: Final = range(4_200, 4_206, 2)
 """The hosts of the operators. Each one's holder has the next number."""
@@ -33,10 +31,7 @@ class Revocations(ClientsWorkload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Revoker, NUMBERS)
         self.misuses: list[str] = []
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        self.world.site.links.has_certificates = True
-        super().begin(nursery)
+        self.has_certificates = True
 
     def check(self, events: Sequence[Event]) -> None:
         if self.misuses:

@@ -8,18 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE, Submission, Submissions
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.events.event import Event
 from tremula.protocol import LINEARIZABLE, LOCAL
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 CLIENTS = 3
 NUMBER_FROM = 300

@@ -11,21 +11,18 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import apsw
 import msgpack
 import trio
 
 from hooks.schedules import state as schedule_state
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
 from simulation.violation import Violation
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    import apsw
-
-    from simulation.node.environment import Environment
 
 PREFIX: Final = "files."
 POLL_S: Final = 0.1
@@ -42,21 +39,17 @@ class ScheduleFiles(Workload):
         super().__init__(world, random)
         self._number = 1
         self._is_ending = False  # some files have dropped the schedule
-        self._stopping = False
         self._reloaded_at_s = 0.0
+        self.tasks += [self._operate]
 
     @property
     def _name(self) -> str:
         """The name of the current schedule."""
         return f"{PREFIX}{self._number}"
 
-    def begin(self, nursery: trio.Nursery) -> None:
-        """See `Workload`."""
-        nursery.start_soon(self._operate)
-
     def stop(self) -> None:
         """See `Workload`."""
-        self._stopping = True
+        self.stopping = True
         self._number += self._is_ending  # never reuse the name of an ended schedule
         for machine in self.world.machines.values():
             self._write(machine, LAST)
@@ -96,7 +89,7 @@ class ScheduleFiles(Workload):
             newest[event.topic] = slot_ms, version
 
     async def _operate(self) -> None:
-        while not self._stopping:
+        while not self.stopping:
             machines = list(self.world.machines.values())
             self.random.shuffle(machines)
             first, second, *_ = machines
@@ -107,18 +100,18 @@ class ScheduleFiles(Workload):
                 await self._change(machine, 3)
             await trio.sleep(self.random.random() * 2)
             for machine in machines:
-                self._is_ending = not self._stopping
+                self._is_ending = not self.stopping
                 await self._change(machine, None)
-            if not self._stopping:
+            if not self.stopping:
                 self._number += 1
                 self._is_ending = False
 
     async def _change(self, machine: Machine, version: int | None) -> None:
         """Write one file, and wait until the cluster has recorded it."""
-        if self._stopping:
+        if self.stopping:
             return
         self._write(machine, version)
-        while not self._stopping:
+        while not self.stopping:
             node = self.world.any_node()
             if node is not None:
                 files = _versions_in_files(node.machine.connection, self._name)

@@ -12,12 +12,13 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import islice, takewhile
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from hooks.schedules import firing, timing
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
 from simulation.node.models.schedules import SchedulesModel, slots
@@ -25,12 +26,9 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBERS: Final = (800, 801)
 PREFIX: Final = "slots."

@@ -8,20 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING
 
-import trio
-
+from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import FollowingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
+from tremula.client import Client
+from tremula.client.subscription import Subscription
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.subscription import Subscription
 
 COUNT = 2
 NUMBER_FROM = 100
@@ -32,14 +27,8 @@ class Subscribers(Workload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
-        self._subscribers = [
-            Subscriber(world, NUMBER_FROM + number, Random(random.getrandbits(64)))
-            for number in range(COUNT)
-        ]
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        for subscriber in self._subscribers:
-            nursery.start_soon(subscriber.run)
+        self._subscribers = self.create(Subscriber, range(NUMBER_FROM, NUMBER_FROM + COUNT))
+        self.tasks += [subscriber.run for subscriber in self._subscribers]
 
     def is_done(self) -> bool:
         newest = self.world.revision()
@@ -47,8 +36,7 @@ class Subscribers(Workload):
 
     def check(self, events: Sequence[Event]) -> None:
         """Check that the reported gaps are real. Subscribers check events as they arrive."""
-        node = self.world.any_node()
-        assert node is not None, "checked when all agree"
+        node = self.world.final_node()
         kept = {event.revision for event in log_of(node)}
         for subscriber in self._subscribers:
             if false_gaps := [
@@ -57,13 +45,15 @@ class Subscribers(Workload):
                 raise Violation(f"a subscriber got Compacted for retained events: {false_gaps}")
 
 
-class Subscriber(FollowingClient):
+class Subscriber(FollowingClient[Subscribers]):
     """Follows the whole log from the beginning over unreliable links."""
 
     connection_s = (2.0, 12.0)
 
-    def __init__(self, world: Environment, number: int, random: Random) -> None:
-        super().__init__(world, number, random)
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: Subscribers
+    ) -> None:
+        super().__init__(world, number, random, workload)
         self.reported_gaps: list[int] = []  # the last revision of each reported gap
 
     def subscribe(self, client: Client) -> Subscription:

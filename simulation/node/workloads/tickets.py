@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from simulation.node.environment import Environment
+from tremula.client import Client
 from tremula.errors import TremulaError
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 GRANT: Final = "topics.read:feed.>"
 PATTERN: Final = "feed.own"

@@ -10,24 +10,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.secrets import parse_token
+from cluster.core.server.caller import Caller
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import tickets
-from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
+from simulation.node.workloads.clients import Actor, ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from cluster.core.server.caller import Caller
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER_FROM: Final = 1_000
 """Chosen so that no other client has the same host."""
@@ -55,27 +53,16 @@ class Tokens(ClientsWorkload):
         self._revoked: dict[str, int] = {}  # token id -> first index seen as revoked
         self._stale: dict[Caller, float] = {}  # when each was first seen with an invalid token
         first = NUMBER_FROM + OPERATORS
-        self._holders = [
-            TokenHolder(world, first + number, Random(random.getrandbits(64)), self)
-            for number in range(HOLDERS)
-        ]
+        holders = self.create(TokenHolder, range(first, first + HOLDERS))
         self._ticket_holder = tickets.TicketHolder(
-            world, first + HOLDERS, Random(random.getrandbits(64)), self.issued, self.revoked
+            world, first + HOLDERS, self.fork_random(), self.issued, self.revoked
         )
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        self.world.site.links.has_certificates = True
-        super().begin(nursery)
-        for holder in self._holders:
-            nursery.start_soon(holder.run)
-        nursery.start_soon(self._ticket_holder.run)
-        nursery.start_soon(self._watch)
+        self.has_certificates = True
+        self.tasks += [*(holder.run for holder in holders), self._ticket_holder.run, self._watch]
 
     def stop(self) -> None:
         """Stop the holders too, because handlers of keys cannot finish while writes continue."""
         super().stop()
-        for holder in self._holders:
-            holder.stopping = True
         self._ticket_holder.stopping = True
 
     def check(self, events: Sequence[Event]) -> None:
@@ -173,47 +160,40 @@ class Operator(LoopingClient[Tokens]):
             self.workload.by_name[response.result["name"]].append(response.result["token"])
 
 
-class TokenHolder:
+class TokenHolder(Actor[Tokens]):
     """Reads and writes with a series of tokens: mostly new ones, but also revoked ones."""
-
-    def __init__(self, world: Environment, number: int, random: Random, workload: Tokens) -> None:
-        self._world = world
-        self._number = number
-        self._random = random
-        self._workload = workload
-        self.stopping = False
 
     async def run(self) -> None:
         """Use random recent tokens until stopped."""
-        random, known = self._random, self._workload.issued
-        while not self.stopping:
+        random, known = self.random, self.workload.issued
+        while not self.workload.stopping:
             await trio.sleep(random.random() * 0.2)
             if not known:
                 continue
             token = random.choice(known[-4:])
             with trio.move_on_after(random.uniform(0.5, 6.0)):
-                async with self._world.open_client(self._number, random, token=token) as client:
+                async with self.world.open_client(self.number, random, token=token) as client:
                     await self._use(client, token)
 
     async def _use(self, client: Client, token: str) -> None:
-        while not self.stopping:
+        while not self.workload.stopping:
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
-                    nursery.start_soon(self._request, client, token, f"{name}/{self._number}")
+                    nursery.start_soon(self._request, client, token, f"{name}/{self.number}")
             # Right after a revocation, a request is most likely to meet a node that lags.
-            with trio.move_on_after(self._random.random() * 0.2):
-                await self._workload.next_revocation.wait()
+            with trio.move_on_after(self.random.random() * 0.2):
+                await self.workload.next_revocation.wait()
 
     async def _request(self, client: Client, token: str, key: str) -> None:
-        is_read, is_revoked = self._random.random() < 0.5, token in self._workload.revoked
+        is_read, is_revoked = self.random.random() < 0.5, token in self.workload.revoked
         try:
             if is_read:
                 await client.get(key, timeout_ms=1_000)
             else:
                 await client.put(key, b"", timeout_ms=1_000)
-                self._workload.writes += 1
+                self.workload.writes += 1
         except TremulaError as error:
-            self._world.record(f"client-{self._number}", f"{key}: {error.code}")
+            self.record(f"{key}: {error.code}")
             return
         if is_revoked:
-            self._workload.misuses.append(f"a revoked token {'read' if is_read else 'wrote'} {key}")
+            self.workload.misuses.append(f"a revoked token {'read' if is_read else 'wrote'} {key}")

@@ -9,20 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import trio
 
 from simulation.history import History, Kind, Operation, Outcome
 from simulation.linearizability import Linearizable, check
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Submission, Submissions
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 CLIENTS = 3
 NUMBER_FROM = 200

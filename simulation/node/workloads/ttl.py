@@ -9,21 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
-
-import trio
+from typing import Any
 
 from cluster.core.raft.clock import DRIFT_MAX
+from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, FollowingClient, LoopingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.node.workloads.submissions import DELETE, WRITE, Submissions
 from simulation.violation import Violation
+from tremula.client import Client
+from tremula.client.subscription import Subscription
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
-    from tremula.client.subscription import Subscription
 
 CLIENTS = 3
 NUMBER_FROM = 400
@@ -42,12 +38,9 @@ class Ttl(ClientsWorkload):
         self.submissions = Submissions("ttl")
         self.ttls_ms: dict[str, int | None] = {}  # by submission name
         self.begun_s: dict[str, float] = {}
-        self._watcher = Watcher(world, NUMBER_FROM + CLIENTS, Random(random.getrandbits(64)))
+        self._watcher = Watcher(world, NUMBER_FROM + CLIENTS, Random(random.getrandbits(64)), self)
         super().__init__(world, random, TtlClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        super().begin(nursery)
-        nursery.start_soon(self._watcher.run)
+        self.tasks += [self._watcher.run]
 
     def is_done(self) -> bool:
         """Return whether all keys with a TTL have expired, and the watcher has caught up."""
@@ -126,11 +119,11 @@ class TtlClient(LoopingClient[Ttl]):
         self.workload.submissions.end(submission, response.outcome, revisions)
 
 
-class Watcher(FollowingClient):
+class Watcher(FollowingClient[Ttl]):
     """Watches the keys from the beginning."""
 
-    def __init__(self, world: Environment, number: int, random: Random) -> None:
-        super().__init__(world, number, random)
+    def __init__(self, world: Environment, number: int, random: Random, workload: Ttl) -> None:
+        super().__init__(world, number, random, workload)
         self.seen_s: dict[int, float] = {}  # revision -> time, in order of arrival
 
     def subscribe(self, client: Client) -> Subscription:

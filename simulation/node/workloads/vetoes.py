@@ -14,14 +14,17 @@ from collections import Counter
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import apsw
 import trio
 
 from hooks.registry import Registry
 from hooks.vetoes.state import listing
 from pubsub.consumer_groups import dead_letters
 from simulation.history import Outcome
+from simulation.node.environment import Environment
+from simulation.node.machine import Machine
 from simulation.node.models import expect
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.veto_model import (
@@ -58,15 +61,9 @@ from simulation.node.workloads.veto_model import (
 )
 from simulation.violation import Violation
 from tremula import effects
+from tremula.client import Client
 from tremula.errors import DefiniteError, Vetoed
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    import apsw
-
-    from simulation.node.environment import Environment
-    from simulation.node.machine import Machine
-    from tremula.client import Client
 
 NUMBER_FROM: Final = 1_400
 UNEVALUATED: Final = "the rule cannot be evaluated"
@@ -137,8 +134,7 @@ class Vetoes(ClientsWorkload):
         for request in self.requests:
             _check_writes(request, logged, states)
             _check_response(request, states[request.first : request.last + 1])
-        node = self.world.any_node()
-        assert node is not None, "all nodes agree by now"
+        node = self.world.final_node()
         self._check_reports(events, node.machine.connection)
         self._check_dead_letters(node.machine.connection)
         self._check_version(node.machine.connection)

@@ -9,11 +9,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import LoopingClient, RequestResult
 from simulation.node.workloads.health import Health, wait_until
@@ -29,12 +30,9 @@ from simulation.node.workloads.webhook_model import (
 )
 from simulation.node.workloads.webhook_receiver import MachineSender, Receiver, ReceiverNetwork
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 Step = Callable[["Client"], Awaitable[None]]
 PATTERNS: Final = ("shop.*.*", "shop.order.>", "shop.*.created", "shop.order.*")

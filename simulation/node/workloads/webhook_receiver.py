@@ -11,19 +11,17 @@ from dataclasses import dataclass, field
 from email.utils import formatdate
 from itertools import count, cycle
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from hooks.outgoing.http_client import NotSent, Response, Sender
 from hooks.webhooks.sending import Webhooks as Runner
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, challenge_response
 from tremula.handlers.context import HookContext
 from tremula.handlers.exceptions import Refused, TryAgain
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
 
 TICK_S: Final = 0.1
 STALE_TICKS: Final = 4

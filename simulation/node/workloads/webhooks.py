@@ -10,13 +10,14 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from hooks.configuration.definition import HandlerType
 from hooks.registry import Registry
 from simulation.history import Outcome
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -26,12 +27,9 @@ from simulation.node.workloads.webhook_model import TOPICS, Secret, State, Versi
 from simulation.node.workloads.webhook_owner import Owner
 from simulation.node.workloads.webhook_receiver import MachineSender, ReceiverNetwork, Request
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.effects import publish
 from tremula.events.event import Event
-
-if TYPE_CHECKING:
-    from simulation.node.environment import Environment
-    from tremula.client import Client
 
 NUMBER_FROM: Final = 1_300
 """Chosen so that no other client has the same host."""
@@ -77,13 +75,11 @@ class Webhooks(ClientsWorkload):
         self.senders: dict[str, MachineSender] = {}  # by machine
         self.secrets = list(FILE_SECRETS)  # includes tokens
         self.responses: list[str] = []  # responses, which must not contain a secret
-        self.owners = [
-            Owner(world, NUMBER_FROM + 2 + number, Random(random.getrandbits(64)), self)
-            for number in range(OWNERS)
-        ]
-        self.outage = Outage(world, NUMBER_FROM + 1, Random(random.getrandbits(64)), self)
+        self.owners = self.create(Owner, range(NUMBER_FROM + 2, NUMBER_FROM + 2 + OWNERS))
+        self.outage = Outage(world, NUMBER_FROM + 1, self.fork_random(), self)
         self.clients += [*self.owners, self.outage]
         self._known = 0
+        self.tasks += [self.health.run]
 
     @property
     def is_published(self) -> bool:
@@ -96,11 +92,6 @@ class Webhooks(ClientsWorkload):
         self.outage.write_secrets(machine.name)
         sender = self.senders[machine.name] = MachineSender(self.world, machine, self.network)
         registry.built_in[HandlerType.WEBHOOK] = sender
-
-    def begin(self, nursery: trio.Nursery) -> None:
-        """See `Workload`."""
-        super().begin(nursery)
-        nursery.start_soon(self.health.run)
 
     def stop(self) -> None:
         """Let the clients stop by themselves, because some guarantees need a healthy cluster."""
@@ -119,8 +110,7 @@ class Webhooks(ClientsWorkload):
 
     def check(self, events: Sequence[Event]) -> None:
         """See `Workload`."""
-        node = self.world.any_node()
-        assert node is not None, "all nodes agree"
+        node = self.world.final_node()
         for receiver in self.network.receivers.values():
             receiver.webhook.follow(events)
             checks.check_requests(receiver, str(node.cluster_id))

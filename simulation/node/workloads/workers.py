@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from simulation.history import Outcome
-
-if TYPE_CHECKING:
-    from simulation.node.workloads.clients import RoundsClient
-    from tremula.client import Client
+from simulation.node.workloads.clients import RoundsClient
+from tremula.client import Client
 
 DONE: Final = "worked.done"
 BYTES_MAX: Final = 1 << 20
