@@ -147,7 +147,9 @@ async def _handle(route: Route, call: Call) -> Response:
         rows = await join_pages(call.client.request, route.handler, **given)
         return await decode_body(call.service, len(rows) * _ROW_BYTES, json_response, rows)
     result = await call.client.request(route.handler, arguments, timeout_ms=route.timeout_ms)
-    if route.row_type is not None:
+    if route.row_type is route.request.result:
+        result = dict(zip(route.row_type._fields, result, strict=False))
+    elif route.row_type is not None:
         result = [dict(zip(route.row_type._fields, row, strict=False)) for row in result]
     return json_response({route.result: result} if route.result else result)
 

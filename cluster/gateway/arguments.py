@@ -40,7 +40,7 @@ def json_fields(name: str) -> dict[str, Argument]:
             fields[each.name] = each._replace(type=schemas.Effects)
         elif (name, each.name) == ("put", "lease"):
             fields[each.name] = each._replace(type=schemas.LeaseId)
-        elif each.name == "key" and name.startswith("publish"):  # most events have none
+        elif name.startswith("publish") and without_null(each.type) != each.type:  # may be null
             fields[each.name] = each._replace(is_optional=True)
     if row.ends_with_level:
         fields["level"] = Argument("level", Level, True)

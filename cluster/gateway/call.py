@@ -6,6 +6,7 @@ import asyncio
 import gc
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from time import monotonic
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
@@ -18,6 +19,7 @@ from cluster.gateway.callers import Caller
 from cluster.gateway.headers import headers_of, parse_query
 from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
+from tremula.client.requesting import WAIT_ROUND_MS
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.protocol import LINEARIZABLE
@@ -85,6 +87,15 @@ class Call(IncomingRequest):
     async def send_request(self, name: str, *arguments: Any) -> Any:
         """Send a request to the cluster as the caller."""
         return await self.client.request(name, list(arguments))
+
+    async def poll(self, name: str, *arguments: Any) -> Any:
+        """Repeat a request that ends with a timeout until it has a result, for `wait` seconds."""
+        deadline = monotonic() + (self.count("wait") or 0)
+        while True:
+            left_ms = max(1, int((deadline - monotonic()) * 1_000))
+            result = await self.send_request(name, *arguments, min(left_ms, WAIT_ROUND_MS))
+            if result is not None or left_ms <= WAIT_ROUND_MS or self.service.closing.is_set():
+                return result
 
     async def keep_for_retries(self, value: Any) -> Any:
         """Store a part of the response that was read after the mutation. A retry gets the first."""

@@ -25,7 +25,7 @@ from tremula.protocol import IDEMPOTENT, encode
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 _ESCAPE: Final = re.compile(r"\\(.)")
 _WITH_MESSAGE_ID: Final = ("publish", "emit")
-"""The routes of these requests also send the key as a message id, which older clusters know."""
+"""Their routes with a raw body also send the key as a message id, which older clusters know."""
 
 
 async def respond_once(
@@ -45,7 +45,7 @@ async def respond_once(
     except UnknownRequest as error:
         if error.name != IDEMPOTENT:
             raise
-    if route.request.name not in _WITH_MESSAGE_ID:
+    if route.request.name not in _WITH_MESSAGE_ID or route.body is not bytes:
         raise Malformed(
             "this route supports Idempotency-Key once all members of the cluster are upgraded; "
             "finish the upgrade, or remove the header"

@@ -1,4 +1,4 @@
-"""The route that lists jobs, with the filters of `cluster job list`."""
+"""Routes that list jobs, with the filters of `cluster job list`, and wait for them."""
 
 from __future__ import annotations
 
@@ -13,3 +13,9 @@ async def page(call: Call) -> Response:
     filters = {name: call.query[name] for name in JobFilter.__annotations__ if name in call.query}
     arguments = [call.path["queue"], filters, call.count("after"), call.count("limit"), call.level]
     return json_response(await call.send_request("job.list", *arguments))
+
+
+async def outcome(call: Call) -> Response:
+    """`GET /queues/QUEUE/jobs/ID/outcome?wait=30`."""
+    found = await call.poll("job.wait", call.path["queue"], call.number("id"))
+    return json_response({"outcome": found})

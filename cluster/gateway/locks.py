@@ -66,6 +66,12 @@ async def _wait(call: Call, lock: AsyncioLock) -> AsyncioHeldLock:
     raise Stopping() if call.service.closing.is_set() else ClientDisconnect()
 
 
+async def watch(call: Call) -> Response:
+    """`GET /contenders?key=NAME/LEASE&token=7&state=waiting&wait=30`."""
+    arguments = call.query["key"], call.count("token"), call.query["state"]
+    return json_response({"state": await call.poll("lock.wait", *arguments)})
+
+
 async def release(call: Call) -> Response:
     """`DELETE /locks/NAME?lease=ID`."""
     key = f"{call.path['name']}/{lease_id(call.query['lease']):x}"

@@ -194,7 +194,7 @@ def _response(route: Route, builder: _Builder) -> dict[str, Any]:
     if route.row_type is not None:
         fields = get_type_hints(route.row_type, include_extras=True)
         row = _object({name: builder.schema(each) for name, each in fields.items()})
-        schema = {"type": "array", "items": row}
+        schema = row if hint is route.row_type else {"type": "array", "items": row}
     else:
         schema = builder.schema(hint)
     content = {JSON: {"schema": _object({route.result: schema}) if route.result else schema}}

@@ -108,9 +108,9 @@ class Route:
 
     @cached_property
     def row_type(self) -> Any:
-        """The NamedTuple of a result that is a list of arrays. HTTP returns those as objects."""
+        """The NamedTuple of a result, or of its items. HTTP returns such arrays as objects."""
         result = self.response_type or self.request.result
-        item = get_args(result)[0] if get_origin(result) is list else None
+        item = get_args(result)[0] if get_origin(result) is list else result
         return item if hasattr(item, "_fields") else None
 
     def _inputs(self, declared: Any, *, inherits: bool) -> list[Argument]:
@@ -187,6 +187,12 @@ ROUTES: Final = (
           '-X DELETE "$api/locks/reports?lease=LEASE"',
           description="Release a lock, and revoke its lease unless that has other keys.",
           request_name="lock.release", parameters=t.LockHolderQuery, response_type=t.Released),
+    Route("POST", "/contenders", "lock.acquire",
+          '-d \'{"key": "builds/LEASE", "value": ""}\' $api/contenders', errors="404 409 412"),
+    Route("GET", "/contenders", locks.watch,
+          '"$api/contenders?key=builds/LEASE&token=1&state=waiting"',
+          description="Wait for a contender's state to change. Null means that it has not.",
+          request_name="lock.wait", parameters=t.ContenderQuery, result="state"),
     Route("GET", "/topics", events.topics, "$api/topics",
           description="List the topics that clients have published to.", request_name="topics.list",
           parameters=t.PageQuery, response_type=t.Topics),
@@ -196,6 +202,12 @@ ROUTES: Final = (
           description="Publish the body.", request_name="publish", parameters=t.PublishQuery,
           body=bytes, response_type=t.Published,
           success_statuses="201 202", errors="409 412"),
+    Route("POST", "/events", "publish",
+          '-d \'{"topic": "news", "payload": "hi", "headers": {"lang": "en"}}\' $api/events',
+          result="revision", errors="409 412"),
+    Route("POST", "/delayed", "publish_later",
+          '-d \'{"topic": "news", "payload": "hi", "delay_ms": 3600000}\' $api/delayed',
+          result="id", errors="409"),
     Route("GET", "/events", events.page, '"$api/events?after=0&pattern=orders.*&wait=30"',
           description="Read the events after a revision, waiting up to `wait` seconds for the "
           "first.", request_name="events.read", parameters=t.EventsQuery, response_type=t.EventPage,
@@ -258,6 +270,13 @@ ROUTES: Final = (
     Route("POST", "/groups/{group}/replays", "replay.start",
           '-d \'{"from_revision": LETTER, "options": {"rate_per_s": 100}}\' '
           "$api/groups/billing/replays", result="id", errors="404 409"),
+    Route("POST", "/groups/{group}/join", "group.join",
+          '-d \'{"member": "w1", "ttl_ms": 600000}\' $api/groups/billing/join',
+          result="deadline_elapsed_ms", errors="404 409"),
+    Route("POST", "/consumers/{member}/renew", "group.keepalive", "-X POST $api/consumers/w1/renew",
+          result="deadline_elapsed_ms", errors="404"),
+    Route("DELETE", "/consumers/{member}", "group.leave", "-X DELETE $api/consumers/w1",
+          result="left"),
     Route("POST", "/groups/{group}/fetch", workers.fetch,
           '-d \'{"member": "w1", "wait": 30}\' $api/groups/billing/fetch',
           description="Lease events to a member, which joins with its first fetch.",
@@ -300,6 +319,10 @@ ROUTES: Final = (
           response_type=t.Submitted, success_statuses="200 201", errors="409"),
     Route("GET", "/queues/{queue}/jobs/{id}", "job.show", "$api/queues/mail/jobs/JOB",
           errors="404"),
+    Route("GET", "/queues/{queue}/jobs/{id}/outcome", jobs.outcome,
+          "$api/queues/mail/jobs/JOB/outcome",
+          description="Wait for a job to finish. Null means that it has not.",
+          request_name="job.wait", parameters=t.WaitQuery, result="outcome", errors="404"),
     Route("POST", "/queues/{queue}/cancel", "job.cancel",
           '-d \'{"ids": [JOB]}\' $api/queues/mail/cancel', result="cancelled", errors="404"),
     Route("POST", "/queues/{queue}/retry", "job.retry",
@@ -315,6 +338,9 @@ ROUTES: Final = (
           description="Lease jobs to a worker.", request_name="group.fetch",
           parameters=t.QueuePath, body=t.Fetch,
           response_type=t.Fetched, errors="404 409"),
+    Route("POST", "/queues/{queue}/progress", workers.report_progress,
+          '-d \'{"member": "w1", "receipt": "RECEIPT", "percent": 50}\' $api/queues/mail/progress',
+          request_name="job.note", body=t.Progress, result="is_active", errors="404 409"),
     Route("POST", "/queues/{queue}/settle", workers.settle,
           '-d \'{"member": "w1", "answers": [{"receipt": "RECEIPT", "verdict": "ack", "result": '
           '"sent"}]}\' $api/queues/mail/settle',

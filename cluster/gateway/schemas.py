@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field
 from typing_extensions import TypedDict
 
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
-from tremula.requests.types import groups, handlers, jobs, nodes
+from tremula.requests.types import groups, handlers, jobs, locks, nodes
 from tremula.requests.types.base import (
     AfterId,
     AfterName,
@@ -126,6 +126,12 @@ class LockQuery(LimitQuery, ReadQuery, total=False):
     after: Annotated[Count, Doc("Return only contenders with a greater token.")]
 
 
+class ContenderQuery(WaitQuery):
+    key: locks.LockKey
+    token: Count
+    state: locks.KnownState
+
+
 class LeasesQuery(LimitQuery, ReadQuery, total=False):
     after: LeaseId
 
@@ -144,6 +150,8 @@ class EventsQuery(LimitQuery, WaitQuery, ReadQuery, total=False):
 class StreamQuery(TypedDict, total=False):
     pattern: Pattern
     after: After
+    prefix: Annotated[str, Doc("Watch the keys with this prefix, instead of a pattern.")]
+    heartbeat: Annotated[int, Field(ge=1, le=60), Doc("Seconds between bookmarks. Default: 15.")]
     requests: Annotated[bool, Doc("Stream the requests that are waiting for a reply.")]
     ticket: Annotated[str, Doc("A ticket from `POST /tickets`, in place of a token.")]
 
@@ -269,6 +277,14 @@ class JobSubmission(JobContent, jobs.UntaggedJobOptions, total=False):
 
 class Fetch(LimitQuery, WaitQuery):
     member: str
+    join: NotRequired[Annotated[bool, Doc("If false, refuse a member that has no session.")]]
+
+
+class Progress(TypedDict):
+    member: str
+    receipt: str
+    percent: NotRequired[Count]
+    text: NotRequired[Annotated[str, Doc("Appended to the job's log.")]]
 
 
 @closed
@@ -455,6 +471,8 @@ class Gone(_Receipt):
 
 class Fetched(TypedDict):
     events: list[Leased | Gone]
+    waited_ms: Annotated[int, Doc("The lease started at least this long after the request.")]
+    lease_ms: Annotated[int, Doc("How long the lease lasts from then.")]
 
 
 class Refused(TypedDict):

@@ -21,14 +21,22 @@ from cluster.gateway.call import Call, decode_body
 from cluster.gateway.service import Service
 from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
 from tremula.client.results import Event
-from tremula.errors import Compacted, HistoryChanged, Malformed, TremulaError, field_names
-from tremula.protocol import INTEGER_MAX, LOCAL
+from tremula.errors import (
+    Compacted,
+    Forbidden,
+    HistoryChanged,
+    Malformed,
+    TremulaError,
+    field_names,
+)
+from tremula.protocol import INTEGER_MAX, LOCAL, prefix_range
 
 Messages = AsyncIterator[tuple[str, int | None, object]]
 
 HEARTBEAT_S: Final = 15.0
 SSE: Final = "text/event-stream"
 NDJSON: Final = "application/x-ndjson"
+KEY_EVENTS: Final = "hooks.kv.*"
 CREDITS: Final = 64
 """Events that are buffered for one reader. Each may have a megabyte."""
 RETRY_MS: Final = (500, 3_000)
@@ -51,8 +59,16 @@ async def stream(call: Call) -> Response:
     is_sse = NDJSON not in call.request.headers.get("accept", SSE)
     kind = SSE if is_sse else NDJSON
     pattern, only_requests = call.query.get("pattern", ">"), call.flag("requests")
+    prefix = call.query.get("prefix")
+    if prefix is not None and ("pattern" in call.query or only_requests):
+        raise Malformed("prefix watches keys, and cannot be combined with pattern or requests")
     try:
-        await _check_start(call, pattern, revision)
+        await _check_start(call, pattern if prefix is None else KEY_EVENTS, revision)
+    except Forbidden:
+        if prefix is None:
+            raise
+        # A grant for the prefix is enough. The stream itself then reports a compaction.
+        await call.caller.check("range", *prefix_range(prefix), 1, None, True, LOCAL)
     except Compacted:
         # An EventSource that resumes cannot read the body of an error, so it gets an error event.
         # That event's id has a leading zero, so the next reconnect gets 410, which closes it.
@@ -60,8 +76,8 @@ async def stream(call: Call) -> Response:
             raise
     if call.request.method == "HEAD":
         return Response(None, 200, HEADERS, kind)
-    events = subscribe(call.client, pattern, revision, only_requests=only_requests)
-    items = messages(events, call.service)
+    events = subscribe(call.client, pattern, revision, only_requests=only_requests, prefix=prefix)
+    items = messages(events, call.service, call.count("heartbeat") or HEARTBEAT_S)
     lines = _sse(items, revision) if is_sse else _ndjson(items)
     return StreamingResponse(lines, 200, HEADERS, kind)
 
@@ -75,11 +91,19 @@ async def _check_start(call: Call, pattern: str, after: int | None) -> None:
 
 
 def subscribe(
-    client: AsyncioClient, pattern: str, after: int | None, *, only_requests: bool = False
+    client: AsyncioClient,
+    pattern: str,
+    after: int | None,
+    *,
+    only_requests: bool = False,
+    prefix: str | None = None,
 ) -> AsyncioSubscription:
     """Subscribe to new events, or to those after a revision."""
+    start = "latest" if after is None else after + 1
+    if prefix is not None:
+        return client.watch(prefix, start, credits=CREDITS)
     follow = client.requests if only_requests else client.subscribe
-    return follow(pattern, "latest" if after is None else after + 1, credits=CREDITS)
+    return follow(pattern, start, credits=CREDITS)
 
 
 def error_fields(error: TremulaError) -> dict[str, Any]:
@@ -88,7 +112,9 @@ def error_fields(error: TremulaError) -> dict[str, Any]:
     return {**plain(fields), "kind": error.kind, "detail": error.message()}
 
 
-async def messages(events: AsyncioSubscription, service: Service) -> Messages:
+async def messages(
+    events: AsyncioSubscription, service: Service, heartbeat_s: float = HEARTBEAT_S
+) -> Messages:
     """Yield the kind, revision and content of each message, until the gateway stops."""
     closed = asyncio.ensure_future(service.closing.wait())
     following = asyncio.ensure_future(anext(events))
@@ -96,7 +122,7 @@ async def messages(events: AsyncioSubscription, service: Service) -> Messages:
         yield "bookmark", await _bookmark(events, following), None
         while True:
             done, _ = await asyncio.wait(
-                (following, closed), timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED
+                (following, closed), timeout=heartbeat_s, return_when=asyncio.FIRST_COMPLETED
             )
             if closed in done:
                 yield "closing", None, None

@@ -20,6 +20,7 @@ from tremula.client.results import Event, event_from_wire
 from tremula.errors import Malformed, Rejected
 from tremula.events.topics import validate_name
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.requests.types.groups import Lease
 
 SESSION_MS: Final = 600_000
 """Longer than a worker is silent. Its events are released earlier, when their leases expire."""
@@ -34,23 +35,23 @@ async def fetch(call: Call) -> Response:
     if problem := validate_name(member, "member"):  # before a queue is created for it
         raise Malformed(problem)
     limit, wait_s = fields.get("limit") or 1, fields.get("wait") or 0
-    arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000]
+    arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000, True]
+    timeout_ms = wait_s * 1_000 + RESPONSE_MARGIN_MS
     try:
-        token, _, items, _ = await call.caller.fetch_sessions.fetch(
-            arguments, wait_s * 1_000 + RESPONSE_MARGIN_MS
-        )
+        lease = Lease(*await call.caller.fetch_sessions.fetch(arguments, timeout_ms))
     except Rejected as error:
+        if fields.get("join") is False:  # A waiting fetch must not revive a member that has left.
+            raise
         if error.code == "unknown_group" and group.startswith(QUEUE_PREFIX):
             await call.send_request("queue.define", group.removeprefix(QUEUE_PREFIX))
         elif error.code != "unknown_member":
             raise
         await call.send_request("group.join", group, member, SESSION_MS)
-        token, _, items, _ = await call.caller.fetch_sessions.fetch(
-            arguments, wait_s * 1_000 + RESPONSE_MARGIN_MS
-        )
+        lease = Lease(*await call.caller.fetch_sessions.fetch(arguments, timeout_ms))
+    items: list[Any] = lease.events
     events = [_event(*item[1:]) for item in items]
     size = parsed_bytes(filter(None, events))
-    return await decode_body(call.service, size, _fetch_response, token, items, events)
+    return await decode_body(call.service, size, _fetch_response, lease, items, events)
 
 
 async def settle(call: Call) -> Response:
@@ -61,6 +62,14 @@ async def settle(call: Call) -> Response:
     )
     names = ("revision", "code", "detail")
     return json_response({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
+
+
+async def report_progress(call: Call) -> Response:
+    """Record the progress of a fetched job."""
+    fields = call.fields
+    note = [*_receipt(fields["receipt"]), fields.get("percent"), fields.get("text") or ""]
+    is_active = await call.send_request("job.note", call.path["queue"], fields["member"], *note)
+    return json_response({"is_active": is_active})
 
 
 def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
@@ -85,14 +94,15 @@ def _event(fields: Any, *original: Any) -> Event | None:
     return event_from_wire(original[0] if original else fields)
 
 
-def _fetch_response(token: int, items: list[Any], events: list[Event | None]) -> Response:
+def _fetch_response(lease: Lease, items: list[Any], events: list[Event | None]) -> Response:
     found = [
-        {"receipt": f"{fields}.{token}", "attempt": attempt, "gone": True}
+        {"receipt": f"{fields}.{lease.token}", "attempt": attempt, "gone": True}
         if event is None
-        else {"receipt": f"{fields[0]}.{token}", "attempt": attempt, **event_of(event)}
+        else {"receipt": f"{fields[0]}.{lease.token}", "attempt": attempt, **event_of(event)}
         for (attempt, fields, *_), event in zip(items, events, strict=True)
     ]
-    return json_response({"events": found})
+    times = {"waited_ms": lease.waited_ms, "lease_ms": lease.remaining_ms or 0}
+    return json_response({"events": found, **times})
 
 
 def _receipt(receipt: str) -> tuple[int, int]:

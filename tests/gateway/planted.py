@@ -7,7 +7,6 @@ from typing import Any
 
 from cluster.cli import main
 from cluster.gateway import sockets, streams
-from cluster.gateway.service import Service
 from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
 
 PLANTED_BUGS = ("skips one on resume", "tells the place before the event")
@@ -21,10 +20,10 @@ def skip_on_resume(
     return subscribe(client, pattern, None if after is None else after + 1, **options)
 
 
-async def send_bookmark_early(events: AsyncioSubscription, service: Service) -> streams.Messages:
+async def send_bookmark_early(events: AsyncioSubscription, *arguments: Any) -> streams.Messages:
     """Send the bookmark before its event, so a reader that disconnects in between misses the
     event."""
-    async for kind, revision, content in messages(events, service):
+    async for kind, revision, content in messages(events, *arguments):
         if kind == "event":
             yield "bookmark", revision, None
         yield kind, revision, content
