@@ -1,7 +1,8 @@
 """Update the generated sections of the manual: `./dev docs --generate`.
 
 A page marks a section with `<!-- generated: NAME -->` and `<!-- end generated -->`. Everything
-between the two lines is replaced, and the rest of the page is written by hand.
+between the two lines is replaced, and the rest of the page is written by hand. The TypeScript
+client's types are updated too.
 """
 
 import re
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from cluster.core.config.reference import render_reference
 from cluster.gateway.request_reference import render_markdown
-from docs.tools import sections
+from docs.tools import sections, typescript
 from docs.tools.commands import render_commands
 from docs.tools.limits import render_limits
 from tremula.errors import DefiniteError, OutcomeUnknown
@@ -50,3 +51,4 @@ def render(page: Path) -> str:
 if __name__ == "__main__":
     for page in generated_pages():
         page.write_text(render(page))
+    typescript.TARGET.write_text(typescript.render())

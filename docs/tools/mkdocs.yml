@@ -57,6 +57,7 @@ nav:
       - guides/client.md
       - guides/indexes.md
       - guides/http.md
+      - guides/typescript.md
       - guides/command-line.md
       - guides/consumers.md
       - guides/request-reply.md

@@ -1,0 +1,47 @@
+/**
+ * JSON with exact integers. Node 20 has neither `JSON.rawJSON` nor the source text in revivers, so
+ * a large integer passes through the built-in functions as a string with a random mark.
+ */
+
+import { randomUUID } from "node:crypto";
+import { DefiniteError, malformed, messageOf } from "./errors.js";
+
+const MARK = randomUUID();
+const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
+const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+
+/** Like `JSON.parse`, but an integer that a number cannot hold exactly becomes a bigint. */
+export function parseJson<T = unknown>(text: string): T {
+  const rounded = JSON.parse(text); // Also keeps invalid text away from the pattern.
+  if (!/\d{16}/.test(text)) return rounded;
+  const marked = text.replace(STRING_OR_NUMBER, (token) =>
+    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${MARK}${token}"` : token,
+  );
+  return JSON.parse(marked, (_, value) =>
+    typeof value === "string" && value.startsWith(MARK) ? BigInt(value.slice(MARK.length)) : value,
+  );
+}
+
+/** Like `JSON.stringify`, but it writes bigints, and refuses values that JSON would lose. */
+export function stringifyJson(value: unknown): string {
+  try {
+    const text = JSON.stringify(value, mark);
+    if (text === undefined) throw new TypeError(`its type is ${typeof value}`);
+    return text.replace(MARKED, "$1");
+  } catch (error) {
+    if (error instanceof DefiniteError) throw error;
+    throw malformed(`the value cannot be stored as JSON: ${messageOf(error)}`);
+  }
+}
+
+function mark(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  // `value` is already a string in programs that define `BigInt.prototype.toJSON`.
+  if (typeof this[name] === "bigint") return MARK + this[name];
+  if (value instanceof Map || value instanceof Set || value instanceof Promise) {
+    throw new TypeError(`it contains a ${value.constructor.name}`);
+  }
+  if (typeof value !== "number" || Math.abs(value) <= Number.MAX_SAFE_INTEGER) return value;
+  if (!Number.isFinite(value)) throw new TypeError(`it contains ${value}`);
+  // It may have been rounded. In this notation it is read back as a number, and refused as an id.
+  return MARK + value.toExponential();
+}

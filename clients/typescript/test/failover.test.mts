@@ -1,0 +1,84 @@
+// Against three nodes and two gateways. `PIDS` has the nodes and the first gateway.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import * as net from "node:net";
+import { test } from "node:test";
+import { OutcomeUnknown, publish, put } from "tremula-client";
+import { aborted, connect, definite, take, until } from "./support.mjs";
+
+const [first, second] = process.env.TREMULA_API!.split(",");
+const pids: Record<string, number> = JSON.parse(process.env.PIDS!);
+
+/** The first gateway then accepts connections, and never responds. */
+function pauseGateway(): Disposable {
+  process.kill(pids.gateway, "SIGSTOP");
+  return { [Symbol.dispose]: () => void process.kill(pids.gateway, "SIGCONT") };
+}
+
+test("a write whose response is lost applies once", async () => {
+  const proxy = net.createServer((caller) => {
+    const gateway = net.connect(Number(new URL(first).port), "127.0.0.1");
+    caller.pipe(gateway).once("data", () => [caller, gateway].forEach((each) => each.destroy()));
+  });
+  await once(proxy.listen(0, "127.0.0.1").unref(), "listening");
+  const lossy = `http://127.0.0.1:${(proxy.address() as net.AddressInfo).port}`;
+  const client = connect({ endpoints: [lossy, second] });
+  await client.put("once", "", { expectedRevision: 0 });
+  assert.equal((await client.get("once"))?.version, 1);
+  // A route without idempotency keys is not repeated.
+  const unsafe = connect({ endpoints: [lossy, second] }).request("POST /locks/{name}", {
+    path: { name: "x" },
+  });
+  await assert.rejects(unsafe, { name: "OutcomeUnknown", idempotencyKey: undefined });
+  proxy.close();
+  await assert.rejects(connect({ endpoints: lossy, requestTimeoutMs: 1000 }).put("never", ""), {
+    name: "DefiniteError",
+  });
+});
+
+test("without a response, a write is unknown, a read fails, and a lease is lost", async () => {
+  const lease = await connect({ endpoints: first }).lease({ ttlMs: 1000 });
+  const hasty = connect({ endpoints: first, requestTimeoutMs: 1000 });
+  let error;
+  {
+    using _ = pauseGateway();
+    error = await hasty.put("unknown", "").catch((thrown) => thrown);
+    await assert.rejects(hasty.get("unknown"), definite("timeout"));
+    await aborted(lease.signal);
+  }
+  assert.ok(error instanceof OutcomeUnknown);
+  await connect().put("unknown", "", { idempotencyKey: error.idempotencyKey });
+  assert.equal((await connect().get("unknown"))?.version, 1);
+});
+
+test("nothing is lost or repeated when the leader dies and a gateway is paused", async () => {
+  await using client = connect({ requestTimeoutMs: 60_000 });
+  await client.defineQueue("q", { leaseMs: 5000, lossesMax: 10 });
+  const lock = await client.lock("kept", { ttlMs: 30_000 });
+  const waiter = client.lock("kept", { ttlMs: 30_000 });
+  const [events, changes] = [
+    take(await client.subscribe("done"), 61),
+    take(await client.watch("job/"), 60),
+  ];
+  void client.work("q", (job) => [publish("done", job.id), put(`job/${job.id}`, "")], {
+    concurrency: 4,
+  });
+  const submit = () => Promise.all(Array.from({ length: 20 }, () => client.submit("q", "x")));
+
+  const jobs = await submit();
+  let leader: string | null = null;
+  await until(async () => (leader = (await client.request("GET /status", {})).leader));
+  const submitting = submit();
+  process.kill(pids[leader!], "SIGKILL");
+  jobs.push(...(await submitting));
+  using _ = pauseGateway();
+  jobs.push(...(await submit()));
+
+  await Promise.all(jobs.map((job) => job.wait()));
+  await client.publish("done", "end");
+  const ids = jobs.map((job) => String(job.id)).sort();
+  assert.deepEqual((await events).map((event) => event.text()).sort(), [...ids, "end"]);
+  assert.deepEqual((await changes).map((event) => event.key!.slice(4)).sort(), ids);
+  await lock.release();
+  assert.ok((await waiter).token > lock.token);
+});

@@ -1,0 +1,4 @@
+// One process for all of these, against one node whose revisions exceed 2^53.
+import "./keys.mjs";
+import "./workers.mjs";
+import "./locks.mjs";
