@@ -202,6 +202,7 @@ class HookLimits:
     host_frame_bytes_max: int = limit(8 * MIB, "Size of a message to or from the handler host.")
     host_grace_ms: int = limit(500, "Time for an overdue attempt before its host is killed.")
     host_start_ms_max: int = limit(30_000, "Time to start the host and import user modules.")
+    host_callbacks_ms_max: int = limit(10_000, "Time for start-up or shut-down callbacks.")
     host_restart_ms_first: int = limit(100, "First delay before the host is restarted.")
     host_restart_ms_max: int = limit(5_000, "Longest delay before the host is restarted.")
     host_log_line_bytes_max: int = limit(4 * KIB, "Length of one log line from the host.")

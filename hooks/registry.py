@@ -10,9 +10,8 @@ from types import ModuleType
 from typing import Any, Protocol
 
 from tremula.handlers.context import ClientUnavailable, HookContext
-from tremula.handlers.decorators import MARK, Mark, hook, job
+from tremula.handlers.decorators import MARK, Mark, hook, job, validate_function
 from tremula.handlers.exceptions import GiveUp, Snooze, Veto
-from tremula.tasks.callables import validate_callable
 
 __all__ = [
     "BuiltIn", "ClientUnavailable", "Function", "GiveUp", "HookContext", "RegisteredFunction",
@@ -96,7 +95,7 @@ class Registry:
         if handler_id in self.functions:
             other = self._found[handler_id].where
             raise ValueError(f'{where} and {other} both register a handler "{handler_id}"')
-        if problem := validate_callable(function):
+        if problem := validate_function(function):
             raise ValueError(f"{where} {problem}")
         if not _takes_a_context(function):
             raise ValueError(f"{where} takes no event: a handler has one argument, the context")

@@ -58,7 +58,8 @@ IO_MODULES = {
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
     " runtime service session",
     "hooks/handlers": "cancellation file_runner file_updater host host_main host_process"
-    " inprocess lazy_host managed_file orphans output_capture shell threads",
+    " inprocess lazy_host managed_file orphans output_capture shell threads"
+    " asyncio_attempts callbacks",
     "hooks/jobs": "attempts pool progress_reports workers",
     "hooks/outgoing": "http_client http_connection",
     "hooks/processes": "command keeper_main process_tree watchdog",
@@ -67,7 +68,7 @@ IO_MODULES = {
     "tremula": "pytest_plugin",
     "tremula/handlers": "context",
     "tremula/outbox": "metrics relay table term",
-    "tremula/tasks": "callables callback_result",
+    "tremula/tasks": "asyncio_thread callables callback_result",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (

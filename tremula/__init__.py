@@ -78,7 +78,7 @@ if TYPE_CHECKING:
         Vetoed,
     )
     from tremula.handlers.context import HookContext
-    from tremula.handlers.decorators import hook, job
+    from tremula.handlers.decorators import hook, job, on_shutdown, on_startup
     from tremula.handlers.exceptions import GiveUp, Snooze, Veto
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
@@ -154,6 +154,8 @@ __all__ = [
     "errors",
     "hook",
     "job",
+    "on_shutdown",
+    "on_startup",
     "open_asyncio_client",
     "open_client",
     "open_trio_client",
@@ -200,6 +202,8 @@ _HOMES = {name: f"tremula.errors:{name}" for name in __all__} | {  # errors, unl
     "errors": "tremula.errors:",
     "hook": "tremula.handlers.decorators:hook",
     "job": "tremula.handlers.decorators:job",
+    "on_shutdown": "tremula.handlers.decorators:on_shutdown",
+    "on_startup": "tremula.handlers.decorators:on_startup",
     "open_asyncio_client": "tremula.client.asyncio:open_client",
     "open_client": "tremula.client.blocking:open_client",
     "open_trio_client": "tremula.client:open_client",

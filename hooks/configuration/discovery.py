@@ -28,6 +28,7 @@ from hooks.configuration.toml_lines import describe_syntax_error, key_lines, lin
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Function, Registry, is_marked, marked
 from tremula.events.topics import closest
+from tremula.handlers.decorators import CALLBACKS
 from tremula.shadowing import find_user_spec, import_user_module
 from tremula.values.encoding import NotText, TooLarge, decode_lines, keep_tail, read_whole
 
@@ -185,6 +186,8 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
         loaded = load()
     except BaseException as error:
         found.problems.append(LoadProblem(name=name, text=_reason(error)))
+        imported = sys.modules.keys() - {name}
+        CALLBACKS[:] = [each for each in CALLBACKS if _home(each[1]) in imported]
         return
     if isinstance(loaded, ModuleType):
         of = Path(name).name if loaded.__name__.startswith(_FILES_PACKAGE) else loaded.__name__
@@ -193,13 +196,18 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
     else:
         functions = [(name, cast(Function, loaded))] if is_marked(loaded) else []
         text = "is neither a module nor a function with @hook"
-    if not functions:
+    with_callbacks = {_home(callback) for _, callback in CALLBACKS}
+    if not functions and getattr(loaded, "__name__", name) not in with_callbacks:
         found.problems.append(LoadProblem(name=name, text=text))
     for where, function in functions:
         try:
             found.registry.add(function, where)
         except ValueError as error:
             found.problems.append(LoadProblem(name=name, text=str(error)))
+
+
+def _home(callback: object) -> str:
+    return getattr(callback, "__module__", None) or "builtins"
 
 
 def _reason(error: BaseException) -> str:

@@ -157,6 +157,7 @@ class Generation:
                 task_status.started()
                 await self._may_serve.wait()
                 await self._serve(handlers, nursery)
+            await self.shut_down_host()
             nursery.cancel_scope.cancel()
         if refusal is not None:
             raise refusal
@@ -170,10 +171,18 @@ class Generation:
         """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
         if self.service is not None:
             await self.service.stop(drain_ms)
+        await self.shut_down_host()
+
+    async def shut_down_host(self) -> None:
+        """Wait for the shut-down callbacks of the handlers, which run only once."""
+        if self.host is not None:
+            await self.host.shut_down()
 
     def _load(self) -> tuple[HandlerDefinition, ...]:
         """Return the handlers that this node can run."""
         handlers: tuple[HandlerDefinition, ...] = ()
+        if self._predecessor and self.host and self.host.main.startup_errors:
+            raise HostNotStarted(self.host.main.startup_errors[0])  # keep the old handlers
         if self.config.enabled:
             source = self._registry.found if self._registry else []
             found = self.host.main.functions if self.host else source

@@ -132,6 +132,7 @@ class HookRuntime:
                 assert new.service is not None, "it has started"
                 assert old.service is not None, "it runs"
                 await take_over(new.service, old.service)
+                await old.shut_down_host()
                 self._generations.remove(old)
 
     async def stop(self, drain_ms: int | None = None) -> None:

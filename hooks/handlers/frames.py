@@ -6,11 +6,14 @@ From the node to the host:
     [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, [cluster_id, ancestors],
      timeout_ms, coalesced, traceparent, [type, settings] or nil, whether it runs a job]
     [CANCEL, id]
+    [STOP]                          run the shut-down callbacks
 
 From the host to the node:
 
     [LOADING, name]                 a module, file or entry point is about to be imported
-    [READY, [[handler_id, where, pattern, options], ...], [[name, text, suggestion], ...], files]
+    [READY, [[handler_id, where, pattern, options], ...], [[name, text, suggestion], ...], files,
+     start-up errors, whether it has callbacks]
+    [STOPPED]                       the shut-down callbacks have ended
     [REFUSED, text]                 instead of READY: the modules failed to load
     [DONE, id, effects, result, exchange]
     [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run, quoted]
@@ -34,11 +37,12 @@ from typing import Any, Final
 
 import msgpack
 
-VERSION: Final = 9
+VERSION: Final = 10
 
 START: Final = 1
 RUN: Final = 2
 CANCEL: Final = 3
+STOP: Final = 4
 READY: Final = 10
 REFUSED: Final = 11
 DONE: Final = 12
@@ -48,6 +52,7 @@ LOG: Final = 15
 LOADING: Final = 16
 POSTPONED: Final = 17
 JOB_OUTPUT: Final = 18
+STOPPED: Final = 19
 
 
 class FrameReader:

@@ -100,6 +100,12 @@ class Host(Runner):
             nursery.start_soon(self.main.run)
             nursery.start_soon(self._run_isolation)
 
+    async def shut_down(self) -> None:
+        """Run the shut-down callbacks in both processes. Call this after the last attempt."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.main.shut_down)
+            nursery.start_soon(self._isolation.shut_down)
+
     async def _run_isolation(self) -> None:
         await self._isolation_wanted.wait()
         await self._isolation.run()

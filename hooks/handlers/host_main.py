@@ -6,7 +6,7 @@ logs.
 
 The host exits with its node. A dedicated thread waits for EOF on the pipe, so even a handler that
 blocks the event loop cannot keep the process alive. The same thread dispatches sync handlers to
-their threads, so they do not wait for the event loop either.
+their threads and asyncio handlers to their loop, so they do not wait for trio's loop either.
 """
 
 import gc
@@ -18,28 +18,37 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
+from math import inf
 from pkgutil import resolve_name
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from hooks.attempts.attempt import Outcome, Postponed, Succeeded
 from hooks.handlers import frames
+from hooks.handlers.callbacks import Callbacks
 from hooks.handlers.inprocess import call_async, call_sync, failed, no_function, resumed
 from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.registry import Function, Registry
 from tremula.events.ancestry import ClusterId
 from tremula.handlers.context import Clients, HookContext, Origin
+from tremula.handlers.decorators import CALLBACKS, Loop
 from tremula.handlers.delivery import Delivery, Exchange
+from tremula.handlers.exceptions import TryAgain
+from tremula.handlers.loop_choice import choose_loop
 from tremula.shadowing import share_with_folders
 from tremula.tasks.callables import is_async
 from tremula.values.encoding import keep_tail
 
+if TYPE_CHECKING:
+    from hooks.handlers.asyncio_attempts import AsyncioAttempts
+
 _READ_BYTES = 64 * 1024
 _LATE_SECONDS = 0.1
+_MISSING: Final[tuple[None, Loop]] = None, "trio"  # a built-in handler, or a removed one
 
 
 class _Pipes:
@@ -108,13 +117,16 @@ class _ResultBuffer:
         self._has_results = trio.Event()
         self._wait_begins = threading.Event()
 
-    def add(self, packed: bytes) -> None:
-        """Queue a result. Call this only from the event loop. Hot path."""
+    def add(self, packed: bytes, call_soon: Callable[..., object] | None = None) -> None:
+        """Queue a result from trio's loop, or from asyncio's with its `call_soon`. Hot path."""
         with self._lock:
             is_first = not self._collected
             self._collected.append(packed)
         if is_first:
-            self._has_results.set()
+            if call_soon is None:
+                self._has_results.set()
+            else:
+                call_soon(self._send)
             self._wait_begins.set()
 
     def begin(self, nursery: trio.Nursery) -> None:
@@ -206,6 +218,9 @@ class _HostClients:
     def of_async(self, origin: Origin) -> Any:
         return self._opened().of_async(origin)
 
+    def of_asyncio(self, origin: Origin) -> Any:
+        return self._opened().of_asyncio(origin)
+
     def of_sync(self, origin: Origin) -> Any:
         return self._opened().of_sync(origin)
 
@@ -248,10 +263,13 @@ class _Server:
         self._factories = settings["built_in"]
         self._built_in: _BuiltIn | None = None
         self._clients: Clients | None = None
-        self._functions = {
-            handler_id: (function, is_async(function))
-            for handler_id, function in registry.functions.items()
-        }
+        self._registry = registry
+        self._functions: dict[str, tuple[Function, Loop | None]] = {}  # sync ones have no loop
+        self._loops: dict[str, Loop] = {}
+        self._choosing = threading.Lock()
+        self._asyncio: AsyncioAttempts | None = None
+        self._callbacks = Callbacks(limits)
+        self._serving = trio.CancelScope()
         self._results = _ResultBuffer(pipes)
         self._starting: deque[tuple[Function, tuple[Any, ...]]] = deque()  # async attempts
         self._is_task_scheduled = False  # a task for `_starting` is scheduled but has not begun
@@ -260,7 +278,8 @@ class _Server:
         self._threads = Threads(partial(pipes.send, frames.STUCK))
         self._start_task: Callable[[Callable[[], Awaitable[None]]], None]  # set by `serve`
 
-    async def serve(self, reader: frames.FrameReader) -> None:
+    async def serve(self, reader: frames.FrameReader, loaded: Sequence[object]) -> None:
+        """Start up, report what was `loaded`, and run attempts until the process is killed."""
         async with trio.open_nursery() as nursery:
             self._built_in = _BuiltIn(self._factories, nursery)
             if self._client is not None:
@@ -269,34 +288,98 @@ class _Server:
             token = trio.lowlevel.current_trio_token()
             self._start_task = lambda task: token.run_sync_soon(nursery.start_soon, task)
             self._results.begin(nursery)
-            on_loop = partial(self._on_messages, nursery)
-
-            def on_messages(messages: list[tuple[Any, ...]]) -> None:
-                if rest := [message for message in messages if not self._start_if_sync(message)]:
-                    token.run_sync_soon(on_loop, rest)
-
+            on_messages = partial(self._dispatch, token, nursery)
             threading.Thread(
                 target=_read_forever, args=(self._pipes, reader, on_messages), daemon=True
             ).start()
-            await trio.sleep_forever()
+            await self._start_up(trio.current_time() + self._limits.host_callbacks_ms_max / 1000)
+            errors = list(self._callbacks.errors.values())
+            self._pipes.send(frames.READY, *loaded, errors, bool(CALLBACKS))
+            with self._serving:
+                while self._callbacks.errors:
+                    await trio.sleep(self._limits.host_restart_ms_max / 1000)
+                    await self._start_up(inf)
+                await trio.sleep_forever()
+            self._log_errors("shut-down failed", await self._callbacks.shut_down())
+            self._pipes.send(frames.STOPPED)
 
-    def _start_if_sync(self, message: tuple[Any, ...]) -> bool:
-        """Start the attempt if the message runs a sync handler. Return whether it did. Hot path."""
-        if message[0] != frames.RUN:
-            return False
-        function, awaited = self._functions.get(message[2], (None, True))
-        if message[-1]:  # it runs a job, which can be cancelled from now on
-            self._job_channels[message[1]] = _PipeJobChannel(self._pipes, message[1])
-        if function is None or awaited:
-            return False
-        job = partial(self._run_sync, function, *message[1:])
-        self._threads.submit(message[1], message[8] / 1000, job)
-        return True
+    async def _start_up(self, deadline: float) -> None:
+        """Run the pending callbacks. The pools that they open then help to choose the loops."""
+        await self._callbacks.start_up(deadline)
+        self._log_errors("start-up failed", set(self._callbacks.errors.values()))
+        for handler_id, function in self._registry.functions.items():
+            if error := self._callbacks.error_for(function):
+                self._functions[handler_id] = partial(self._try_again, error), None
+            else:
+                loop = self._loop_of(handler_id) if is_async(function) else None
+                self._functions[handler_id] = function, loop
+
+    def _try_again(self, error: str, context: HookContext) -> None:
+        raise TryAgain(error, hold_handler_ms=self._limits.host_restart_ms_max)
+
+    def _log_errors(self, message: str, errors: Iterable[str]) -> None:
+        for error in errors:
+            self._pipes.send(frames.LOG, "error", message, {"reason": error}, 0)
+
+    def _loop_of(self, handler_id: str) -> Loop:
+        """Choose a handler's loop once, and start asyncio for the first one that needs it."""
+        with self._choosing:
+            if handler_id not in self._loops:
+                self._loops[handler_id] = choose_loop(self._registry.functions[handler_id])
+            if self._loops[handler_id] == "asyncio" and self._asyncio is None:
+                from hooks.handlers.asyncio_attempts import AsyncioAttempts  # slow to import
+
+                self._asyncio = AsyncioAttempts(self._limits, self._end_on_asyncio)
+            return self._loops[handler_id]
+
+    def _dispatch(
+        self, token: trio.lowlevel.TrioToken, nursery: trio.Nursery, messages: list[tuple[Any, ...]]
+    ) -> None:
+        """Pass each message to a thread or a loop, and wake each loop only once. Hot path."""
+        batches: dict[Loop, list[tuple[Any, ...]]] = {"trio": [], "asyncio": []}
+        for message in messages:
+            if message[0] == frames.STOP:
+                token.run_sync_soon(self._serving.cancel)
+                continue
+            if message[0] == frames.CANCEL:
+                if channel := self._job_channels.get(message[1]):
+                    channel.is_cancelled = True
+                for batch in batches.values():
+                    batch.append(message)
+                continue
+            function, loop = self._functions.get(message[2], _MISSING)
+            if message[-1]:  # it runs a job, which can be cancelled from now on
+                self._job_channels[message[1]] = _PipeJobChannel(self._pipes, message[1])
+            if loop is not None:
+                batches[loop].append(message)
+            elif function is not None:
+                job = partial(self._run_sync, function, *message[1:])
+                self._threads.submit(message[1], message[8] / 1000, job)
+        if batches["trio"]:
+            token.run_sync_soon(self._on_messages, nursery, batches["trio"])
+        if batches["asyncio"] and self._asyncio is not None:
+            self._asyncio.loop.call_soon_threadsafe(self._on_asyncio_messages, batches["asyncio"])
+
+    def _on_asyncio_messages(self, messages: list[tuple[Any, ...]]) -> None:
+        assert self._asyncio is not None, "this is its loop"
+        for message in messages:
+            if message[0] == frames.RUN:
+                _, attempt_id, handler_id, name, *fields = message
+                function = self._registry.functions[handler_id]
+                context = self._context(attempt_id, name, None, fields)
+                self._asyncio.start(function, attempt_id, context, fields[4], time.monotonic())
+            elif message[0] == frames.CANCEL:
+                self._asyncio.cancel(message[1])
+
+    def _end_on_asyncio(self, attempt_id: int, outcome: Outcome) -> None:
+        assert self._asyncio is not None, "this is its loop"
+        self._job_channels.pop(attempt_id, None)
+        self._results.add(self._pack_outcome(attempt_id, outcome), self._asyncio.loop.call_soon)
 
     def _on_messages(self, nursery: trio.Nursery, messages: list[tuple[Any, ...]]) -> None:
         for message in messages:
             if message[0] == frames.RUN:
-                function, _ = self._functions.get(message[2], (None, True))
+                function, _ = self._functions.get(message[2], _MISSING)
                 if message[-2] is not None and self._built_in is not None:
                     function = self._built_in.function(*message[-2])
                 if function is None:
@@ -304,12 +387,9 @@ class _Server:
                     self._results.add(self._pack_outcome(message[1], no_function(message[2])))
                 else:
                     self._starting.append((function, message))
-            elif message[0] == frames.CANCEL:
-                if channel := self._job_channels.get(message[1]):
-                    channel.is_cancelled = True
+            elif scope := self._scopes.get(message[1]):
                 # Async only: a sync handler cannot be stopped. It ends or is reported as stuck.
-                if scope := self._scopes.get(message[1]):
-                    scope.cancel()
+                scope.cancel()
         self._ensure_task(nursery)
 
     def _ensure_task(self, nursery: trio.Nursery) -> None:
@@ -351,6 +431,10 @@ class _Server:
         elif isinstance(outcome, Outcome):
             self._job_channels.pop(attempt_id, None)
             self._pipes.write_batched(self._pack_outcome(attempt_id, outcome))
+        elif self._loop_of(handler_id) == "asyncio" and self._asyncio is not None:
+            self._asyncio.loop.call_soon_threadsafe(
+                self._asyncio.start, lambda _: outcome, attempt_id, context, fields[4], started
+            )
         else:
             self._start_task(
                 partial(self._resume, outcome, attempt_id, context, fields[4], started)
@@ -429,19 +513,21 @@ def main() -> None:
     settings = more[0]
     gc.freeze()  # later collections skip the modules that are imported so far
     try:
-        registry = _load(pipes, settings["sources"], settings["paths"])
+        registry, *loaded = _load(pipes, settings["sources"], settings["paths"])
     except BaseException:  # including SystemExit from a module: report it to the node
         pipes.send(frames.REFUSED, keep_tail(traceback.format_exc(), _READ_BYTES))
         return
+    if "built_in" not in settings:  # a validation, which runs no callbacks
+        pipes.send(frames.READY, *loaded, [], False)
+        return
     limits = HookLimits(**settings["limits"])
-    trio.run(_Server(pipes, registry, limits, settings).serve, reader)
+    trio.run(_Server(pipes, registry, limits, settings).serve, reader, loaded)
 
 
-def _load(pipes: _Pipes, sources: Sequence[Any], paths: Sequence[str]) -> Registry:
-    """Import the code of the handlers, and tell the node what was found."""
+def _load(pipes: _Pipes, sources: Sequence[Any], paths: Sequence[str]) -> tuple[Any, ...]:
+    """Import the code of the handlers. Return their registry, and the first fields of READY."""
     if not any(sources):  # the first webhook waits for this process, so it imports little
-        pipes.send(frames.READY, [], [], [])
-        return Registry()
+        return Registry(), [], [], []
     from hooks.configuration.discovery import load_code
     from hooks.configuration.sections import CodeSources
 
@@ -450,8 +536,7 @@ def _load(pipes: _Pipes, sources: Sequence[Any], paths: Sequence[str]) -> Regist
     code = load_code(CodeSources(*sources), on_load=partial(pipes.send, frames.LOADING))
     found = [[f.handler_id, f.where, f.pattern, _plain(f.options)] for f in code.registry.found]
     problems = [[each.name, each.text, each.suggestion] for each in code.problems]
-    pipes.send(frames.READY, found, problems, code.files)
-    return code.registry
+    return code.registry, found, problems, code.files
 
 
 def _plain(options: Mapping[str, object]) -> dict[str, object]:

@@ -99,6 +99,7 @@ class HostProcess:
         self.functions: list[RegisteredFunction] = []
         self.problems: list[LoadProblem] = []  # code that failed to load; the rest still runs
         self.files: list[str] = []  # files whose changes may affect the loaded handlers
+        self.startup_errors: list[str] = []  # of callbacks, which the process keeps retrying
         self.restarts = 0
         self.pid: int | None = None
         self._name = name
@@ -114,6 +115,8 @@ class HostProcess:
         self._problem: str | None = None
         self._loading = ""  # what it is currently importing
         self._ready = trio.Event()
+        self._has_callbacks = False
+        self._stopped: trio.Event | None = None  # exists once `shut_down` has begun
         self._calls: dict[int, HostCall] = {}
         self._last_attempt_id = 0
         self._blamed: int | None = None  # the flight that the process was killed for
@@ -131,7 +134,7 @@ class HostProcess:
     async def run(self) -> None:
         """Keep a process alive until cancelled."""
         backoff_ms = self._limits.host_restart_ms_first
-        while True:
+        while self._stopped is None:
             try:
                 await self._run_once()
             except OSError as error:
@@ -144,6 +147,18 @@ class HostProcess:
                 backoff_ms = min(2 * backoff_ms, self._limits.host_restart_ms_max)
             self.restarts += 1
             await trio.sleep(backoff_ms / 1000)
+
+    async def shut_down(self) -> None:
+        """Run the shut-down callbacks once, and wait for them."""
+        if not (self._has_callbacks and self.is_ready):
+            return
+        if self._stopped is None:
+            self._stopped = trio.Event()
+            self._send(frames.STOP)
+        with trio.move_on_after(self._limits.host_callbacks_ms_max / 1000):
+            return await self._stopped.wait()
+        self._log.warning("shut-down callbacks exceeded host_callbacks_ms_max", host=self._name)
+        self._stopped.set()
 
     @property
     def is_ready(self) -> bool:
@@ -331,9 +346,12 @@ class HostProcess:
                 for name, text, suggestion in message[2]
             ]
             self.files = list(message[3])
+            self.startup_errors, self._has_callbacks = list(message[4]), message[5]
             self._problem = None
             self._ready.set()
             self._first_start_done.set()
+        elif kind == frames.STOPPED and self._stopped is not None:
+            self._stopped.set()
         elif kind == frames.REFUSED:
             self._problem = message[1]
 

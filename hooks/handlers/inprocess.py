@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
+from os.path import dirname
 from types import coroutine
 from typing import Any, Final
 
@@ -42,13 +43,21 @@ from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto
 from tremula.jobs.options import as_json
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.tasks import callables
-from tremula.tasks.callables import NotRun, call_blocking, is_async, resolve
+from tremula.tasks.callables import NotRun, call_blocking, is_async, is_wrong_loop, resolve
 from tremula.values.encoding import keep_tail
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process
 _FRAMES_SHOWN: Final = 3
-_OWN_FILES: Final = (__file__, callables.__file__)  # left out of a handler's traceback
+_OWN_FOLDERS: Final = (dirname(__file__), dirname(callables.__file__))  # left out of tracebacks
 _ERRORS_SHOWN: Final = 5  # per exception group
+LOOP_ADVICE: Final = {
+    loop: f'it ran under {loop}: add loop="{other}" to its decorator, and use no {loop} in it'
+    for loop, other in (("trio", "asyncio"), ("asyncio", "trio"))
+}
+INLINE_ADVICE: Final = (
+    "simulated and embedded nodes run handlers under trio: replace the asyncio code, in a test"
+    " through `outside`"
+)
 
 
 class InlineRunner(Runner):
@@ -107,7 +116,9 @@ class InlineRunner(Runner):
         # The handler may move the deadline of its own scope, but not of this one.
         with trio.move_on_at(due):
             async with forward_cancellation(attempt, context.cancel_scope.cancel):
-                ended = await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
+                ended = await call_async(
+                    function, context, timeout_ms, self._limits, _CTRL_C, INLINE_ADVICE
+                )
                 if context.exchange and not isinstance(ended, Postponed):
                     return replace(ended, exchange=context.exchange[-1])
                 return ended
@@ -135,6 +146,7 @@ async def call_async(
     timeout_ms: int,
     limits: HookLimits,
     propagated: tuple[type[BaseException], ...] = (),
+    loop_advice: str = LOOP_ADVICE["trio"],
 ) -> Outcome:
     """Await an async handler in its cancel scope, which enforces the timeout. Hot path.
 
@@ -144,7 +156,7 @@ async def call_async(
     due = scope.deadline  # the handler may move it
     with scope:
         try:
-            return _outcome_of_result(
+            return outcome_of_result(
                 await _in_own_context(resolve(function(context))), context, limits
             )
         except trio.Cancelled:
@@ -153,7 +165,7 @@ async def call_async(
             raise
         except BaseException as error:
             if not scope.cancel_called or trio.current_time() < due:
-                return _outcome_of_error(error, context, limits)
+                return outcome_of_error(error, context, limits, loop_advice)
     if trio.current_time() < due:
         return Failed(FailureKind.ERROR, "cancelled by its own cancel scope before its timeout")
     return timed_out(timeout_ms)
@@ -194,11 +206,11 @@ def call_sync(
         returned = call_blocking(function, context)
         if returned is not None and inspect.isawaitable(returned):
             return returned
-        return _outcome_of_result(returned, context, limits)
+        return outcome_of_result(returned, context, limits)
     except propagated:
         raise
     except BaseException as error:
-        return _outcome_of_error(error, context, limits)
+        return outcome_of_error(error, context, limits)
 
 
 def resumed(
@@ -224,15 +236,17 @@ def no_function(handler_id: str) -> Failed:
     return Failed(FailureKind.ERROR, error)
 
 
-def _outcome_of_error(error: BaseException, context: HookContext, limits: HookLimits) -> Outcome:
+def outcome_of_error(
+    error: BaseException, context: HookContext, limits: HookLimits, loop_advice: str = ""
+) -> Outcome:
     errors = list(_leaves(error))
     delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
     if context.job is not None and len(delays) == len(errors):
         return Postponed(max(delays))
-    return failed(error, limits)
+    return failed(error, limits, loop_advice)
 
 
-def failed(error: BaseException, limits: HookLimits) -> Failed:
+def failed(error: BaseException, limits: HookLimits, loop_advice: str = "") -> Failed:
     """Convert a handler's exception to a failure that has each error and its location.
 
     The failure is final if the handler gave up and nothing else went wrong.
@@ -255,6 +269,8 @@ def failed(error: BaseException, limits: HookLimits) -> Failed:
         return Failed(FailureKind.ERROR, reason, did_not_run=True)
     text = "; ".join(_describe_error(each) for each in errors[:_ERRORS_SHOWN])
     final = all(isinstance(each, GiveUp) for each in errors)
+    if loop_advice and is_wrong_loop(error):  # a retry would only repeat its side effects
+        text, final = f"{text}; {loop_advice}", True
     quoted = errors[0].response if isinstance(errors[0], Refused) else ""
     error_text = keep_tail(text, limits.error_bytes_max)
     return Failed(FailureKind.ERROR, error_text, final=final, quoted=quoted)
@@ -283,13 +299,14 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 def _describe_error(error: BaseException) -> str:
     if isinstance(error, Refused | GiveUp) and str(error):
         return str(error)  # the handler's own human-readable message
-    frames = [f for f in traceback.extract_tb(error.__traceback__) if f.filename not in _OWN_FILES]
+    stack = traceback.extract_tb(error.__traceback__)
+    frames = [frame for frame in stack if dirname(frame.filename) not in _OWN_FOLDERS]
     shown = frames[-_FRAMES_SHOWN:][::-1]
     where = " < ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in shown)
     return f"{''.join(traceback.format_exception_only(error)).strip()} [{where}]"
 
 
-def _outcome_of_result(returned: object, context: HookContext, limits: HookLimits) -> Outcome:
+def outcome_of_result(returned: object, context: HookContext, limits: HookLimits) -> Outcome:
     try:
         if context.delivery.is_job and not effects.are_effects(returned):
             return Succeeded(result=_encode_result(returned))

@@ -21,11 +21,12 @@ import trio
 
 from hooks.configuration.config import HooksConfig, with_registered
 from hooks.configuration.definition import HandlerDefinition
+from hooks.handlers.inprocess import INLINE_ADVICE
 from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled
 from tremula.events.topics import closest
 from tremula.handlers.context import HookContext
-from tremula.tasks.callables import call_blocking, is_async, resolve
+from tremula.tasks.callables import call_blocking, is_async, is_wrong_loop, resolve
 
 HookSource = ModuleType | str | Callable[..., Any]
 
@@ -227,4 +228,6 @@ def _describe_outcome(problem: BaseException) -> str:
     if isinstance(problem, trio.Cancelled):
         return "stopped (timeout, or its partition was lost)"
     text = f"{type(problem).__name__}: {problem}"
+    if is_wrong_loop(problem):
+        return f"raised {text[:200]}; {INLINE_ADVICE}"
     return f"raised {text}" if len(text) < 200 else f"raised {text[:200]}..."

@@ -95,7 +95,7 @@ def test_invalid_options_are_kept_for_validation() -> None:
 
 def _parameters() -> set[str]:
     """Return the named parameters of @hook."""
-    return set(inspect.signature(hook).parameters) - {"unknown"}
+    return set(inspect.signature(hook).parameters) - {"unknown", "loop"}  # not keys of a table
 
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}

@@ -51,6 +51,7 @@ from tremula.client.indexes import Codec, Index, Layout
 from tremula.client.jobs import JobHandle
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import BlockingJob as BlockingJob
+from tremula.client.jobs.handle import Job
 from tremula.client.jobs.options import Function, Working
 from tremula.client.leases.lease import Lease
 from tremula.client.leases.requests import LeaseOrId
@@ -297,15 +298,29 @@ class BlockingClient(
     ) -> None:
         """Run functions for the jobs of a queue; see `tremula.client.Client.work`.
 
-        Async functions run under trio, and others in threads.
+        Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
         from tremula.client.jobs import worker as job_worker
+        from tremula.handlers.loop_choice import choose_loop
 
         portal, client = self._resolve()
         stop = trio.Event()
+        loops: dict[int, str] = {}
+
+        async def call(run: Function, job: Job) -> object:
+            function = functions[job.name] if isinstance(functions, Mapping) else functions
+            if id(function) not in loops:
+                loops[id(function)] = choose_loop(function)
+            if loops[id(function)] == "trio":
+                return await run(job)
+            from tremula.client.asyncio import AsyncioJob  # slow to import
+            from tremula.tasks.asyncio_thread import run_in_asyncio
+
+            return await run_in_asyncio(partial(run, AsyncioJob(self._lifetime, portal, job)))
+
         with job_worker.on_stop_signal(lambda: portal.call_soon(stop.set)):
-            run_worker = portal.call(partial(job_worker.work, client, queue, functions, stop, how))
-            wait_for_result(run_worker, SIGNAL_POLL_S)
+            run_worker = partial(job_worker.work, client, queue, functions, stop, how, call)
+            wait_for_result(portal.call(run_worker), SIGNAL_POLL_S)
 
     def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]

@@ -8,6 +8,7 @@ import trio
 from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.handlers.delivery import Delivery, Exchange
+from tremula.tasks.callables import ON_ASYNCIO
 
 DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
 
@@ -38,7 +39,10 @@ class Clients(Protocol):
     """
 
     def of_async(self, origin: Origin) -> Any:
-        """Return an async client for the calling event loop."""
+        """Return a trio client for the calling event loop."""
+
+    def of_asyncio(self, origin: Origin) -> Any:
+        """Return an asyncio client."""
 
     def of_sync(self, origin: Origin) -> Any:
         """Return a blocking client for a thread."""
@@ -92,19 +96,21 @@ class HookContext:
 
     @property
     def cancel_scope(self) -> trio.CancelScope:
-        """The cancel scope of an async handler, with the attempt's deadline.
+        """The cancel scope of a trio handler, with the attempt's deadline.
 
         Extending the deadline has no effect, because the attempt is also stopped from outside. A
         sync handler has no scope.
         """
+        if ON_ASYNCIO.get():
+            raise RuntimeError('only trio has cancel scopes: use asyncio.timeout, or loop="trio"')
         if self.scope is None:
             raise RuntimeError("a sync handler has no cancel scope: nothing can cancel it")
         return self.scope
 
     @property
     def client(self) -> Any:
-        """A client for this node: `tremula.TrioClient` if the handler is async, else
-        `tremula.Client`.
+        """A client for this node: `tremula.AsyncioClient` or `tremula.TrioClient` if the handler is
+        async, else `tremula.Client`.
 
         Its writes name the event as their cause, as effects do. Unlike effects, they are not
         committed with the event's completion: they are repeated on a retry, and remain if the
@@ -115,6 +121,8 @@ class HookContext:
                 "handlers have no client here: it comes with a node. Return effects, or give the"
                 " InlineRunner some clients"
             )
+        if ON_ASYNCIO.get():
+            return self.clients.of_asyncio(self.origin)
         if self.scope is None:
             return self.clients.of_sync(self.origin)
         return self.clients.of_async(self.origin)

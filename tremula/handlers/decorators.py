@@ -1,20 +1,30 @@
-"""The `@hook` and `@job` decorators.
+"""The decorators for handlers and their callbacks.
 
     @hook("hooks.kv.*", priority=10)
     async def on_write(context: HookContext) -> list[Effect] | None: ...
 
-The decorator only marks the function. There is no global registry, because one process may run many
+`@hook` only marks the function. There is no global registry, because one process may run many
 nodes. The code that loads a module collects its marked functions.
 """
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Never, TypeVar
+from functools import partial
+from typing import Any, Final, Literal, Never, TypeVar, get_args
 
+from tremula.tasks.callables import validate_callable
+
+Loop = Literal["asyncio", "trio"]
+
+LOOP: Final = "__tremula_loop__"
 MARK: Final = "__tremula_hook__"
-_NON_OPTIONS: Final = ("pattern", "name")  # arguments of @hook that are not options
+_NON_OPTIONS: Final = ("pattern", "name", "loop")  # arguments of @hook that are not options
 _F = TypeVar("_F", bound=Callable[..., Any])
+
+CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
+"""The callbacks in the order of their definition. This is global so that any helper module can have
+them: only a handler host runs them, and it serves one node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +73,7 @@ def hook(
     job_priority: str | None = None,
     enabled: bool | None = None,
     required: bool | None = None,
+    loop: Loop | None = None,
     **unknown: Never,
 ) -> Callable[[_F], _F]:
     """Mark a sync or async function as a handler for topics that match `pattern`.
@@ -71,6 +82,8 @@ def hook(
     arguments are the keys of that table (docs/guides/hooks.md), with the same defaults. They are
     validated when the node starts. Unknown arguments are reported then too, because raising here
     would keep the module's other handlers from loading.
+
+    `loop` overrides the choice between asyncio and trio for an async function.
     """
     given = dict(locals())
     if callable(pattern):
@@ -79,6 +92,7 @@ def hook(
 
     def mark(function: _F) -> _F:
         setattr(function, MARK, Mark(pattern, name, options))
+        setattr(function, LOOP, loop)
         return function
 
     return mark
@@ -91,6 +105,34 @@ def job(queue: str, names: str | None = None, **options: Any) -> Callable[[_F], 
     are the arguments of `hook` that apply to jobs.
     """
     return hook(queue=queue, job=names, **options)
+
+
+def on_startup(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
+    """Call a sync or async function in each handler host, before its first attempt."""
+    return _add_callback("startup", loop, function)
+
+
+def on_shutdown(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
+    """Call a sync or async function after a host's last attempt, on a reload or a clean stop."""
+    return _add_callback("shutdown", loop, function)
+
+
+def _add_callback(when: str, loop: Loop | None, function: Callable[[], object] | None) -> Any:
+    if function is None:
+        return partial(_add_callback, when, loop)
+    if loop is not None:
+        setattr(function, LOOP, loop)
+    if problem := validate_function(function):
+        raise TypeError(f"the function with @on_{when} {problem}")
+    CALLBACKS.append((when, function))
+    return function
+
+
+def validate_function(function: object) -> str | None:
+    """Return why a decorated function cannot run, or None."""
+    if (loop := getattr(function, LOOP, None)) not in (None, *get_args(Loop)):
+        return f'has loop={loop!r}: expected "asyncio" or "trio"'
+    return validate_callable(function)
 
 
 _OPTIONS: Final = tuple(

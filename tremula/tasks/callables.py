@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AsyncContextDecorator, ContextDecorator, suppress
+from contextvars import ContextVar
 from functools import partial
 from itertools import starmap
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
@@ -25,6 +26,15 @@ _DEFERRED: Final = (
 )  # fmt: skip
 """Types whose code runs only when the value is iterated, called, entered or waited for."""
 
+ON_ASYNCIO: Final = ContextVar("on_asyncio", default=False)
+"""Whether this is a user function that runs in the loop of `asyncio_thread`."""
+# Neither library has an exception type for being called under the other.
+_WRONG_LOOP: Final = (
+    "no running event loop", "no current event loop", "should be used inside a task",
+    "received unrecognized yield", "must be called from async context", "Task got bad yield",
+    "from a running event loop", "cannot call this from an async context",
+)  # fmt: skip
+
 
 class NotRun(TypeError):
     """A function returned its work instead of doing it."""
@@ -33,6 +43,14 @@ class NotRun(TypeError):
 def is_async(function: object) -> bool:
     """Return whether `function` is declared async, so that it can be called on the event loop."""
     return inspect.iscoroutinefunction(_call_target(function))
+
+
+def is_wrong_loop(error: BaseException) -> bool:
+    """Return whether an error comes from asyncio code under trio, or the reverse."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_wrong_loop, error.exceptions))
+    messages = [each for each in error.args if isinstance(each, str)]
+    return any(text in message for message in messages for text in _WRONG_LOOP)
 
 
 def validate_callable(function: object) -> str | None:

@@ -41,6 +41,7 @@ from tremula.tasks.callables import (
     NotRun,
     call_blocking,
     is_async,
+    is_wrong_loop,
     leaves,
     resolve,
     validate_callable,
@@ -67,6 +68,7 @@ TIMEOUT: Final = "timeout"
 CANCELLED: Final = "cancelled"
 LOST: Final = "lost"
 STOPPED: Final = "stopped"
+_LOOP_ADVICE: Final = "Use open_asyncio_client for asyncio functions, or open_trio_client for trio."
 _OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "later": "postponed"}
 _BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.startswith("_")]
 
@@ -182,6 +184,8 @@ class Work:
         except Snooze as error:
             await _log_errors(job.snooze(delay_ms=error.delay_ms), job)
         except Exception as error:
+            if is_wrong_loop(error):
+                error.add_note(_LOOP_ADVICE)
             job.end_nowait(error)
             log.error("%r failed", job, exc_info=error)
         except BaseException as error:

@@ -98,6 +98,12 @@ class HostClients:
             )
         return self._client.with_meta(**meta(origin))
 
+    def of_asyncio(self, origin: Origin) -> Any:
+        """Return the client for an asyncio handler, which shares the connection of sync ones."""
+        from tremula.client.asyncio import AsyncioClient  # slow to import
+
+        return AsyncioClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
+
     def of_sync(self, origin: Origin) -> BlockingClient:
         """Return the client for a sync handler.
 
@@ -135,6 +141,9 @@ class InlineClients:
                 random=self._random,
             )
         return self._client.with_meta(**meta(origin))
+
+    def of_asyncio(self, origin: Origin) -> Any:
+        raise ClientUnavailable("handlers that run in the loop of their node must use trio")
 
     def of_sync(self, origin: Origin) -> Any:
         """Raise ClientUnavailable: a blocking client would block the loop that has to serve it."""

@@ -1,0 +1,139 @@
+"""asyncio handlers and callbacks in a real handler host."""
+
+import os
+from pathlib import Path
+
+import pytest
+import trio
+
+from hooks.attempts.attempt import Failed, FailureKind, Succeeded
+from hooks.handlers.host import Host
+from hooks.handlers.inprocess import InlineRunner
+from hooks.limits import HookLimits
+from hooks.registry import Registry
+from tests.hooks.handlers.test_host import TIMED_OUT, run, running
+from tests.hooks.workbench import ListLog, attempt, definition
+from tests.waiting import until
+from tremula import HookContext, hook, put
+
+HANDLERS = """
+import asyncio, sys, time, trio
+from tremula import hook, put
+
+@hook()
+async def sleeps(context):
+    await asyncio.sleep(float(context.event.value))
+    return put("k", "v")
+
+returns_coroutine = hook(name="returns_coroutine")(lambda context: sleeps(context))
+
+@hook()
+async def exits_in_a_task(context):
+    async def leave(): sys.exit("enough")
+    await asyncio.create_task(leave())
+
+@hook()
+async def own_timeout(context): await asyncio.wait_for(asyncio.Event().wait(), 0)
+@hook()
+async def cancels_itself(context): raise asyncio.CancelledError
+@hook(loop="asyncio")
+async def blocks(context): time.sleep(600)
+@hook(loop="trio")
+async def needs_asyncio(context): await asyncio.sleep(1)
+@hook(loop="asyncio")
+async def needs_trio(context): await trio.sleep(1)
+@hook(loop="uvloop")
+async def invalid(context): pass
+"""
+CALLBACKS = """
+import asyncio, pathlib
+from tremula import hook, on_shutdown, on_startup, put
+calls = []
+
+@on_startup
+def first(): calls.append("first")
+
+@on_startup
+async def connect():
+    if not pathlib.Path(__file__).with_name("up").exists():
+        await asyncio.Event().wait()
+    calls.append("connect")
+
+@on_startup(loop="trio")
+async def last(): calls.append("last")
+@on_shutdown
+def close(): pathlib.Path(__file__).with_name("closed").touch(exist_ok=False)
+@on_shutdown
+async def fails(): raise OSError("already gone")
+@hook()
+def uses_pool(context): return put("calls", " ".join(calls))
+"""
+
+
+def write(folder: Path, **modules: str) -> list[str]:
+    for name, text in modules.items():
+        (folder / f"{name}.py").write_text(text)
+    return [str(folder / f"{name}.py") for name in modules]
+
+
+async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
+    """Timeouts, exits and a wrong loop fail one attempt. Only a blocked loop restarts the host."""
+    async with running(files=write(tmp_path, handlers=HANDLERS)) as host:
+        assert 'expected "asyncio" or "trio"' in host.main.problems[0].text
+        for name, text, is_final in [
+            ("exits_in_a_task", "SystemExit: enough", False),
+            ("own_timeout", "TimeoutError", False),
+            ("cancels_itself", "CancelledError", False),
+            ("needs_asyncio", 'add loop="asyncio"', True),
+            ("needs_trio", 'add loop="trio"', True),
+        ]:
+            outcome = await run(host, name)
+            assert isinstance(outcome, Failed)
+            assert (outcome.kind, outcome.final) == (FailureKind.ERROR, is_final)
+            assert text in outcome.error
+        for name in ("sleeps", "returns_coroutine"):
+            assert await run(host, name, "0.001") == Succeeded((put("k", "v"),))
+            cancelled = Failed(FailureKind.TIMEOUT, "cancelled at its timeout of 200 ms")
+            assert await run(host, name, "600", timeout_ms=200) == cancelled
+        assert host.restarts == 0
+        assert await run(host, "blocks", timeout_ms=50) == TIMED_OUT
+
+
+@pytest.mark.slow
+async def test_a_failed_start_up_holds_only_its_handlers_until_it_succeeds(tmp_path: Path) -> None:
+    """Each callback succeeds once and in order, except those of a module that failed to load."""
+    broken = "import os, tremula\ntremula.on_startup(lambda: os._exit(1))\n1 / 0"
+    files, log = write(tmp_path, broken=broken, pool=CALLBACKS, handlers=HANDLERS), ListLog()
+    limits = HookLimits(host_callbacks_ms_max=2_000, host_restart_ms_max=100)
+    host = Host([], log, files=files, environment=os.environ, limits=limits)
+
+    async def has_started() -> bool:
+        return await run(host, "uses_pool") == Succeeded((put("calls", "first connect last"),))
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(host.run)
+        assert "callback connect timed out" in str(await run(host, "uses_pool"))
+        assert isinstance(await run(host, "sleeps"), Succeeded)
+        (tmp_path / "up").touch()
+        await until(has_started)
+        await host.shut_down()
+        await host.shut_down()
+        nursery.cancel_scope.cancel()
+    assert (tmp_path / "closed").exists()
+    (error,) = [fields for _, message, fields in log.lines if message == "shut-down failed"]
+    assert "already gone" in str(error)
+
+
+async def test_a_simulated_node_says_how_to_replace_asyncio_code() -> None:
+    """The runner of the simulator has only trio."""
+
+    @hook()
+    async def sleeps(context: HookContext) -> None:
+        import asyncio
+
+        await asyncio.sleep(1)  # sleep: fails at once
+
+    registry = Registry()
+    registry.add(sleeps)
+    outcome = await InlineRunner(registry, ListLog()).execute(attempt(definition(name="sleeps")))
+    assert "through `outside`" in str(outcome)

@@ -1,0 +1,104 @@
+"""Choose trio or asyncio for a user's function before it runs (docs/adr/0064).
+
+In doubt the choice is trio, which ran all async functions in earlier releases.
+"""
+
+import inspect
+import re
+import sys
+from collections.abc import Iterable
+from functools import cache
+from itertools import pairwise
+from typing import Any, Final
+
+from tremula.handlers.decorators import LOOP, Loop
+from tremula.handlers.references import (
+    OWN_PACKAGES,
+    References,
+    instructions,
+    is_user_file,
+    module_of,
+    namespace_of,
+)
+
+_PORTABLE: Final = frozenset(("anyio", "httpcore", "httpx", "sniffio"))  # these run on both loops
+_STARTS_ASYNCIO: Final = frozenset(("asyncio.run", "run_until_complete"))  # fails inside asyncio
+_ASYNC_ORM: Final = re.compile(
+    "async for|a(get|create|save|delete|update|count|exists|first|last|latest|earliest|bulk|in_bulk"
+    "|aggregate|contains|refresh|add|remove|clear|set|authenticate|enqueue)(_|$)"
+)
+
+
+def choose_loop(function: Any) -> Loop:
+    """Return the declared loop, or else the one that the function's code needs. This is slow."""
+    declared: Loop | None = getattr(function, LOOP, None)
+    if declared in ("asyncio", "trio"):
+        return declared
+    found = References(function)
+    used = set(map(_classify, found.libraries))
+    used |= {loop for loop in ("asyncio", "trio") if f"open_{loop}_client" in found.names}
+    if "trio" in used or (found.names & _STARTS_ASYNCIO and "asyncio.to_thread" not in found.names):
+        return "trio"
+    if "asyncio" in used:
+        return "asyncio"
+    if "context.cancel_scope" in found.names or _awaits_only_its_argument(function):
+        return "trio"
+    if "django" in used and any(map(_ASYNC_ORM.match, found.names)):
+        return "asyncio"
+    if "django.db.models.base" in found.libraries and "asyncio library" not in used:
+        return "trio"  # Django refuses blocking queries under asyncio
+    if "asyncio library" in used and "portable" not in used:
+        return "asyncio"
+    # The function may share connections with its neighbours, so it follows them.
+    nearby = set(map(_classify, _imports(found.user_modules)))
+    if not nearby & {"trio", "asyncio"}:
+        nearby = used | set(map(_classify, _imports(filter(_is_users, list(sys.modules)))))
+    return "trio" if "trio" in nearby or nearby <= {"portable", "neutral"} else "asyncio"
+
+
+@cache
+def _classify(module: str) -> str:
+    """Return what the use of a module says about the loop."""
+    package, words = module.partition(".")[0], module.replace("_", ".").split(".")
+    if _is_users(module):
+        return "neutral"
+    if package in _PORTABLE:
+        return "portable"
+    if package == "django":
+        return "django"
+    if "trio" in words or module == "tremula.client.client":
+        return "trio"
+    if "asyncio" in words:
+        return "asyncio"
+    if package in sys.stdlib_module_names or package in OWN_PACKAGES:
+        return "neutral"
+    if package != module:
+        return _classify(package)
+    loaded = [name for name in list(sys.modules) if name.partition(".")[0] == package]
+    imported = {name.partition(".")[0] for name in _imports(loaded)}
+    if "trio" in imported:
+        return "portable" if imported & {"asyncio", "anyio"} else "trio"
+    return "asyncio library" if imported & {"asyncio", "aiohttp"} or not loaded else "library"
+
+
+def _is_users(module: str) -> bool:
+    return is_user_file(namespace_of(module).get("__file__"))
+
+
+def _imports(modules: Iterable[str]) -> set[str]:
+    """Return the modules from which the globals of `modules` come."""
+    return {module_of(value) for name in modules for value in list(namespace_of(name).values())}
+
+
+def _awaits_only_its_argument(function: Any) -> bool:
+    """Return whether every await is like `await context.client.get()`, which needs no library."""
+    if not (inspect.isfunction(function) and function.__code__.co_flags & inspect.CO_COROUTINE):
+        return False
+    code = function.__code__
+    first_loaded: dict[object, object] = {}  # by the line and column where an expression starts
+    for step, following in pairwise(instructions(code)):
+        start = step.positions and (step.positions.lineno, step.positions.col_offset)
+        root = first_loaded.setdefault(start, step.argval)
+        if following.opname in ("GET_AWAITABLE", "GET_AITER") and (root,) != code.co_varnames[:1]:
+            return False
+    return code.co_argcount > 0
