@@ -22,10 +22,10 @@ from tremula.jobs.states import (
     COMPLETED,
     HELD,
     NAMES,
-    PRIORITIES,
     READY,
     RUNNING,
     SCHEDULED,
+    priority_of,
 )
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_CHANGED_MAX, JOBS_DELETED_BYTES_MAX, NAME_BYTES_MAX
@@ -169,7 +169,7 @@ class Job(NamedTuple):
         fields = self._asdict()
         due_ms = fields.pop("due_ms")
         fields["state"] = NAMES[self.state]
-        fields["priority"] = PRIORITIES[self.priority]
+        fields["priority"] = priority_of(self.priority)
         fields["is_cancelling"] = bool(self.is_cancelling)
         fields["limit_jobs"] = self.limit_jobs if self.limit_key is not None else None
         ended = self.ended_ms is not None

@@ -8,7 +8,7 @@ is no counter that could drift.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from pubsub.apply import Apply
@@ -19,13 +19,15 @@ from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_tables import Job
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
-from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, PRIORITIES, READY, SCHEDULED
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.limits.events import JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
+from tremula.limits.events import INTEGER_MAX, JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
 from tremula.values.units import format_duration
 
 LOWEST_FIRST_EVERY: Final = 10
 """One in this many jobs is taken from the lowest priority that has any."""
+INTERLEAVED_SINCE: Final = 11
+"""Before this entry version, a batch started with its share of the lowest priority."""
 DELAY_FREES_KEY_SINCE: Final = 10
 """From this entry version, delaying any job wakes the next one of its key."""
 READY_TIME_SINCE: Final = 10
@@ -70,13 +72,14 @@ class Queue(CompetingGroup):
             jobs_max, self.settings.max_in_flight - self.in_flight, self._rate_allowance()
         )
         claims = _Claims(jobs_left, bytes_max)
-        if jobs_left > 0:
+        if jobs_left > 0 and self._apply.version >= INTERLEAVED_SINCE:
+            self._claim_interleaved(claims)
+        elif jobs_left > 0:
             from_the_end = (
                 self._claimed + jobs_left
             ) // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
-            lowest_first = range(len(PRIORITIES) - 1, -1, -1)
-            self._claim_from(lowest_first, claims, jobs_left - from_the_end)
-            self._claim_from(range(len(PRIORITIES)), claims, 0)
+            self._claim_from(self._priorities(is_reversed=True), claims, jobs_left - from_the_end)
+            self._claim_from(self._priorities(), claims, 0)
         count = len(claims.events)
         if count:
             self._charge_rate(count)
@@ -85,6 +88,28 @@ class Queue(CompetingGroup):
                 (count, self._full_us, self.id),
             )
         return claims.events
+
+    def _claim_interleaved(self, claims: _Claims) -> None:
+        """Claim a batch in the order in which single claims would return its jobs."""
+        highest = next(self._priorities(), None)
+        if highest is not None and highest == next(self._priorities(is_reversed=True)):
+            self._claim_from([highest], claims, 0)  # the usual case needs few queries
+        leave = claims.jobs_left
+        while 0 < claims.jobs_left == leave:
+            until_lowest = -(self._claimed + len(claims.events) + 1) % LOWEST_FIRST_EVERY
+            leave = max(0, leave - (until_lowest or 1))
+            self._claim_from(self._priorities(is_reversed=not until_lowest), claims, leave)
+
+    def _priorities(self, *, is_reversed: bool = False) -> Iterator[int]:
+        """Yield the ranks that have ready jobs, from the highest priority."""
+        first, beyond = ("max", "<") if is_reversed else ("min", ">")
+        rank = INTEGER_MAX if is_reversed else -INTEGER_MAX
+        query = (
+            f"SELECT {first}(priority) FROM jobs"
+            f" WHERE group_id = ? AND state = 1 AND priority {beyond} ?"
+        )
+        while (rank := self._apply.connection.execute(query, (self.id, rank)).get) is not None:
+            yield rank
 
     def _claim_from(self, priorities: Iterable[int], claims: _Claims, leave: int) -> None:
         """Claim in this order of priorities until only `leave` more are wanted. Hot path."""
@@ -100,6 +125,8 @@ class Queue(CompetingGroup):
                     break
                 self._examined += len(rows)
                 self._claim_some(rows, claims)
+            if claims.jobs_left <= leave:
+                return
 
     def _claim_some(self, rows: list[Any], claims: _Claims) -> None:
         plain: list[tuple[int, int]] = []
@@ -299,7 +326,9 @@ class Queue(CompetingGroup):
         if not job.attempt or self._apply.version >= DELAY_FREES_KEY_SINCE:
             self.release_keys(job.order_key, None)
 
-    def change(self, job: Job, priority: str | None = None, delay_ms: int | None = None) -> bool:
+    def change(
+        self, job: Job, priority: str | int | None = None, delay_ms: int | None = None
+    ) -> bool:
         """Change the priority or start time of a waiting job.
 
         Returns False if it is not waiting.
@@ -307,7 +336,7 @@ class Queue(CompetingGroup):
         if job.state not in (SCHEDULED, READY, HELD):
             return False
         if priority is not None:
-            job = job._replace(priority=PRIORITIES.index(priority))
+            job = job._replace(priority=rank_of(priority))
             self._apply.connection.execute(
                 "UPDATE jobs SET priority = ? WHERE id = ?", (job.priority, job.id)
             )

@@ -14,10 +14,9 @@ from pubsub.group_state.queue import Queue
 from pubsub.jobs.queues import unknown_queue
 from tremula.events.event import JOB_CANCELLING, expand_meta
 from tremula.events.topics import did_you_mean
-from tremula.jobs.states import DEAD, PRIORITIES, RUNNING, SCHEDULED
-from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.jobs.states import DEAD, RUNNING, SCHEDULED
+from tremula.jobs.validation import QUEUE_PREFIX, job_options_at
 from tremula.limits.events import (
-    DELAY_MS_MAX,
     JOB_LOG_BYTES_MAX,
     JOBS_CHANGED_MAX,
     JOBS_DUE_MAX,
@@ -108,13 +107,13 @@ def change(apply: Apply, queue: Any, job_ids: Any, options: Any) -> Any:
 
     The options are `priority`, and `delay_ms` from now.
     """
-    if not isinstance(options, dict) or not options or not options.keys() <= _CHANGES.keys():
+    if not isinstance(options, dict) or not options or not options.keys() <= {*_CHANGES}:
         given = options if isinstance(options, dict) else ()
         wrong = next((name for name in given if name not in _CHANGES), None)
         hint = did_you_mean(wrong, _CHANGES)
         return malformed(f"job.change: the options are {', '.join(_CHANGES)}{hint}")
     for name, value in options.items():
-        if not _CHANGES[name](value):
+        if not job_options_at(apply.version)[name].is_valid(value):
             return malformed(f"job.change: {name} has an invalid value")
     return _for_each_job(apply, queue, job_ids, lambda found, job: found.change(job, **options))
 
@@ -221,7 +220,4 @@ def _queue_by_id(apply: Apply, group_id: int) -> Queue:
     return queue
 
 
-_CHANGES: Final[dict[str, Callable[[Any], bool]]] = {
-    "priority": lambda value: isinstance(value, str) and value in PRIORITIES,
-    "delay_ms": lambda value: is_count(value) and value <= DELAY_MS_MAX,
-}
+_CHANGES: Final = ("priority", "delay_ms")

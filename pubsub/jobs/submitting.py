@@ -11,14 +11,14 @@ from pubsub.jobs.changes import cancel_one
 from pubsub.jobs.queues import is_full, open_queue
 from tremula.events.event import JOB_SUBMITTED, expand_meta
 from tremula.jobs import unique_keys
-from tremula.jobs.states import HELD, PRIORITIES, READY, SCHEDULED
+from tremula.jobs.states import HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import (
     CANCEL,
-    JOB_OPTIONS,
     POLICY,
     REFUSE,
     REPLACE,
     RETURN,
+    job_options_at,
     validate_options,
 )
 from tremula.limits.events import DELAY_MS_MAX, JOBS_BYTES_MAX, JOBS_MAX
@@ -48,7 +48,7 @@ def submit(
     """
     if options is None:
         options = {}
-    elif problem := validate_options(options, JOB_OPTIONS):
+    elif problem := validate_options(options, job_options_at(apply.version)):
         return malformed(f"job.submit: {problem}")
     group_id = open_queue(apply, queue)
     if isinstance(group_id, Rejection):
@@ -95,7 +95,7 @@ def _insert(
     size_bytes = tables.store_content(apply.connection, job_id, content)
     if size_bytes >= tables.SUMMARIZED_FROM_BYTES and apply.version >= tables.SLICED_BY_BYTES_SINCE:
         tables.store_summary(apply.connection, job_id, content)
-    priority = PRIORITIES.index(options.get("priority") or _NORMAL)
+    priority = rank_of(options.get("priority") or _NORMAL)
     _, correlation, _, hops, _ = expand_meta(apply.meta)
     tenant = options.get("tenant")
     turn = 0 if delay_ms else fairness.next_turn(apply.connection, group_id, priority, tenant)

@@ -132,13 +132,13 @@ JOB_MUTANTS = [
         "beyond its pause", pinned=QUEUES,
     ),
     Mutant(
-        edit("priorities_are_reversed", Queue.claim,
-             "range(len(PRIORITIES)), claims", "lowest_first, claims"),
+        edit("priorities_are_reversed", Queue._claim_interleaved,
+             "not until_lowest", "True"),
         "by priority", pinned=QUEUES,
     ),
     Mutant(
-        edit("low_priorities_starve", Queue.claim,
-             "jobs_left - from_the_end", "jobs_left"),
+        edit("low_priorities_starve", Queue._claim_interleaved,
+             "not until_lowest", "False"),
         "every tenth job", pinned=QUEUES,
     ),
     Mutant(

@@ -22,7 +22,7 @@ JSON: Final = "application/json"
 class JobOptions(TypedDict, total=False):
     """The options of a job; see docs/guides/jobs.md."""
 
-    priority: Literal["critical", "high", "normal", "low"]
+    priority: Literal["critical", "high", "normal", "low"] | int
     delay: str | None
     delay_ms: int | None
     at: datetime | str | None  # a time without a zone is local time

@@ -15,6 +15,18 @@ NAMES: Final = ("scheduled", "ready", "held", "running", "completed", "dead", "c
 ENDED: Final = (COMPLETED, DEAD, CANCELLED)
 
 PRIORITIES: Final = ("critical", "high", "normal", "low")
+"""The names of the priorities 2, 1, 0 and -1."""
+_NORMAL_RANK: Final = PRIORITIES.index("normal")
+
+
+def rank_of(priority: str | int) -> int:
+    """Return the stored form of a priority. The lowest rank runs first."""
+    return PRIORITIES.index(priority) if isinstance(priority, str) else _NORMAL_RANK - priority
+
+
+def priority_of(rank: int) -> str | int:
+    """Return the priority of a rank: its name if it has one, or else its number."""
+    return PRIORITIES[rank] if 0 <= rank < len(PRIORITIES) else _NORMAL_RANK - rank
 
 
 class Transition(NamedTuple):

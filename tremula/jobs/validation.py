@@ -22,6 +22,7 @@ from tremula.values.arguments import is_count
 QUEUE_PREFIX: Final = "job."
 """The consumer group of queue "mail" is "job.mail"."""
 RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL = "return", "refuse", "replace", "reschedule", "cancel"
+NUMERIC_PRIORITY_SINCE: Final = 11
 POLICY: Final = ("timeout_ms", "max_attempts", "backoff_ms", "max_age_ms")
 """The job options that are stored with the content, for workers and for retry decisions."""
 
@@ -59,13 +60,17 @@ def _is_backoff(value: Any) -> bool:
     )
 
 
+_PRIORITY_NUMBER: Final = _count(-100, 100)  # the range of Django's tasks
 _KEY: Final = Option(_is_key, f"a string of 1 to {NAME_BYTES_MAX} bytes")
 _BACKOFF: Final = Option(
     _is_backoff, f"a list of at most {BACKOFF_STEPS_MAX} delays up to {REDELIVERY_DELAY_MS_MAX} ms"
 )
 
 JOB_OPTIONS: Final[dict[str, Option]] = {
-    "priority": _choice(*PRIORITIES),
+    "priority": Option(
+        lambda value: value in PRIORITIES or _PRIORITY_NUMBER.is_valid(value),
+        f"one of {', '.join(PRIORITIES)}, or {_PRIORITY_NUMBER.expected}",
+    ),
     "delay_ms": _count(0, DELAY_MS_MAX),
     "at_ms": Option(is_count, "milliseconds since 1970"),
     "key": _KEY,
@@ -88,6 +93,7 @@ JOB_OPTIONS: Final[dict[str, Option]] = {
     "backoff_ms": _BACKOFF,
     "max_age_ms": _count(1, JOB_KEEP_MS_MAX),
 }
+_EARLIER_JOB_OPTIONS: Final = JOB_OPTIONS | {"priority": _choice(*PRIORITIES)}
 QUEUE_OPTIONS: Final[dict[str, Option]] = {
     "lease_ms": _count(LEASE_MS_MIN, LEASE_MS_MAX),
     "max_attempts": _count(1, DELIVERIES_MAX),
@@ -98,6 +104,11 @@ QUEUE_OPTIONS: Final[dict[str, Option]] = {
     "rate_jobs": _count(1, IN_FLIGHT_MAX),
     "rate_ms": _count(0, JOB_KEEP_MS_MAX),
 }
+
+
+def job_options_at(version: int) -> dict[str, Option]:
+    """Return the options that a job may have in an entry of this version."""
+    return JOB_OPTIONS if version >= NUMERIC_PRIORITY_SINCE else _EARLIER_JOB_OPTIONS
 
 
 def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:
@@ -113,7 +124,8 @@ def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:
             return f"{name}: expected {option.expected}"
     if options.get("delay_ms") is not None and options.get("at_ms") is not None:
         return "set either delay_ms or at_ms, not both"
-    if options.get("concurrency_key") is None and "concurrency" in options and known is JOB_OPTIONS:
+    is_job = known is not QUEUE_OPTIONS
+    if is_job and options.get("concurrency_key") is None and "concurrency" in options:
         return "concurrency requires a concurrency_key"
     if options.get("unique_key") is None and {"unique_ms", "if_exists"} & options.keys():
         return "unique_ms and if_exists require a unique_key"

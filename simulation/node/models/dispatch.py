@@ -113,8 +113,6 @@ class Queue:
     def fetch(self, jobs: Sequence[Job], jobs_max: int, bytes_max: int, elapsed_ms: int) -> None:
         """Start the jobs that a fetch delivered, and check that it chose the right ones."""
         limits = self.limits(elapsed_ms) | {"batch size": jobs_max}
-        allowed = min(limits.values())
-        tenths = (self.started + allowed) // 10 - self.started // 10
         if bytes_max == 1:  # only the first job may be larger than that
             limits["byte limit"] = 1
         for name, limit in limits.items():
@@ -123,7 +121,7 @@ class Queue:
         for position, job in enumerate(jobs):
             if (reason := self._blocker(job)) is not None:
                 raise Violation(f"job {job.id} started although {reason}")
-            self._check_order(job, is_tenth=position < tenths)
+            self._check_order(job, is_tenth=(self.started + position) % 10 == 9)
             job.state, job.owns_key, job.attempt = "running", True, job.attempt + 1
         self.started += len(jobs)
         self._spent += len(jobs)

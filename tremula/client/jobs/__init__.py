@@ -52,7 +52,7 @@ class Filters(TypedDict, total=False):
 class Changes(TypedDict, total=False):
     """Options that can be changed on a waiting job."""
 
-    priority: Literal["critical", "high", "normal", "low"]
+    priority: Literal["critical", "high", "normal", "low"] | int
     delay: str  # from now
     delay_ms: int
 

@@ -7,7 +7,7 @@ from typing_extensions import TypedDict
 from tremula.requests.types.base import Count, Doc, Headers, Time, closed
 from tremula.requests.types.groups import FailedAttempt
 
-Priority = Literal["critical", "high", "normal", "low"]
+Priority = Literal["critical", "high", "normal", "low"] | int
 State = Literal["scheduled", "ready", "held", "running", "completed", "dead", "cancelled"]
 Result = Annotated[str | bytes | None, Doc("The job's result. A string contains JSON.")]
 Backoff = Annotated[list[Count], Doc("The delays between attempts. The last one repeats.")]
