@@ -1,21 +1,21 @@
 """`cluster outbox ...`: relay the outbox of a SQL database, and manage its rows."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import trio
 import typer
 
-from cluster.cli.outcome import Exit, Failure, report
-from cluster.cli.output import Brief, Output
-from cluster.cli.session import AsJson, Cli, client_command
+from cluster.cli.outcome import Failure
+from cluster.cli.output import Brief, Output, cell
+from cluster.cli.session import Cli
 from tremula.client.blocking import open_client
 from tremula.client.stop_signals import on_stop_signal
 from tremula.outbox import OutboxError, Relay, Table, schema
 
-T = TypeVar("T")
 Url = Annotated[
     str,
     typer.Option(
@@ -25,26 +25,16 @@ Url = Annotated[
 ]  # fmt: skip
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Relay effects from SQL transactions.")
-    group.command("init")(_init)
-    client_command(group, "relay")(_relay)
-    group.command("status")(_status)
-    group.command("refused")(_refused)
-    group.command("retry")(_retry)
-    app.add_typer(group, name="outbox")
-
-
 def _init(
+    out: Output,
     url: Url,
     sql: Annotated[bool, typer.Option("--sql", help="Only print the statements.")] = False,
-    as_json: AsJson = False,
 ) -> None:
     """Create the tables of the outbox and the inbox, unless they exist."""
-    out = Output(as_json=as_json)
-    statements = _query(out, url, lambda table: schema(table.database.dialect))
-    if not sql:
-        _query(out, url, Table.create)
+    with _open(url) as table:
+        statements = schema(table.database.dialect)
+        if not sql:
+            table.create()
     text = ";\n".join(statements) + ";" if sql else "the tables are ready"
     out.print_result(text, {"statements": statements})
 
@@ -63,52 +53,60 @@ async def _relay(
     options = replace(cli.options, timeout_ms=int(cli.timeout_s * 1000))
     with open_client(cli.endpoints, tls=cli.tls, options=options) as client:
         relay = Relay(client, url, metrics_address=metrics)
-        try:
-            with on_stop_signal(relay.stop):
-                await trio.to_thread.run_sync(lambda: relay.run(once=once), abandon_on_cancel=True)
-        except OutboxError as error:
-            raise Failure(str(error)) from None
+        with _open(url), on_stop_signal(relay.stop):
+            await trio.to_thread.run_sync(lambda: relay.run(once=once), abandon_on_cancel=True)
     cli.out.print_result(f"rows delivered: {relay.delivered}", {"delivered": relay.delivered})
 
 
-def _status(url: Url, as_json: AsJson = False) -> None:
+def _status(out: Output, url: Url) -> None:
     """Show the backlog, the age of its oldest row, and the number of refused rows."""
-    out = Output(as_json=as_json)
-    status = _query(out, url, Table.status)._asdict()
+    with _open(url) as table:
+        status = table.status()._asdict()
     out.show(status, lambda: out.print_fields(status.items()))
 
 
 def _refused(
+    out: Output,
     url: Url,
     limit: Annotated[int, typer.Option(min=1, max=100_000, help="Maximum number of rows.")] = 100,
-    as_json: AsJson = False,
 ) -> None:
     """List the rows that were set aside or postponed, with the reasons."""
-    out = Output(as_json=as_json)
-    found = _query(out, url, lambda table: table.refused(limit + 1))
+    with _open(url) as table:
+        found = table.refused(limit + 1)
     rows, more = found[:limit], len(found) > limit
-    cells = [(row.id, Brief(row.error, 200), Brief(row.effect, 24)) for row in rows]
+    # A table would cut off the reasons.
+    lines = [f"{row.id}: {row.error}\n    {cell(Brief(row.effect, 72))}" for row in rows]
     value = {"rows": [row._asdict() for row in rows], "more": more}
-    out.show(value, lambda: out.table(["id", "error", "effect"], cells))
+    out.show(value, lambda: out.line("\n".join(lines) or "no rows are set aside"))
     if more:
         out.note(f"showing the first {limit}; use --limit to show more")
 
 
 def _retry(
+    out: Output,
     url: Url,
     ids: Annotated[list[int] | None, typer.Argument(help="Default: all refused rows.")] = None,
-    as_json: AsJson = False,
 ) -> None:
     """Return refused rows to the backlog."""
-    out = Output(as_json=as_json)
-    count = _query(out, url, lambda table: table.retry(ids or None))
+    with _open(url) as table:
+        count = table.retry(ids or None)
     out.print_result(f"rows returned to the backlog: {count}", {"retried": count})
 
 
-def _query(out: Output, url: str, query: Callable[[Table], T]) -> T:
+@contextmanager
+def _open(url: str) -> Iterator[Table]:
+    """Validate the URL, and report an OutboxError in the block. The table connects on first use."""
     try:
         with Table(url) as table:
-            return query(table)
+            yield table
     except OutboxError as error:
-        report(Failure(str(error)), out)
-        raise typer.Exit(Exit.DEFINITE_ERROR) from None
+        raise Failure(str(error)) from None
+
+
+COMMANDS = {
+    "outbox init": _init,
+    "outbox relay": _relay,
+    "outbox status": _status,
+    "outbox refused": _refused,
+    "outbox retry": _retry,
+}

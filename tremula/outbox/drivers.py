@@ -11,7 +11,10 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 TIMEOUT_S: Final = 10  # to connect, for a lock, or until a silent host counts as lost
-CREATE_HINT: Final = "create the tables with `cluster outbox init` or `outbox.Table(url).create()`"
+CREATE_HINT: Final = (
+    "create the tables with `cluster outbox init`, `outbox.Table(url).create()`, or "
+    '`manage.py migrate` with "tremula.django" in INSTALLED_APPS'
+)
 _SCHEME: Final = re.compile(r"(postgres|postgresql|mysql|mariadb|sqlite(?=[+\w]*:///))(\+\w+)?://")
 _ALIASES: Final = {"postgres": "postgresql", "mariadb": "mysql"}
 _DRIVERS: Final = {"postgresql": "psycopg", "mysql": "pymysql", "sqlite": "sqlite3"}

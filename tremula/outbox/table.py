@@ -29,7 +29,7 @@ class Status(NamedTuple):
 
 
 class RefusedRow(NamedTuple):
-    """A row that was set aside or postponed, with the first 1,000 characters of its effect."""
+    """A row that was set aside or postponed, with the first 1,000 bytes of its effect."""
 
     id: int
     created_ms: int
@@ -74,7 +74,8 @@ class Table:
             "SELECT id, created_ms, error, substr(effect, 1, 1000) FROM tremula_outbox"
             f" WHERE error IS NOT NULL ORDER BY id LIMIT {limit:d}"
         )
-        return [RefusedRow(*row) for row in rows]
+        # SQLite may hold blobs and invalid UTF-8.
+        return [RefusedRow(row[0], row[1], row[2], shorten(str(row[3]), 1000)) for row in rows]
 
     def retry(self, ids: Iterable[int] | None = None) -> int:
         """Return these refused rows, or all, to the backlog. Return their number."""
