@@ -103,6 +103,8 @@ class Registry:
         self._found[handler_id] = RegisteredFunction(
             handler_id=handler_id, where=where, pattern=pattern, options=options
         )
+        if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:
+            self.add(starter, where)  # the handler of events that submits this function's jobs
 
     def collect(self, modules: Iterable[ModuleType]) -> "Registry":
         """Register every marked function of the modules, in source order."""

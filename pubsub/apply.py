@@ -17,6 +17,7 @@ import apsw
 import msgpack
 
 from pubsub.event_summaries import SummaryCache
+from pubsub.job_extension import JobExtension
 from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
 from pubsub.wall_clock import NO_CORRECTION, Correction
@@ -47,6 +48,7 @@ class Apply:
         "correction",
         "elapsed_ms",
         "job_ended",
+        "jobs",
         "log_index",
         "meta",
         "packed_events",
@@ -72,6 +74,7 @@ class Apply:
         # Called when a job completes or dies, if it has one hop and a string as its correlation id.
         # Schedules submit such jobs, and count their failures here.
         self.job_ended: JobEnded = _ignore_job_end
+        self.jobs = JobExtension()
         # The state machine's callback that measures the stored values that operations would free.
         self.replaced_bytes: Callable[[Any], int] = lambda operations: 0
         # The entry version: the feature level that all nodes supported when the leader appended the

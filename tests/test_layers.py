@@ -68,6 +68,8 @@ IO_MODULES = {
     "tremula": "pytest_plugin",
     "tremula/handlers": "context",
     "tremula/outbox": "metrics relay table term",
+    "tremula/values": "typed_json",  # parses UUIDs
+    "tremula/workflows": "runtimes steps",
     "tremula/tasks": "asyncio_thread callables callback_result",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.

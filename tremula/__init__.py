@@ -83,6 +83,17 @@ if TYPE_CHECKING:
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
     from tremula.version import VERSION as __version__
+    from tremula.workflows.decorator import workflow
+    from tremula.workflows.run import BlockingRun, Run
+    from tremula.workflows.starting import signal_workflow, start_workflow
+    from tremula.workflows.types import (
+        Message,
+        On,
+        RunCancelled,
+        StepFailed,
+        WithEffects,
+        current_step,
+    )
 
 __all__ = [
     "ActionFault",
@@ -90,6 +101,7 @@ __all__ = [
     "AsyncioHeldLock",
     "AsyncioJob",
     "AsyncioLease",
+    "BlockingRun",
     "CertificateError",
     "Client",
     "ClientOptions",
@@ -117,10 +129,12 @@ __all__ = [
     "LockLost",
     "LockTimeout",
     "Malformed",
+    "Message",
     "NoLeader",
     "NoMajority",
     "NodeFault",
     "NotLeader",
+    "On",
     "OtherDefinite",
     "OtherUnknown",
     "OutcomeUnknown",
@@ -130,7 +144,10 @@ __all__ = [
     "Record",
     "Rejected",
     "RetryRefused",
+    "Run",
+    "RunCancelled",
     "Snooze",
+    "StepFailed",
     "Stopping",
     "Subspace",
     "Timeout",
@@ -146,9 +163,11 @@ __all__ = [
     "VersionMismatch",
     "Veto",
     "Vetoed",
+    "WithEffects",
     "__version__",
     "client_context",
     "compare",
+    "current_step",
     "delete",
     "effects",
     "errors",
@@ -164,9 +183,12 @@ __all__ = [
     "publish_later",
     "put",
     "respond",
+    "signal_workflow",
+    "start_workflow",
     "submit",
     "txn",
     "unpack",
+    "workflow",
 ]
 _HOMES = {name: f"tremula.errors:{name}" for name in __all__} | {  # errors, unless listed here
     "AsyncioClient": "tremula.client.asyncio:AsyncioClient",
@@ -215,6 +237,17 @@ _HOMES = {name: f"tremula.errors:{name}" for name in __all__} | {  # errors, unl
     "submit": "tremula.effects:submit",
     "txn": "tremula.effects:txn",
     "unpack": "tremula.client.tuples:unpack",
+    "BlockingRun": "tremula.workflows.run:BlockingRun",
+    "Message": "tremula.workflows.types:Message",
+    "On": "tremula.workflows.types:On",
+    "Run": "tremula.workflows.run:Run",
+    "RunCancelled": "tremula.workflows.types:RunCancelled",
+    "StepFailed": "tremula.workflows.types:StepFailed",
+    "WithEffects": "tremula.workflows.types:WithEffects",
+    "current_step": "tremula.workflows.types:current_step",
+    "signal_workflow": "tremula.workflows.starting:signal_workflow",
+    "start_workflow": "tremula.workflows.starting:start_workflow",
+    "workflow": "tremula.workflows.decorator:workflow",
 }
 
 

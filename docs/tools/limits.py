@@ -11,7 +11,12 @@ from importlib import import_module
 
 from docs.tools.tables import escape, table
 
-MODULES = ("tremula.limits.keys", "tremula.limits.events", "hooks.limits")
+MODULES = (
+    "tremula.limits.keys",
+    "tremula.limits.events",
+    "tremula.limits.workflows",
+    "hooks.limits",
+)
 _GROUP = re.compile(r"\n\n((?:# .*\n)+)(.+(?:\n.+)*)")
 _CONSTANT = re.compile(r"^((?:# .*\n)*)([A-Z_]+): Final = [^#\n]*(# .*)?", re.MULTILINE)
 _UNITS = {

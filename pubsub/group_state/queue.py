@@ -270,13 +270,14 @@ class Queue(CompetingGroup):
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
-        if delay_ms:  # without a delay the job is only released, so its age is not checked
+        chosen_ms = self._apply.jobs.delay_ms(job.id, delay_ms)
+        if chosen_ms:  # without a delay the job is only released, so its age is not checked
             policy = tables.summary_of(self._apply.connection, job.id).policy
-            if self._exceeds_max_age(job, policy, delay_ms):
+            if self._exceeds_max_age(job, policy, chosen_ms):
                 self._store_job_failure(job, TOO_LATE)
                 self._dead_letter_job(job, TOO_LATE)
                 return
-        self._schedule(job, delay_ms, job.attempt - 1)
+        self._schedule(job, chosen_ms, job.attempt - 1)
 
     def dead_letter(self, event: PendingEvent, error: str) -> None:
         """Dead-letter a job that its worker has failed permanently."""
@@ -361,13 +362,13 @@ class Queue(CompetingGroup):
         age_ms = self._apply.wall_ms - job.submitted_ms
         return age_max_ms is not None and age_ms + delay_ms > age_max_ms
 
-    def _schedule(self, job: Job, delay_ms: int, attempt: int) -> None:
-        due_ms = self._apply.steady_ms + delay_ms
+    def _schedule(self, job: Job, delay_ms: int | None, attempt: int) -> None:
+        due_ms = None if delay_ms is None else self._apply.steady_ms + delay_ms
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, due_ms = ?, attempt = ?, held_by = NULL WHERE id = ?",
             (SCHEDULED, due_ms, attempt, job.id),
         )
-        if not delay_ms:
+        if delay_ms == 0:
             self.make_ready(job)
         self.release_keys(None, job.limit_key)
 
@@ -413,6 +414,7 @@ class Queue(CompetingGroup):
                 self._keep_while_unique(job_id)
             if hops == 1 and correlation.__class__ is str and state != CANCELLED:
                 self._apply.job_ended(self._apply, job_id, details[0] if details else None)
+        self._apply.jobs.on_ended(queue, job_ids, state)
 
     def _keep_while_unique(self, job_id: int) -> None:
         """Keep an ended job until its `unique` window closes: its row is what holds the key."""

@@ -75,6 +75,8 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
     running: dict[Queue, set[int]] = {}
 
     def action(current_queue: Queue, job: Job) -> bool:
+        if grace_ms != 0 and (is_requested := _request_cancel(apply, job)) is not None:
+            return is_requested
         is_new = _mark_cancelled(apply, current_queue, job)
         if is_new and job.state == RUNNING:
             if apply.version >= SHORTENED_TOGETHER_SINCE:
@@ -145,8 +147,15 @@ def report_progress(
 
 def cancel_one(apply: Apply, queue: Queue, job: Job) -> None:
     """Cancel a job. The worker of a running job gets the default grace period."""
+    if _request_cancel(apply, job) is not None:
+        return
     if _mark_cancelled(apply, queue, job) and job.state == RUNNING:
         competing_leases.shorten(apply, queue, {job.id}, apply.elapsed_ms + GRACE_MS)
+
+
+def _request_cancel(apply: Apply, job: Job) -> bool | None:
+    is_active = job.ended_ms is None and not job.is_cancelling
+    return apply.jobs.request_cancel(job.id) if is_active else None
 
 
 def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
@@ -163,6 +172,13 @@ def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
     meta = tables.job_event_meta(expand_meta(apply.meta)[0], job.id, correlation, hops)
     apply.emit(JOB_CANCELLING, str(job.id), (queue.queue, job.id, job.name), meta)
     return True
+
+
+def load_job(apply: Apply, job_id: int) -> tuple[Queue, Job] | None:
+    """Load a job of any queue, unless it was deleted."""
+    query = f"SELECT group_id, {tables.COLUMNS} FROM jobs WHERE id = ?"
+    row = apply.connection.execute(query, (job_id,)).get
+    return None if row is None else (_queue_by_id(apply, row[0]), Job(*row[1:]))
 
 
 def load_jobs(

@@ -137,7 +137,14 @@ def _find_duplicate(
         " AND ended_ms > ?3 AND submitted_ms > ?3 ORDER BY id DESC LIMIT 1",
         (group_id, unique_key, apply.wall_ms - unique_ms),
     ).fetchone()
-    return None if row is None else Job(*row)
+    if row is not None:
+        return Job(*row)
+    row = apply.connection.execute(
+        f"SELECT {tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
+        " ORDER BY ended_ms DESC, id DESC LIMIT 1",
+        (group_id, unique_key),
+    ).fetchone()
+    return Job(*row) if row is not None and apply.jobs.keeps_unique_key(row[0]) else None
 
 
 def _resolve_duplicate(

@@ -107,6 +107,13 @@ TABLES = (
     "etcd_alarms",
     "idempotency_keys",
     "idempotency_usage",
+    "workflow_runs",
+    "workflow_entries",
+    "workflow_waits",
+    "workflow_matches",
+    "workflow_signals",
+    "workflow_children",
+    "workflow_tasks",
 )
 
 CHANGED = "hooks.audit.changed"

@@ -267,6 +267,8 @@ class BlockingClient(
     _election = BlockingElection
 
     submit = _submit_method(Client.submit)
+    start_workflow = _submit_method(Client.start_workflow)
+    find_run = _submit_method(Client.find_run)
 
     @property
     def erasures(self) -> BlockingErasures:

@@ -229,11 +229,20 @@ class JobHandleFacade(Facade[JobHandle]):
     retry = SharedMethod(JobHandle.retry)
     change = SharedMethod(JobHandle.change)
     move = SharedMethod(JobHandle.move)
+    signal = SharedMethod(JobHandle.signal)
+    timeline = SharedMethod(JobHandle.timeline)
 
     def __init__(
-        self, lifetime: Lifetime, find: Callable[[Client], Client], queue: str, identity: int
+        self,
+        lifetime: Lifetime,
+        find: Callable[[Client], Client],
+        queue: str,
+        identity: int,
+        result_type: Any = Any,
     ) -> None:
-        super().__init__(lifetime, lambda client: find(client).job(queue, identity))
+        super().__init__(
+            lifetime, lambda client: JobHandle(find(client), queue, identity, False, result_type)
+        )
         self.queue = queue
         self.id = identity
         self.is_new = False  # False if the submission matched an existing job
@@ -471,7 +480,9 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
         return self._jobs(self._lifetime, portal, found)
 
     def _submitted(self, handle: JobHandle) -> A:
-        found = self.job(handle.queue, handle.id)
+        found = self._handle(
+            self._lifetime, self._find, handle.queue, handle.id, handle.result_type
+        )
         found.is_new = handle.is_new
         return found
 

@@ -21,8 +21,10 @@ _SUBMIT_STEPS: Final = 3  # plus one for every two options or tags
 _LEASED_PUT_STEPS: Final = 6
 _CONTENDER_PUT_STEPS: Final = 12  # a leased put that joins the queue of a lock
 _CANCEL_STEPS: Final = 8  # for each job
+_SIGNAL_STEPS: Final = 16  # it may wake a run
 _VERDICT_STEPS: Final = {"ack": SINGLE_ACK_STEPS, "nack": 6, "later": 6, "dead": 6}
 _BYTES_PER_STEP: Final = 512  # of a result or an error, which is stored up to three times
+_JOB_ITEMS: Final = ("job.submit", "workflow.signal")
 _LISTS: Final = (list, tuple)
 
 
@@ -44,6 +46,8 @@ def operation_steps(name: object, arguments: Sequence[Any]) -> int:
     """Estimate one operation. Jobs weigh more than keys and events: they have many indexes."""
     if name == "job.submit":
         return _submit_steps(arguments[5] if len(arguments) > 5 else None)
+    if name == "workflow.signal":
+        return _SIGNAL_STEPS
     if name == "put" and len(arguments) > 4 and arguments[4] is not None:
         return _leased_put_steps(arguments[0], arguments[4])
     steps = count_operations(arguments)
@@ -57,7 +61,7 @@ def operation_steps(name: object, arguments: Sequence[Any]) -> int:
             for item in branch
             if isinstance(item, _LISTS)
             and item
-            and (item[0] == "job.submit" or (item[0] == "put" and len(item) > 5))
+            and (item[0] in _JOB_ITEMS or (item[0] == "put" and len(item) > 5))
         )
     return steps
 

@@ -30,6 +30,7 @@ from tremula.requests import (
     space,
     vetoes,
     webhooks,
+    workflows,
 )
 from tremula.requests.row import Request
 
@@ -56,6 +57,7 @@ FEATURES: Final = (
     Feature("Erasure", erasure, "cluster.features.erasure"),
     Feature("Consumer groups", groups),
     Feature("Jobs", jobs, "cluster.features.jobs"),
+    Feature("Workflows", workflows, "cluster.features.workflows"),
     Feature("Schedules", schedules, "cluster.features.schedules"),
     Feature("Handlers", handlers, "cluster.features.handlers"),
     Feature("Webhooks", webhooks, "cluster.features.webhooks"),

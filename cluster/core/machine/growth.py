@@ -29,7 +29,8 @@ def additions(name: Any, args: Any, depth: int = _DEPTH_MAX) -> Iterator[object]
         yield args
         return
     if row.nests == "effects":
-        yield from _large_results(args)
+        # Such a request grows by itself if it stores the arguments after its effects.
+        yield from [args[4:]] if row.growth is Growth.GROWS else _large_results(args)
     for call in contents(row, args):
         yield from additions(*call, depth - 1)
 

@@ -252,6 +252,8 @@ class Machine:
             log.append(self.connection, batch)
             if apply.sleeper_patterns:
                 waking.wake_for(apply, batch)
+            for hook in plugins().on_events:
+                hook(apply, batch)
         self.applied_index = index
         self.applied_term = term
         self.revision = apply.revision

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from apsw import Connection
 
     from cluster.core.machine.apply_context import ApplyContext
+    from pubsub.log import Batch
     from tremula.values.rejection import Rejection
 
 Column = tuple[str, str]
@@ -68,6 +69,8 @@ class MachinePlugin:
     """A machine was created, at start or from a snapshot."""
     on_upgrade: tuple[Callable[[ApplyContext, int], None], ...] = ()
     """`(apply, previous version)`: the first entry of a newer version begins."""
+    on_events: tuple[Callable[[ApplyContext, Batch], None], ...] = ()
+    """An entry has appended these events, and can emit no more. Hot path."""
     on_node_removed: tuple[Callable[[ApplyContext, str], None], ...] = ()
     on_members_replaced: tuple[Callable[[Connection, str, list[str]], None], ...] = ()
     """`(connection, node, old members)`: a restore is about to replace them with a new node."""

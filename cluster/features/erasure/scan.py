@@ -20,6 +20,7 @@ from cluster.core.machine import idempotency
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
 from cluster.core.machine.sessions import FORGOTTEN
+from cluster.features.erasure import journals
 from cluster.features.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_error
 from cluster.features.erasure.table import KEY, Erasure
 from cluster.features.etcd import kept_values
@@ -62,7 +63,7 @@ class Slice:
     def run(self) -> bool:
         """Advance the scan, and return whether the erasure is complete."""
         at, erasure = self._at, self._erasure
-        places = _PLACES if self._apply.version >= idempotency.KEYS_SINCE else _PLACES[:-1]
+        places = _PLACES if self._apply.version >= idempotency.KEYS_SINCE else _FIRST_PLACES
         while at["place"] < len(places) and places[at["place"]](self):
             at.update(place=at["place"] + 1, after=None, log_end=None)
             if at["place"] == len(places) and at["repeat"]:
@@ -117,6 +118,13 @@ class Slice:
                 self._count_copy()
         return self._budget > 0
 
+    def _erase_rows(self, table: str, keys: str, read: str, erase: Callable[..., int]) -> bool:
+        """Like `_edit`, for a function that returns how many bytes it has erased in a row."""
+        for key in self._rows(table, keys, f"octet_length({read})"):
+            if size_bytes := erase(self._connection, self._tracer, *key):
+                self._count_copy(size_bytes)
+        return self._budget > 0
+
     def _count_copy(self, size_bytes: int = 0) -> None:
         self._erasure.copies += 1
         self._budget -= _CHANGE_COST + size_bytes // _BYTES_PER_COST
@@ -143,9 +151,13 @@ class Slice:
     def _jobs(self) -> bool:
         query = "SELECT content FROM job_contents WHERE id = ?"
         for (job_id,) in self._rows("job_contents", "id", "length(content)", "job"):
-            if self._tracer.is_target(job_id, "", None):
+            packed = self._connection.execute(query, (job_id,)).get
+            if self._tracer.is_target(job_id, "", None) or (
+                self._apply.version >= journals.SINCE
+                and journals.has_erased_origin(self._connection, self._tracer, job_id, packed)
+            ):
                 self._erase_job(job_id, b"", ERASED_TYPE)
-            elif _JOB_OF_EVENT in self._connection.execute(query, (job_id,)).get:
+            elif _JOB_OF_EVENT in packed:
                 self._budget -= 2 * _ROW_COST
                 content = job_tables.content_of(self._connection, job_id)
                 if content.content_type == EVENT_TYPE and (
@@ -382,7 +394,7 @@ def position(erasure: Erasure) -> dict[str, Any]:
 
 
 _BY_EVENT: Final = "group_id, revision"
-_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
+_FIRST_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._dead_letters,
     Slice._jobs,
     lambda s: s._edit("dead_letters", _BY_EVENT, "error", s._erased_error),
@@ -395,5 +407,11 @@ _PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._key_history,
     Slice._session_results,
     Slice._log,
-    Slice._idempotent_results,  # last, because older entry versions lack it
+)
+_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
+    *_FIRST_PLACES,  # older entry versions have only these
+    Slice._idempotent_results,
+    lambda s: s._erase_rows("workflow_entries", "run, number", "event", journals.erase_entry),
+    lambda s: s._erase_rows("workflow_signals", "run, name, number", "name", journals.erase_signal),
+    lambda s: s._erase_rows("workflow_children", "id", "name", journals.erase_child),
 )

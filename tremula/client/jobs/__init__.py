@@ -26,6 +26,7 @@ from tremula.protocol import LINEARIZABLE
 if TYPE_CHECKING:  # most programs and commands do not use jobs
     from tremula.client.jobs.consumer import Jobs
     from tremula.jobs.options import JobOptions, QueueOptions
+    from tremula.workflows.starting import Target
 
 COMPLETED: Final = "completed"
 SUBMIT_BATCH_MAX: Final = 500
@@ -61,11 +62,17 @@ class JobHandle:
     """A handle for a submitted job."""
 
     def __init__(
-        self, requesting: Requesting, queue: str, identity: int, is_new: bool = False
+        self,
+        requesting: Requesting,
+        queue: str,
+        identity: int,
+        is_new: bool = False,
+        result_type: Any = Any,
     ) -> None:
         self.queue = queue
         self.id = identity
         self.is_new = is_new  # False if the submission matched an existing job
+        self.result_type = result_type
         self._requesting = requesting
 
     def __repr__(self) -> str:
@@ -91,7 +98,28 @@ class JobHandle:
         )
         if found["state"] != COMPLETED:
             raise JobFailed(self.queue, self.id, found["state"], found["error"])
-        return _value(found["result"])
+        if self.result_type is Any or found["result"] is None:
+            return _value(found["result"])
+        from tremula.values import typed_json
+
+        return raises_malformed(typed_json.decode)(_value(found["result"]), self.result_type)
+
+    async def signal(self, name: str, value: object = None, **wait: Unpack[TimeoutOptions]) -> None:
+        """Send a signal to a workflow's run. Raises Rejected("run_ended") if it is too late."""
+        from tremula.workflows.starting import signal_job
+
+        effect = raises_malformed(signal_job)(self.queue, self.id, name, value)
+        await self._requesting.request(effect.name, effect.arguments, **wait)
+
+    async def timeline(self, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the state of a workflow's run, with its whole journal as `entries`."""
+        entries: Rows = []
+        while True:
+            args = [self.queue, self.id, entries[-1]["number"] if entries else 0]
+            page = await self._requesting.request("workflow.show", args, **wait)
+            entries += [{**each, "result": _value(each["result"])} for each in page["entries"]]
+            if not page.pop("more"):
+                return {**page, "entries": entries}
 
     async def cancel(
         self,
@@ -102,7 +130,8 @@ class JobHandle:
     ) -> bool:
         """Cancel the job. Return False if it had already finished.
 
-        A running job's worker is asked to stop, and is ignored after `grace`, such as "30s".
+        A running job's worker is asked to stop, and is ignored after `grace`, such as "30s". A
+        workflow's run may clean up for as long as it needs, unless `grace` is "0s".
         """
         args = [self.queue, [self.id], in_ms("grace", grace, grace_ms)]
         return bool(await self._requesting.request("job.cancel", args, **wait))
@@ -250,6 +279,31 @@ class Queueing(Requesting):
                 for item, (job_id, is_new) in zip(part, results, strict=True)
             ]
         return handles
+
+    async def start_workflow(
+        self,
+        target: Target,
+        input: object = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> JobHandle:
+        """Start a run of a workflow or of "QUEUE/NAME", or return the one that has this `id`."""
+        from tremula.workflows import starting
+
+        effect = raises_malformed(starting.start_workflow)(target, input, id=id, **options)
+        result_type = raises_malformed(starting.result_type)(target)
+        job_id, is_new = await self.request(*effect)
+        return JobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
+
+    async def find_run(self, target: Target, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
+        """Return the run of a workflow that has this `id`. Raises Rejected("unknown_job")."""
+        from tremula.workflows import starting
+
+        key = raises_malformed(starting.unique_key_of)(target, id)
+        queue, _ = starting.address_of(target)
+        found = await self.request("workflow.show", [queue, key, 0, 1], **wait)
+        return JobHandle(self, queue, found["id"], False, starting.result_type(target))
 
     def job(self, queue: str, identity: int) -> JobHandle:
         """Return a handle for a job."""

@@ -249,6 +249,10 @@ class _Worker(Consumer):
             log.warning("the progress of %r was not recorded: %s", job, error)
             return not job.cancelling.is_set()
 
+    async def request(self, name: str, args: list[Any]) -> Any:
+        """See `JobHolder`."""
+        return await self._requesting.request(name, args)
+
     # --- other methods ---
 
     def cancel(self, job_id: int) -> None:
@@ -329,13 +333,13 @@ class Jobs:
         *,
         concurrency: int = 1,
     ) -> None:
+        self._token: trio.lowlevel.TrioToken | None = None  # set once a job was requested
         if not (isinstance(concurrency, int) and 1 <= concurrency <= CONCURRENCY_MAX):
             raise Malformed(f"concurrency: from 1 to {CONCURRENCY_MAX}, got {concurrency!r}")
         self.queue = queue
         self._concurrency = concurrency
         self._worker = _Worker(requesting, queue, worker, concurrency)
         self._nursery = requesting.nursery
-        self._token: trio.lowlevel.TrioToken | None = None  # set once a job was requested
 
     def __del__(self) -> None:
         """Release the last job if the loop was left while the program keeps running."""

@@ -23,6 +23,7 @@ class JobFacade(Proxy[Job]):
     snooze = SharedMethod(Job.snooze)
     give_up = SharedMethod(Job.give_up)
     progress = SharedMethod(Job.progress)
+    request = SharedMethod(Job.request)
 
     def __init__(self, lifetime: object, portal: Caller, target: Job) -> None:
         self._lifetime = lifetime  # keeps the client open
@@ -54,6 +55,11 @@ class JobFacade(Proxy[Job]):
     def attempt(self) -> int:
         """The attempt number, starting at 1."""
         return self._target.attempt
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that is higher than that of any earlier attempt in this queue."""
+        return self._target.fencing_token
 
     @property
     def key(self) -> str | None:

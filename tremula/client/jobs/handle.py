@@ -58,6 +58,9 @@ class JobHolder(Protocol):
     async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
         """Report progress. Return False if the job was cancelled."""
 
+    async def request(self, name: str, args: list[Any]) -> Any:
+        """Send a request through the worker's client."""
+
 
 class Job:
     """A job leased to this worker."""
@@ -100,6 +103,11 @@ class Job:
     def attempt(self) -> int:
         """The attempt number, starting at 1."""
         return self._delivery.attempt
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that is higher than that of any earlier attempt in this queue."""
+        return self._delivery.token
 
     @property
     def headers(self) -> dict[str, str]:
@@ -199,6 +207,10 @@ class Job:
         if not is_active:
             self.cancelling.set()
         return is_active
+
+    async def request(self, name: str, args: list[Any]) -> Any:
+        """Send any request of docs/reference/protocol.md through the worker's client."""
+        return await self._holder.request(name, args)
 
     async def __aenter__(self) -> Job:
         return self

@@ -17,7 +17,7 @@ from __future__ import annotations
 import ctypes
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
@@ -30,6 +30,7 @@ from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import BlockingJob
 from tremula.client.jobs.handle import Job, log
 from tremula.client.jobs.options import Function, Working
+from tremula.client.jobs.starters import start_runs
 from tremula.client.requesting import Requesting, in_ms
 from tremula.client.stop_signals import on_stop_signal
 from tremula.effects import Effect
@@ -110,11 +111,12 @@ class Work:
         self._idle: list[_Thread] = []
         self._stopped_at: float | None = None
 
-    async def run(self, stop: trio.Event) -> None:
-        """Work until `stop` is set and the last job is settled or released."""
+    async def run(self, stop: trio.Event, tasks: Iterable[Callable[[], Awaitable[None]]]) -> None:
+        """Work, and run `tasks`, until `stop` is set and the last job is settled or released."""
         try:
             async with self._jobs, trio.open_nursery() as watching:
-                watching.start_soon(self._watch)
+                for task in (self._watch, *tasks):
+                    watching.start_soon(task)
                 async with trio.open_nursery() as working:
                     with trio.CancelScope() as claiming:
                         working.start_soon(self._stop_claiming, stop, claiming)
@@ -397,7 +399,9 @@ async def work(
     concurrency = how.get("concurrency", 1)
     grace_ms = in_ms("grace", how.get("grace", GRACE), None) or 0
     jobs = Jobs(client, queue, how.get("worker"), concurrency=concurrency)
-    await Work(jobs, functions, call or call_in_trio, concurrency, grace_ms / 1000).run(stop)
+    starters = [inspect.getattr_static(function, "__tremula_starter__", None) for function in each]
+    tasks = [partial(start_runs, client, queue, starter) for starter in starters if starter]
+    await Work(jobs, functions, call or call_in_trio, concurrency, grace_ms / 1000).run(stop, tasks)
 
 
 async def call_in_trio(function: Function, job: Job) -> object:

@@ -1,0 +1,124 @@
+"""The leader's timer for workflows: timeouts, and all work that grows with the size of a run."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.features.workflows import journal, lifecycle, table, waits
+from cluster.features.workflows.table import Entry, Task
+from pubsub.jobs.changes import cancel_one, load_job
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
+from tremula.limits.workflows import WORKFLOW_SLICE_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
+
+_STATE_WHEN_DUE: Final = {"step": table.READY, "sleep": table.COMPLETED, "wait": table.TIMED_OUT}
+_PURGED: Final = {
+    "workflow_children": ("run, number, id", "coalesce(octet_length(result), 0)"),
+    "workflow_entries": ("run, number", "coalesce(octet_length(result), length(event), 0)"),
+    "workflow_signals": ("run, name, number", "length(event)"),
+}
+"""The order and the size of a run's rows in each table."""
+_PURGED_ROWS: Final = 16  # cost about as much as one wake-up
+
+
+def next_due(connection: apsw.Connection) -> int | None:
+    """Return when `workflow.due` has work, on the steady clock."""
+    due_ms: int | None = connection.execute(
+        "SELECT iif(EXISTS(SELECT 1 FROM workflow_matches) OR EXISTS(SELECT 1 FROM workflow_tasks),"
+        " 0, (SELECT min(due_ms) FROM workflow_entries WHERE due_ms IS NOT NULL))"
+    ).get
+    return due_ms
+
+
+def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
+    """Apply `workflow.due`, and return a measure of the work that it did."""
+    if not is_count(steady_ms):
+        return malformed("workflow.due: expected a non-negative integer")
+    # Events come first, so that a wait whose event has arrived does not time out.
+    budget = max(0, waits.deliver_matches(apply, WORKFLOW_SLICE_MAX))
+    rows = apply.execute(
+        "SELECT * FROM workflow_entries WHERE due_ms <= ? ORDER BY due_ms, run, number LIMIT ?",
+        (min(steady_ms, apply.steady_ms), budget),
+    ).fetchall()
+    for entry in (Entry(*row) for row in rows):
+        entry.revision = apply.base_revision if entry.kind == "wait" else None
+        journal.resolve(apply, entry, _STATE_WHEN_DUE[entry.kind])
+    spent = 0  # tasks have their own budget, so that timers cannot starve them
+    query = "SELECT * FROM workflow_tasks ORDER BY task, run, number LIMIT 1"
+    while spent < WORKFLOW_SLICE_MAX and (task := apply.execute(query).get):
+        apply.execute("DELETE FROM workflow_tasks WHERE (task, run, number) = (?, ?, ?)", task[:3])
+        spent += 1 + _advance(apply, *task)
+    return WORKFLOW_SLICE_MAX - budget + len(rows) + spent
+
+
+def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: int) -> int:
+    """Do a small part of a task, and add the rest again. Return any cost beyond one item."""
+    if task == Task.PURGE:
+        return _purge(apply, run_id, number)
+    if task == Task.INTERRUPT:
+        if count := journal.cancel_waiting(apply, run_id):
+            journal.mark_delivered(apply, run_id)
+        return count
+    if task == Task.LOSE_CHILD:
+        lifecycle.end_child(apply, number, CANCELLED)
+    elif child := apply.execute(
+        "SELECT id, state FROM workflow_children WHERE run = ? AND number = ? AND id > ?"
+        " ORDER BY id LIMIT 1",
+        (run_id, number, after),
+    ).get:
+        job_id, state = child
+        row = (task, run_id, number, job_id)
+        apply.execute("INSERT INTO workflow_tasks VALUES(?, ?, ?, ?)", row)
+        if state != COMPLETED and task == Task.CANCEL_CHILDREN:
+            _cancel_child(apply, job_id)
+        elif state != COMPLETED:
+            _retry_child(apply, table.entry_at(apply.connection, run_id, number), job_id)
+    return 0
+
+
+def _cancel_child(apply: ApplyContext, job_id: int) -> None:
+    if found := load_job(apply, job_id):
+        cancel_one(apply, *found)
+
+
+def _retry_child(apply: ApplyContext, entry: Entry, job_id: int) -> None:
+    """Make the join wait for a failed child again. An operator may have retried it already."""
+    if entry.state != table.WAITING:
+        return
+    apply.execute("UPDATE workflow_children SET state = NULL, error = NULL WHERE id = ?", (job_id,))
+    if (found := load_job(apply, job_id)) is None:
+        lifecycle.end_child(apply, job_id, CANCELLED)
+        return
+    queue, job = found
+    if job.state == DEAD:
+        queue.requeue_dead([job_id])
+    elif job.ended_ms is not None:
+        lifecycle.end_child(apply, job_id, job.state, queue.queue)
+
+
+def _purge(apply: ApplyContext, run_id: int, below: int) -> int:
+    """Delete a few rows of a deleted run, or of the journal before a restart."""
+    is_deleted = below == table.EVERYTHING
+    if is_deleted and (cost := journal.cancel_waiting(apply, run_id)):
+        table.add_task(apply.connection, Task.PURGE, run_id, below)  # after its children's tasks
+        return cost
+    cost = 0
+    for name, (order, size) in _PURGED.items():
+        if name == "workflow_signals" and not is_deleted:
+            return cost
+        rows = apply.execute(
+            f"SELECT rowid, {size} FROM {name} WHERE run = ? AND number < ?"
+            f" ORDER BY {order} LIMIT {_PURGED_ROWS}",
+            (run_id, below),
+        ).fetchall()
+        apply.connection.executemany(f"DELETE FROM {name} WHERE rowid = ?", [r[:1] for r in rows])
+        cost += sum(row[1] for row in rows) // waits.BYTES_PER_ITEM
+        if len(rows) == _PURGED_ROWS:
+            table.add_task(apply.connection, Task.PURGE, run_id, below)
+            return cost
+    apply.execute("DELETE FROM workflow_runs WHERE id = ?", (run_id,))
+    return cost

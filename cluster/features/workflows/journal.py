@@ -1,0 +1,137 @@
+"""Add entries to a run's journal, end them, and wake the run."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.operations import is_text
+from cluster.features.workflows import table
+from cluster.features.workflows.table import CANCELLED, READY, WAITING, Entry, Run, Task
+from cluster.features.workflows.wait_index import WaitIndex
+from pubsub.group_state.group_tables import truncate_error
+from pubsub.jobs.changes import load_job
+from tremula.jobs.states import SCHEDULED
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.limits.workflows import (
+    ENTRIES_WAITING_MAX,
+    JOURNAL_BYTES_MAX,
+    JOURNAL_ENTRIES_MAX,
+    STEP_FAILURES_MAX,
+)
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
+
+
+def leased_run(apply: ApplyContext, group: Any, run_id: Any, token: Any) -> Run | Rejection:
+    """Return a run if the lease with this token holds its job. Hot path."""
+    if not (is_text(group, NAME_BYTES_MAX) and is_count(run_id) and is_count(token)):
+        return malformed("expected the group of a queue, a job id and a token")
+    if not _holds_lease(apply, group, run_id, token):
+        return Rejection("fenced", f"the lease with token {token} has expired or was cancelled")
+    return table.find_run(apply.connection, run_id) or Run(run_id)
+
+
+def _holds_lease(apply: ApplyContext, group: str, run_id: int, token: int) -> bool:
+    leases = apply.execute(
+        "SELECT events FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"
+        " CROSS JOIN competing_leases AS l ON l.group_id = g.id AND l.token = ?"
+        " WHERE j.id = ? AND g.name = ? AND deadline_ms > ? AND NOT is_cancelling",
+        (token, run_id, group, apply.elapsed_ms),
+    ).fetchall()
+    return run_id in [job[0] for (jobs,) in leases for job in msgpack.unpackb(jobs)]
+
+
+def open_entry(
+    apply: ApplyContext, run: Run, name: Any, kind: str, *, will_wait: bool = True
+) -> Entry | Rejection:
+    """Return the entry with this name, or a new one. Nothing is written before `save`."""
+    if not (name and is_text(name, NAME_BYTES_MAX)):
+        return malformed(f"the name of a step must be a string of 1 to {NAME_BYTES_MAX} bytes")
+    entry = table.entry_named(apply.connection, run, name)
+    if entry is not None and entry.kind != kind:
+        return malformed(f'"{name}" is a {entry.kind} in the journal, and not a {kind}')
+    if entry is not None and entry.state != READY:
+        return entry
+    is_long = entry is None and run.next_number - run.first_number >= JOURNAL_ENTRIES_MAX
+    if is_long or run.size_bytes >= JOURNAL_BYTES_MAX:
+        limit = f"{JOURNAL_ENTRIES_MAX} entries" if is_long else f"{JOURNAL_BYTES_MAX} bytes"
+        return Rejection("journal_full", f"a journal has at most {limit}: call run.restart sooner")
+    if will_wait and table.count_waiting(apply.connection, run.id) >= ENTRIES_WAITING_MAX:
+        detail = f"a run waits for at most {ENTRIES_WAITING_MAX} things at a time: use run.map"
+        return Rejection("journal_full", detail)
+    return entry or Entry(run.id, run.next_number, run.restarts, name, kind, apply.wall_ms)
+
+
+def save(apply: ApplyContext, entry: Entry, state: str, size_bytes: int = 0) -> list[Any]:
+    """Store what a worker has recorded, and return the response to it. Hot path."""
+    entry.state, entry.ended_ms = state, None if state == WAITING else apply.wall_ms
+    table.store(apply.connection, entry)
+    # The effects of a step may have signalled or cancelled its own run, so the row is not replaced.
+    apply.execute(
+        "INSERT INTO workflow_runs VALUES(?1, 0, 1, ?2, ?3, 0, 0, 0) ON CONFLICT DO UPDATE"
+        " SET next_number = max(next_number, ?2), size_bytes = size_bytes + ?3",
+        (entry.run, entry.number + 1, len(entry.name) + size_bytes),
+    )
+    # Progress restores the job's attempts, or a long run would die of unrelated crashes.
+    apply.execute(
+        "UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ? AND attempt > 1", (entry.run,)
+    )
+    if state == CANCELLED:
+        cancel_waiting(apply, entry.run)
+        mark_delivered(apply, entry.run)
+    return [entry.number, state]
+
+
+def add_failure(apply: ApplyContext, entry: Entry, error: str) -> int:
+    """Add an error to an entry that the caller stores. Return how much the entry has grown."""
+    failures, size = table.unpack_list(entry.failures), len(entry.failures or b"")
+    failures.append((entry.attempts, apply.wall_ms, truncate_error(error)))
+    entry.failures = packed = msgpack.packb(failures[-STEP_FAILURES_MAX:])
+    return len(packed) - size
+
+
+def resolve(apply: ApplyContext, entry: Entry, state: str) -> None:
+    """End the wait of an entry, and wake its run."""
+    entry.state, entry.due_ms = state, None
+    entry.ended_ms = None if state == READY else apply.wall_ms
+    table.store(apply.connection, entry)
+    if entry.kind == "wait":
+        apply.states[WaitIndex].withdrawn += apply.execute(
+            "DELETE FROM workflow_waits WHERE run = ? AND number = ? RETURNING pattern, key",
+            (entry.run, entry.number),
+        ).fetchall()
+    wake(apply, entry.run, len(entry.event or b""))
+
+
+def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
+    """Make a suspended run ready, or keep its current attempt from suspending it."""
+    apply.execute(
+        "UPDATE workflow_runs SET is_woken = 1, size_bytes = size_bytes + ? WHERE id = ?",
+        (added_bytes, run_id),
+    )
+    query = "SELECT state = ? AND due_ms IS NULL FROM jobs WHERE id = ?"
+    if apply.execute(query, (SCHEDULED, run_id)).get and (found := load_job(apply, run_id)):
+        queue, job = found
+        queue.make_ready(job)
+
+
+def cancel_waiting(apply: ApplyContext, run_id: int) -> int:
+    """Cancel the waiting entries of a run and their children, and return how many entries."""
+    query = f"SELECT * FROM {table.WAITING_ENTRIES} ORDER BY number"
+    entries = [Entry(*row) for row in apply.execute(query, (run_id,)).fetchall()]
+    for entry in entries:
+        resolve(apply, entry, CANCELLED)
+        if entry.started:
+            table.add_task(apply.connection, Task.CANCEL_CHILDREN, run_id, entry.number)
+    return len(entries)
+
+
+def mark_delivered(apply: ApplyContext, run_id: int) -> None:
+    """Note that the journal has the run's cancellation, so that later entries are its cleanup."""
+    apply.execute(
+        "UPDATE workflow_runs SET cancellation = ? WHERE id = ?", (table.DELIVERED, run_id)
+    )
+    apply.execute("DELETE FROM workflow_tasks WHERE task = ? AND run = ?", (Task.INTERRUPT, run_id))

@@ -1,0 +1,95 @@
+"""What the suspension, cancellation and end of a job mean for a run and for a child's parent."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.features.workflows import journal, table
+from cluster.features.workflows.table import Task
+from pubsub.job_extension import JobExtension
+from tremula.jobs.states import COMPLETED, DEAD
+from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
+from tremula.limits.workflows import JOURNAL_BYTES_MAX
+
+
+class Runs(JobExtension):
+    """See `JobExtension`."""
+
+    def __init__(self, apply: ApplyContext) -> None:
+        self._apply = apply
+
+    def delay_ms(self, job_id: int, requested_ms: int) -> int | None:
+        connection = self._apply.connection
+        run = requested_ms == REDELIVERY_DELAY_MS_MAX and table.find_run(connection, job_id)
+        if not run:
+            return requested_ms
+        if run.is_woken:
+            return 0
+        if run.cancellation == table.REQUESTED:
+            table.add_task(connection, Task.INTERRUPT, job_id)
+        return None if table.count_waiting(connection, job_id) else requested_ms
+
+    def request_cancel(self, job_id: int) -> bool | None:
+        connection = self._apply.connection
+        if (run := table.find_run(connection, job_id)) is None:
+            return None
+        if run.cancellation:
+            return False
+        run.cancellation = table.REQUESTED
+        table.store(connection, run)
+        table.add_task(connection, Task.INTERRUPT, job_id)
+        return True
+
+    def keeps_unique_key(self, job_id: int) -> bool:
+        return table.find_run(self._apply.connection, job_id) is not None
+
+    def on_ended(self, queue: str, job_ids: list[int], state: int) -> None:
+        connection = self._apply.connection
+        rows: list[Any] = connection.executemany(
+            "SELECT id, 1 FROM workflow_children WHERE id = ?1"
+            " UNION ALL SELECT id, 0 FROM workflow_runs WHERE id = ?1",
+            [(job_id,) for job_id in job_ids],
+        ).fetchall()
+        for job_id, is_child in rows:
+            if is_child:
+                end_child(self._apply, job_id, state, queue)
+            elif state == DEAD:  # its waits and children go on, because it may be retried
+                connection.execute("UPDATE workflow_runs SET has_died = 1 WHERE id = ?", (job_id,))
+            elif table.count_waiting(connection, job_id):
+                table.add_task(connection, Task.INTERRUPT, job_id)
+
+
+def end_child(apply: ApplyContext, job_id: int, state: int, queue: str | None = None) -> None:
+    """Copy a child's outcome into the journal, and fire the join if it is the last. Hot path."""
+    run_id, number, recorded, size_bytes, result, error = apply.execute(
+        "SELECT run, number, state, size_bytes, (SELECT result FROM job_notes WHERE id = ?1),"
+        " iif(?2, (SELECT error FROM job_failures WHERE id = ?1 ORDER BY number DESC), NULL)"
+        " FROM workflow_children AS c JOIN workflow_runs AS r ON r.id = run WHERE c.id = ?1",
+        (job_id, state == DEAD),
+    ).get
+    if recorded is not None:  # a dead child was retried, but the parent may have seen its failure
+        return
+    outcome = result or error or b""
+    size = len(outcome.encode() if isinstance(outcome, str) else outcome)
+    if size and size_bytes + size > JOURNAL_BYTES_MAX:
+        state, result = DEAD, None
+        error = f"its outcome does not fit into the journal's {JOURNAL_BYTES_MAX} bytes"
+    elif size:
+        statement = "UPDATE workflow_runs SET size_bytes = ? WHERE id = ?"
+        apply.execute(statement, (size_bytes + size, run_id))
+    apply.execute(
+        "UPDATE workflow_children SET state = ?, result = ?, error = ?, queue = coalesce(?, queue)"
+        " WHERE id = ?",
+        (state, result, error, queue, job_id),
+    )
+    _count_child(apply, run_id, number, "completed" if state == COMPLETED else "failed")
+
+
+def _count_child(apply: ApplyContext, run_id: int, number: int, column: str) -> None:
+    where, key = "WHERE run = ? AND number = ?", (run_id, number)
+    apply.execute(f"UPDATE workflow_entries SET {column} = {column} + 1 {where}", key)
+    is_last = "state = 'waiting' AND completed + failed = total"
+    if apply.execute(f"SELECT {is_last} FROM workflow_entries {where}", key).get:
+        entry = table.entry_at(apply.connection, *key)
+        journal.resolve(apply, entry, table.FAILED if entry.failed else table.COMPLETED)

@@ -1,0 +1,114 @@
+"""Requests that read a run's journal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from cluster.core.server.context import ReadContext
+from cluster.core.server.listings import page_size
+from cluster.features.workflows import table
+from cluster.features.workflows.table import Entry
+from pubsub.group_state.job_tables import Job
+from tremula.errors import Rejected
+from tremula.jobs.states import CANCELLED, NAMES, SCHEDULED
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import READ_BYTES_MAX
+from tremula.values.rejection import Rejection
+
+
+def timeline(
+    context: ReadContext, queue: str, run_id: int | str, after: int | None, limit: int | None
+) -> object:
+    """`workflow.show` -> a map."""
+    connection = context.machine.connection
+    queue, job = _job(context, queue, run_id)
+    run = table.find_run(connection, job.id) or table.Run(job.id)
+    rows = connection.execute(
+        "SELECT * FROM workflow_entries WHERE run = ? AND number > ? ORDER BY number LIMIT ?",
+        (job.id, max(after or 0, run.first_number - 1), page_size(limit)),
+    )
+    entries = [_describe(Entry(*row), context.machine.offset_ms) for row in _page(rows)]
+    parent, parent_queue = connection.execute(
+        "SELECT run, substr(g.name, ?) FROM workflow_children AS c JOIN jobs AS j ON j.id = run"
+        " JOIN consumer_groups AS g ON g.id = group_id WHERE c.id = ?",
+        (len(QUEUE_PREFIX) + 1, job.id),
+    ).get or (None, None)
+    query = "SELECT name, count(*) FROM workflow_signals WHERE run = ? GROUP BY name"
+    return {
+        "queue": queue,
+        "id": job.id,
+        "name": job.name,
+        "unique_key": job.unique_key,
+        "state": NAMES[job.state],
+        "is_waiting": job.state == SCHEDULED and job.due_ms is None,
+        "is_cancelling": job.ended_ms is None and bool(run.cancellation or job.is_cancelling),
+        "parent": parent,
+        "parent_queue": parent_queue,
+        "restarts": run.restarts,
+        "signals": dict(connection.execute(query, (job.id,))),
+        "entries": entries,
+        "more": bool(entries) and entries[-1]["number"] + 1 < run.next_number,
+    }
+
+
+def children(
+    context: ReadContext,
+    queue: str,
+    run_id: int | str,
+    number: int,
+    after: int | None,
+    limit: int | None,
+) -> object:
+    """`workflow.children` -> maps, by id."""
+    rows = context.machine.connection.execute(
+        "SELECT id, queue, name, result, error,"
+        " coalesce(state, (SELECT state FROM jobs WHERE id = c.id), ?) FROM workflow_children AS c"
+        " WHERE run = ? AND number = ? AND id > ? ORDER BY id LIMIT ?",
+        (CANCELLED, _job(context, queue, run_id)[1].id, number, after or 0, page_size(limit)),
+    )
+    fields = ("id", "queue", "name", "result", "error")
+    return [dict(zip(fields, row, strict=False), state=NAMES[row[-1]]) for row in _page(rows)]
+
+
+def _job(context: ReadContext, queue: str, run_id: int | str) -> tuple[str, Job]:
+    found = table.find_job(context.machine.connection, queue, run_id)
+    if isinstance(found, Rejection):
+        raise Rejected.of(found)
+    return found
+
+
+def _page(rows: Iterable[Any]) -> Iterator[Any]:
+    """Yield rows until a response is full. Their large columns are among the last four."""
+    size = 0
+    for row in rows:
+        yield row
+        size += sum([len(value) for value in row[-4:] if isinstance(value, str | bytes)])
+        if size >= READ_BYTES_MAX // 4:  # a character has up to four bytes
+            return
+
+
+def _describe(entry: Entry, offset_ms: int) -> dict[str, Any]:
+    failures = [
+        {"attempt": attempt, "ended_ms": ended_ms, "error": error}
+        for attempt, ended_ms, error in table.unpack_list(entry.failures)
+    ]
+    counts = ("total", "started", "completed", "failed")
+    return {
+        "number": entry.number,
+        "name": entry.name,
+        "kind": entry.kind,
+        "state": entry.state,
+        "attempts": entry.attempts,
+        "started_ms": entry.started_ms,
+        "ended_ms": entry.ended_ms,
+        "due_ms": None if entry.due_ms is None else entry.due_ms + offset_ms,
+        "result": entry.result,
+        "error": failures[-1]["error"] if failures and entry.state != table.COMPLETED else None,
+        "failures": failures,
+        "sources": table.unpack_list(entry.sources),
+        "source": entry.source,
+        "event": table.unpack_list(entry.event) or None,
+        "revision": entry.revision,
+        "children": {name: getattr(entry, name) for name in counts} if entry.total else None,
+    }

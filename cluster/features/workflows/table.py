@@ -1,0 +1,229 @@
+"""The tables of workflows, and their rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from enum import IntEnum
+from operator import attrgetter
+from typing import Any, Final
+
+import apsw
+import msgpack
+
+from pubsub.group_state import job_tables
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.values.arguments import is_count
+from tremula.values.rejection import Rejection
+
+WAITING, READY, COMPLETED = "waiting", "ready", "completed"
+FAILED, TIMED_OUT, CANCELLED = "failed", "timed_out", "cancelled"
+
+REQUESTED, DELIVERED = 1, 2  # the stages of a run's cancellation
+
+
+class Task(IntEnum):
+    """Work that may be too much for one apply, in the order in which it is done."""
+
+    INTERRUPT = 0  # cancel the waiting entries of a run
+    CANCEL_CHILDREN = 1  # of the entry with this number
+    RETRY_CHILDREN = 2
+    LOSE_CHILD = 3  # the number is a child that was deleted before it ended
+    PURGE = 4  # the entries below this number
+
+
+EVERYTHING: Final = 2**62  # above the number of any entry
+
+SCHEMA: Final = f"""
+CREATE TABLE IF NOT EXISTS workflow_runs(
+    id INTEGER PRIMARY KEY,          -- of its job
+    restarts INTEGER NOT NULL,
+    first_number INTEGER NOT NULL,   -- lower entries precede the last restart, and are being purged
+    next_number INTEGER NOT NULL,
+    size_bytes INTEGER NOT NULL,
+    cancellation INTEGER NOT NULL,
+    is_woken INTEGER NOT NULL,       -- an entry has stopped waiting since the attempt began
+    has_died INTEGER NOT NULL        -- so the next attempt repeats its fatal entries
+) STRICT;
+CREATE TABLE IF NOT EXISTS workflow_entries(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    restarts INTEGER NOT NULL,
+    name TEXT NOT NULL,
+    kind TEXT NOT NULL,
+    started_ms INTEGER NOT NULL,     -- on the wall clock, like ended_ms
+    state TEXT NOT NULL,
+    ended_ms INTEGER,
+    due_ms INTEGER,                  -- on the steady clock
+    attempts INTEGER NOT NULL,
+    is_fatal INTEGER NOT NULL,       -- its failure ended the run
+    total INTEGER NOT NULL,          -- children, like the next three
+    started INTEGER NOT NULL,
+    completed INTEGER NOT NULL,
+    failed INTEGER NOT NULL,
+    source INTEGER,                  -- this and the rest: see JournalEntry
+    revision INTEGER,
+    sources BLOB,                    -- msgpack, like the other blobs
+    failures BLOB,
+    result TEXT,
+    event BLOB,
+    PRIMARY KEY(run, number),
+    UNIQUE(run, restarts, name)
+) STRICT;
+CREATE INDEX IF NOT EXISTS workflow_entries_waiting ON workflow_entries(run, number)
+    WHERE state = 'waiting';
+CREATE INDEX IF NOT EXISTS workflow_entries_by_due ON workflow_entries(due_ms, run, number)
+    WHERE due_ms IS NOT NULL;
+CREATE TABLE IF NOT EXISTS workflow_waits(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    source INTEGER NOT NULL,
+    pattern TEXT NOT NULL,           -- empty for a signal, whose key is RUN/NAME
+    key TEXT NOT NULL,               -- empty: any
+    after INTEGER NOT NULL,          -- the look-back covered the log up to this revision
+    PRIMARY KEY(run, number, source)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS workflow_waits_by_event ON workflow_waits(pattern, key, after);
+CREATE TABLE IF NOT EXISTS workflow_matches(
+    revision INTEGER NOT NULL,       -- an event that has not reached all of its waits yet
+    pattern TEXT NOT NULL,
+    key TEXT NOT NULL,
+    PRIMARY KEY(revision, pattern, key)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS workflow_signals(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,         -- the order of arrival
+    name TEXT NOT NULL,
+    event BLOB NOT NULL,
+    PRIMARY KEY(run, name, number)
+) STRICT;
+CREATE TABLE IF NOT EXISTS workflow_children(
+    id INTEGER PRIMARY KEY,          -- of its job
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    queue TEXT NOT NULL,
+    name TEXT NOT NULL,
+    state INTEGER,                   -- in which it ended; NULL: the join waits for it
+    error TEXT,
+    result ANY
+) STRICT;
+CREATE INDEX IF NOT EXISTS workflow_children_by_entry ON workflow_children(run, number);
+CREATE TABLE IF NOT EXISTS workflow_tasks(
+    task INTEGER NOT NULL,
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    after INTEGER NOT NULL,          -- the last child that it has handled
+    PRIMARY KEY(task, run, number)
+) STRICT, WITHOUT ROWID;
+-- Jobs are deleted by retention, with their dead letters and with their queue.
+CREATE TRIGGER IF NOT EXISTS workflow_job_deleted AFTER DELETE ON jobs BEGIN
+    INSERT OR IGNORE INTO workflow_tasks SELECT {Task.LOSE_CHILD}, run, id, 0
+        FROM workflow_children WHERE id = old.id AND state IS NULL;
+    INSERT OR IGNORE INTO workflow_tasks SELECT {Task.PURGE}, old.id, {EVERYTHING}, 0
+        WHERE EXISTS(SELECT 1 FROM workflow_runs WHERE id = old.id)
+        OR EXISTS(SELECT 1 FROM workflow_signals WHERE run = old.id);
+END;
+"""
+
+WAITING_ENTRIES: Final = (
+    "workflow_entries INDEXED BY workflow_entries_waiting WHERE run = ? AND state = 'waiting'"
+)
+
+
+@dataclass(slots=True)
+class Run:
+    """A row of `workflow_runs`."""
+
+    id: int
+    restarts: int = 0
+    first_number: int = 1
+    next_number: int = 1
+    size_bytes: int = 0
+    cancellation: int = 0
+    is_woken: bool = False
+    has_died: bool = False
+
+
+@dataclass(slots=True)
+class Entry:
+    """A row of `workflow_entries`."""
+
+    run: int
+    number: int
+    restarts: int
+    name: str
+    kind: str
+    started_ms: int
+    state: str = READY
+    ended_ms: int | None = None
+    due_ms: int | None = None
+    attempts: int = 0
+    is_fatal: bool = False
+    total: int = 0
+    started: int = 0
+    completed: int = 0
+    failed: int = 0
+    source: int | None = None
+    revision: int | None = None
+    sources: bytes | None = None
+    failures: bytes | None = None
+    result: str | None = None
+    event: bytes | None = None
+
+
+_WRITERS: Final = {
+    kind: (
+        f"REPLACE INTO {name} VALUES({', '.join('?' * len(fields(kind)))})",
+        attrgetter(*(field.name for field in fields(kind))),
+    )
+    for kind, name in ((Run, "workflow_runs"), (Entry, "workflow_entries"))
+}
+
+
+def store(connection: apsw.Connection, row: Run | Entry) -> None:
+    statement, values = _WRITERS[type(row)]
+    connection.execute(statement, values(row))
+
+
+def find_run(connection: apsw.Connection, run_id: int) -> Run | None:
+    row = connection.execute("SELECT * FROM workflow_runs WHERE id = ?", (run_id,)).get
+    return None if row is None else Run(*row)
+
+
+def entry_at(connection: apsw.Connection, run_id: int, number: int) -> Entry:
+    query = "SELECT * FROM workflow_entries WHERE run = ? AND number = ?"
+    return Entry(*connection.execute(query, (run_id, number)).get)
+
+
+def entry_named(connection: apsw.Connection, run: Run, name: str) -> Entry | None:
+    query = "SELECT * FROM workflow_entries WHERE run = ? AND restarts = ? AND name = ?"
+    row = connection.execute(query, (run.id, run.restarts, name)).get
+    return None if row is None else Entry(*row)
+
+
+def count_waiting(connection: apsw.Connection, run_id: int) -> int:
+    return int(connection.execute(f"SELECT count(*) FROM {WAITING_ENTRIES}", (run_id,)).get)
+
+
+def add_task(connection: apsw.Connection, task: Task, run_id: int, number: int = 0) -> None:
+    connection.execute("REPLACE INTO workflow_tasks VALUES(?, ?, ?, 0)", (task, run_id, number))
+
+
+def unpack_list(packed: bytes | None) -> list[Any]:
+    return [] if packed is None else list(msgpack.unpackb(packed, strict_map_key=False))
+
+
+def find_job(
+    connection: apsw.Connection, queue: str, run: object
+) -> tuple[str, job_tables.Job] | Rejection:
+    """Return the current queue and the job of a run that is named by its id or its unique key."""
+    job_id: Any = run
+    if isinstance(run, str):
+        job_id = connection.execute(
+            "SELECT max(jobs.id) FROM consumer_groups AS g CROSS JOIN jobs ON group_id = g.id"
+            " WHERE g.name = ? AND unique_key = ?",
+            (QUEUE_PREFIX + queue, run),
+        ).get
+    location = job_tables.locate(connection, queue, job_id) if is_count(job_id) else None
+    if location is None or (job := job_tables.find(connection, location[0], job_id)) is None:
+        return Rejection("unknown_job", f'queue "{queue}" has no run {run}')
+    return location[1], job

@@ -1,0 +1,20 @@
+"""The points at which a feature can change the life of a job during apply."""
+
+
+class JobExtension:
+    """The behavior of ordinary jobs. A feature replaces `Apply.jobs` with a subclass."""
+
+    def delay_ms(self, job_id: int, requested_ms: int) -> int | None:
+        """Return the delay of a postponed job. None suspends it until it is made ready."""
+        return requested_ms
+
+    def request_cancel(self, job_id: int) -> bool | None:
+        """Ask a job to end itself, and return whether that is new. None: cancel it as usual."""
+        return None
+
+    def keeps_unique_key(self, job_id: int) -> bool:
+        """Check whether an ended job holds its unique key beyond its window."""
+        return False
+
+    def on_ended(self, queue: str, job_ids: list[int], state: int) -> None:
+        """Note that jobs have ended. This must not change the counters of any queue. Hot path."""

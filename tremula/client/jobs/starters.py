@@ -1,0 +1,27 @@
+"""Start the runs of `@workflow(on=...)` in a worker program. On a node, a handler does that."""
+
+from contextlib import suppress
+from typing import Any
+
+from tremula.client.group import Group
+from tremula.client.jobs.handle import error_text, log
+from tremula.client.requesting import Requesting
+from tremula.errors import Fenced, TremulaError
+from tremula.handlers.decorators import MARK
+
+
+async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
+    """Acknowledge each matching event with the effect that starts its run, until cancelled."""
+    mark = getattr(starter, MARK)
+    group = Group(client, f"{queue}.{mark.name}")
+    await group.create(mark.pattern, mode="competing")
+    async with group.consume(auto_ack=False) as deliveries:
+        async for delivery in deliveries:
+            try:
+                delivery.ack_nowait(starter(delivery))
+            except Fenced:
+                pass  # Another worker gets the event.
+            except Exception as error:
+                log.error("event %d started no run", delivery.revision, exc_info=error)
+                with suppress(TremulaError):  # then the event is delivered again
+                    await delivery.dead_letter(error_text(error))

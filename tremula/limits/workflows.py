@@ -1,0 +1,17 @@
+"""The limits of workflows. They affect apply, so they are constants."""
+
+from typing import Final
+
+# Workflows. A worker reads the whole journal to resume a run; `run.restart` empties it.
+JOURNAL_ENTRIES_MAX: Final = 10_000  # steps, waits and sets of children in one journal
+JOURNAL_BYTES_MAX: Final = 32 * 1024 * 1024  # their results, errors and events
+ENTRIES_WAITING_MAX: Final = 256  # entries of one run that wait at the same time
+WAIT_SOURCES_MAX: Final = 16  # events, keys and signals in one wait
+RESTART_SOURCES_MAX: Final = 256  # the most recent ones, whose positions a restart keeps
+STEP_FAILURES_MAX: Final = 10  # the most recent failed attempts that a step keeps
+CHILDREN_MAX: Final = 100_000  # of one `map` or `gather`
+CHILDREN_STARTED_MAX: Final = 200  # by one request
+SIGNALS_MAX: Final = 1_000  # buffered for one run
+SIGNAL_BYTES_MAX: Final = 64 * 1024  # one signal, with its name and headers
+WORKFLOW_SLICE_MAX: Final = 100  # wake-ups, timeouts and cancellations by one command
+LOOK_BACK_COST_MAX: Final = 10_000  # about microseconds in which one log entry's waits scan the log

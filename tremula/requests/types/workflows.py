@@ -1,0 +1,112 @@
+"""Types of the requests for workflows."""
+
+from typing import Annotated, Literal, NamedTuple
+
+from typing_extensions import TypedDict
+
+from tremula.requests.types.base import Count, Doc, Effects, EventRecord, Time
+from tremula.requests.types.jobs import Result, State
+
+RunId = Annotated[Count | str, Doc("The id of a run's job, or its unique key: `NAME/ID`.")]
+Units = Annotated[
+    list[tuple[int, Effects] | tuple[int, Effects, str]],
+    Doc("At most one item: the run's id, its effects, and optionally a traceparent."),
+]
+EntryState = Annotated[
+    Literal["waiting", "ready", "completed", "failed", "timed_out", "cancelled"],
+    Doc("A step is `waiting` during its backoff, and then `ready` for its next attempt."),
+]
+
+
+class Source(NamedTuple):
+    """Something that ends a wait."""
+
+    kind: Literal["event", "signal"]
+    name: Annotated[str, Doc("A topic pattern, or the name of a signal.")]
+    key: str | None
+    after: Annotated[Count | None, Doc("Only events after this revision match. Null: from now.")]
+    searched_to: Annotated[Count | None, Doc("The worker has found no match up to here.")]
+
+
+class Recorded(NamedTuple):
+    """The journal entry that a request has written."""
+
+    number: int
+    state: EntryState
+
+
+class Begun(NamedTuple):
+    """What a worker needs to know before it calls a workflow function."""
+
+    unique_key: str | None
+    entries: Annotated[int, Doc("The length of the journal.")]
+    restarts: int
+    is_cancelled: Annotated[bool, Doc("Whether the next entry will be cancelled.")]
+    submitted_ms: Time
+
+
+class StepFailure(TypedDict):
+    """A failed attempt of a step."""
+
+    attempt: int
+    ended_ms: Time
+    error: str
+
+
+class ChildCounts(TypedDict):
+    """The progress of an entry's children."""
+
+    total: int
+    started: int
+    completed: int
+    failed: int
+
+
+class JournalEntry(TypedDict):
+    """A step, a wait or a set of children."""
+
+    number: int
+    name: Annotated[str, Doc("A repeated name ends with `#2`, `#3` and so on.")]
+    kind: Literal["step", "sleep", "wait", "children", "restart"]
+    state: EntryState
+    attempts: int
+    started_ms: Time
+    ended_ms: Time | None
+    due_ms: Annotated[Time | None, Doc("The end of a sleep, a timeout or a backoff.")]
+    result: Annotated[str | None, Doc("A step's result, as JSON.")]
+    error: Annotated[str | None, Doc("The last error, unless the entry has completed.")]
+    failures: list[StepFailure]
+    sources: list[Source]
+    source: Annotated[int | None, Doc("The position of the source that ended the wait.")]
+    event: Annotated[EventRecord | None, Doc("What arrived. A signal has its name as the topic.")]
+    revision: Annotated[int | None, Doc("The wait has consumed its sources' events up to here.")]
+    children: ChildCounts | None
+
+
+class Timeline(TypedDict):
+    """A run with a page of its journal. `job.show` has its input, result and error."""
+
+    queue: str
+    id: int
+    name: str
+    unique_key: str | None
+    state: State
+    is_waiting: Annotated[bool, Doc("Whether it is suspended. Its job is then `scheduled`.")]
+    is_cancelling: bool
+    parent: Annotated[int | None, Doc("The id of the run that started it as a child.")]
+    parent_queue: str | None
+    restarts: int
+    signals: Annotated[dict[str, int], Doc("The number of buffered signals of each name.")]
+    entries: list[JournalEntry]
+    more: bool
+
+
+class Child(TypedDict):
+    """A child of a run. Its outcome stays in the journal after its job is deleted."""
+
+    id: int
+    queue: str
+    name: str
+    state: State
+    result: Result
+    error: str | None

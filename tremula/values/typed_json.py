@@ -1,0 +1,141 @@
+"""Convert typed values to JSON data and back.
+
+The data never names a class. The reader's annotation alone decides what is constructed.
+"""
+
+import base64
+import dataclasses
+import inspect
+import json
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
+from uuid import UUID
+
+_CONVERTED: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
+    bytes: (lambda data: base64.b64encode(data).decode(), partial(base64.b64decode, validate=True)),
+    datetime: (datetime.isoformat, datetime.fromisoformat),
+    date: (date.isoformat, date.fromisoformat),
+    time: (time.isoformat, time.fromisoformat),
+    timedelta: (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds)),
+    Decimal: (str, lambda number: Decimal(str(number))),
+    UUID: (str, lambda text: UUID(str(text))),
+}
+_SCALARS: Final = (NoneType, bool, int, float, str)
+_fields_of: Final = lru_cache(256)(get_type_hints)
+
+
+def annotation(function: Any, name: str) -> Any:
+    """Return the type of a parameter or of "return", or Any. Raises TypeError if it is unknown."""
+    while isinstance(function, partial):
+        function = function.func
+    if isinstance(function, type):
+        return function
+    function = inspect.unwrap(function)
+    function = function if inspect.isroutine(function) else function.__call__
+    return _annotation(getattr(function, "__func__", function), name)
+
+
+@lru_cache(1024)
+def _annotation(function: Any, name: str) -> Any:
+    # Only this one is resolved, because the others may name classes that are not imported.
+    only = {name: getattr(function, "__annotations__", {}).get(name, Any)}
+    try:
+        scope = getattr(function, "__globals__", {})
+        return get_type_hints(SimpleNamespace(__annotations__=only), scope)[name]
+    except NameError as error:
+        where = f"the annotations of {function.__name__}"
+        raise TypeError(f"{error} in {where}: import or define it at module level") from None
+
+
+def encode(value: Any) -> Any:
+    """Return a value as JSON data. Raises TypeError."""
+    if isinstance(value, Enum):
+        return encode(value.value)
+    if isinstance(value, _SCALARS):
+        return value
+    if hasattr(type(value), "model_dump"):
+        return value.model_dump(mode="json", by_alias=True, round_trip=True)
+    if dataclasses.is_dataclass(value):
+        fields = dataclasses.fields(value)
+        return {each.name: encode(getattr(value, each.name)) for each in fields}
+    if isinstance(value, Mapping):
+        return {encode(key): encode(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [encode(item) for item in value]
+    for kind, (convert, _) in _CONVERTED.items():
+        if isinstance(value, kind):
+            return convert(value)
+    raise TypeError(f"{type(value).__name__} is not JSON data, a dataclass or a pydantic model")
+
+
+def decode(data: Any, hint: Any) -> Any:
+    """Return JSON data as a value of a type. Raises TypeError, ValueError or ArithmeticError."""
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    if kind in (Any, object) or (type(data) is kind and not arguments):
+        return data
+    if kind in (Union, UnionType):
+        for each in sorted(arguments, key=partial(_distance, data)):
+            with suppress(TypeError, ValueError, ArithmeticError):
+                return decode(data, each)
+    elif kind is Literal:
+        for each in arguments:
+            if encode(each) == data:
+                return each
+    elif not isinstance(kind, type):  # a NewType, an alias or a type variable
+        return decode(data, getattr(kind, "__supertype__", getattr(kind, "__value__", Any)))
+    elif hasattr(kind, "model_validate_json"):
+        return kind.model_validate_json(json.dumps(data))
+    elif kind in _CONVERTED:
+        return _CONVERTED[kind][1](data)
+    elif issubclass(kind, Enum) or (kind is float and type(data) is int):
+        return kind(data)
+    elif isinstance(data, dict) and (dataclasses.is_dataclass(kind) or issubclass(kind, Mapping)):
+        return _decode_object(data, kind, arguments)
+    elif isinstance(data, list) and issubclass(kind, tuple) and arguments[1:] != (...,):
+        hints = arguments or _fields_of(kind).values() or [Any] * len(data)
+        return getattr(kind, "_make", tuple)(
+            decode(*each) for each in zip(data, hints, strict=True)
+        )
+    elif isinstance(data, list) and kind in (list, tuple, set, frozenset, *_ABSTRACT):
+        items = [decode(item, arguments[0] if arguments else Any) for item in data]
+        return items if kind in _ABSTRACT else kind(items)
+    expected = hint if arguments else kind.__name__
+    raise TypeError(f"expected {expected}, got {type(data).__name__}")
+
+
+_ABSTRACT: Final = (Sequence, Collection, Iterable)
+
+
+def _distance(data: Any, hint: Any) -> int:
+    """Rank the members of a union: the exact type, then dataclasses by how their fields differ."""
+    if isinstance(data, dict) and dataclasses.is_dataclass(hint):
+        return len(data.keys() ^ {each.name for each in dataclasses.fields(hint)})
+    if isinstance(data, dict) and hasattr(hint, "model_fields"):
+        return len(data.keys() ^ hint.model_fields.keys())
+    return int(type(data) is not hint)
+
+
+def _decode_object(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
+    if not (dataclasses.is_dataclass(kind) or is_typeddict(kind)):
+        keys, items = (*arguments, Any, Any)[:2]
+        is_number = isinstance(keys, type) and issubclass(keys, int | float)
+        return {
+            decode(json.loads(key) if is_number else key, keys): decode(item, items)
+            for key, item in data.items()
+        }
+    hints = _fields_of(kind)
+    given = {name: decode(item, hints.get(name, Any)) for name, item in data.items()}
+    if is_typeddict(kind):
+        return given
+    # Unknown fields are ignored, so that a deploy can remove one.
+    fields = [each for each in dataclasses.fields(kind) if each.name in given]
+    value = kind(**{each.name: given[each.name] for each in fields if each.init})
+    for each in fields:  # as they were stored, whatever `__post_init__` has made of them again
+        object.__setattr__(value, each.name, given[each.name])
+    return value

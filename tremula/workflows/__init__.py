@@ -1,0 +1,1 @@
+"""Workflows: functions that resume from their journal (docs/guides/workflows.md)."""
