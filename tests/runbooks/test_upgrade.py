@@ -13,15 +13,17 @@ from tests.runbooks.site import Site
 
 @pytest.mark.full
 def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path) -> None:
-    """`pip` only records the wheel's name, which decides the release that a node starts."""
+    """`pip` only records the wheel's name, which decides the release that a node starts. It
+    fails while the node runs."""
     old = " ".join(map("=".join, previous_release(tmp_path / "release").items()))
-    start = f'grep -qs 0.4 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
+    start = "echo $$ > pid\n"
+    start += f'grep -qs 0.4 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
     site.set_up(start=False)
     for name in "abc":
         site.programs[name] = ("sh", "-c", start, "cluster")
         pip = site.path(name, "/opt/tremula/bin/pip")
         pip.parent.mkdir(parents=True)
-        pip.write_text('#!/bin/sh\necho "$2" > installed\n')
+        pip.write_text('#!/bin/sh\n! kill -0 "$(cat pid)" 2>/dev/null && echo "$2" > installed\n')
         pip.chmod(0o755)
         config = site.path(name, "/etc/tremula/node.toml")
         config.write_text(re.sub(r"\[initial\].*", "", config.read_text(), flags=re.DOTALL))
