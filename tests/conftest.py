@@ -13,7 +13,13 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.clocks", "tests.databases", "tests.quick", "tests.timeouts"]
+pytest_plugins = [
+    "tests.clocks",
+    "tests.databases",
+    "tests.quick",
+    "tests.real.forking",
+    "tests.timeouts",
+]
 
 # The duration of an example depends on the machine's load, so it must not fail a test.
 settings.register_profile("tremula", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -27,6 +27,7 @@ import trio
 from cluster.cli.dev_nodes import is_ready
 from cluster.core.security.certs import create_ca, issue
 from tests.cleanup import kill_at_exit
+from tests.real.forking import ForkedNode, can_fork
 from tests.real.ports import HOST, Ports, free_ports
 from tests.waiting import TIMEOUT_S, until
 from tremula.client import Client, ClientOptions, open_client
@@ -37,6 +38,7 @@ from tremula.net.tls import client_context
 
 ROOT: Final = Path(__file__).parents[2]
 NAMES: Final = ("a", "b", "c")
+PROGRAM: Final = ("cluster.cli",)
 CLIENT: Final = "tests"
 CERTIFICATE_DAYS: Final = 7
 PROBE_MS: Final = 1_000
@@ -57,8 +59,8 @@ class RealNode:
     certificates: Path | None = None
     settings: str = ""
     environment: Mapping[str, str] = field(default_factory=dict)
-    program: tuple[str, ...] = ("cluster.cli",)
-    process: trio.Process | None = None
+    program: tuple[str, ...] = PROGRAM
+    process: trio.Process | ForkedNode | None = None
     paused: bool = False
     may_exit: bool = False  # the test has stopped it, or expects it to exit
 
@@ -94,16 +96,25 @@ class RealNode:
         self.file.write_text(self.config_text())
         self.paused = self.may_exit = False
         environment = {k: v for k, v in os.environ.items() if not k.startswith("TREMULA_")}
+        environment |= {"PYTHONPATH": str(ROOT), **self.environment}
+        if self.program == PROGRAM and can_fork(environment):
+            # The first call waits for the imports, and the test's other tasks must keep running.
+            arguments = self.name, self.file, self.log_file, environment
+            self.process = await trio.to_thread.run_sync(ForkedNode, *arguments)
+        else:
+            self.process = await self._spawn(environment)
+        kill_at_exit(self.process.pid)
+
+    async def _spawn(self, environment: Mapping[str, str]) -> trio.Process:
         with self.log_file.open("ab") as log:
-            self.process = await trio.lowlevel.open_process(
+            return await trio.lowlevel.open_process(
                 [sys.executable, "-m", *self.program, "node", "start", "--config", str(self.file)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={**environment, "PYTHONPATH": str(ROOT), **self.environment},
+                env=environment,
                 start_new_session=True,  # Ctrl-C goes to the tests, which then stop their nodes
             )
-        kill_at_exit(self.process.pid)
 
     async def wait_for_exit(self, timeout_s: float = TIMEOUT_S) -> int:
         """Wait for the process to exit, and return its exit code."""

@@ -16,8 +16,9 @@ import termios
 from pathlib import Path
 from typing import Final
 
+from tests.real.forking import ForkedNode, can_fork
 from tests.runbooks.runbook import Step, matches, read_steps
-from tests.waiting import TIMEOUT_S, until_sync
+from tests.waiting import until_sync
 
 ROOT: Final = Path(__file__).parents[2]
 MACHINES: Final = "abcd"
@@ -25,6 +26,7 @@ SYSTEM_FOLDERS: Final = ("/etc", "/var/lib", "/var/backups", "/opt")
 
 _SYSTEM_PATH: Final = re.compile(rf"(?<![\w/.])(?:([a-d]):)?((?:{'|'.join(SYSTEM_FOLDERS)})/)")
 _SYSTEMCTL: Final = re.compile(r"systemctl (start|enable --now|stop|restart|reload) tremula")
+_PROGRAM: Final = (sys.executable, "-m", "cluster.cli")
 _ESCAPE: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
@@ -36,9 +38,9 @@ class Site:
         self.network = f"127.{random.randrange(2, 255)}.{random.randrange(256)}"
         self.environment: dict[str, dict[str, str]] = {name: {} for name in MACHINES}
         """Additional variables for each machine's node."""
-        self.programs = dict.fromkeys(MACHINES, (sys.executable, "-m", "cluster.cli"))
+        self.programs = dict.fromkeys(MACHINES, _PROGRAM)
         """The `cluster` command of each machine's node."""
-        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
+        self.nodes: dict[str, subprocess.Popen[bytes] | ForkedNode] = {}
         self._folder = folder
         for name in MACHINES:
             for each in SYSTEM_FOLDERS:
@@ -79,11 +81,15 @@ class Site:
         """Start the nodes of some machines, as their units would."""
         for name in machines:
             config = self.path(name, "/etc/tremula/node.toml")
-            with self.path(name, "node.log").open("ab") as log:
+            home, variables = self.path(name, ""), self._variables(name)
+            if self.programs[name] == _PROGRAM and can_fork(variables):
+                self.nodes[name] = ForkedNode(name, config, home / "node.log", variables, home)
+                continue
+            with (home / "node.log").open("ab") as log:
                 self.nodes[name] = subprocess.Popen(
                     [*self.programs[name], "node", "start", "--config", config],
                     stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-                    cwd=self.path(name, ""), env=self._variables(name),
+                    cwd=home, env=variables,
                 )  # fmt: skip
 
     def wait_until_ready(self, machines: str) -> None:
@@ -95,9 +101,15 @@ class Site:
     def stop(self, machines: str, number: signal.Signals = signal.SIGTERM) -> None:
         """End the nodes of some machines, if they run."""
         for name in machines:
-            if node := self.nodes.pop(name, None):
-                node.send_signal(number)
-                node.wait(TIMEOUT_S)
+            if name in self.nodes:
+                self.nodes[name].send_signal(number)
+                self.wait_for_exit(name)
+
+    def wait_for_exit(self, machine: str) -> int | None:
+        """Return the exit code of a machine's node."""
+        node = self.nodes[machine]
+        until_sync(lambda: node.poll() is not None, f"{machine} exits")
+        return self.nodes.pop(machine).returncode
 
     def log(self, machine: str) -> str:
         path = self.path(machine, "node.log")

@@ -16,7 +16,7 @@ def test_a_node_is_replaced_after_each_kind_of_loss(site: Site) -> None:
     site.stop("c")
     site.path("c", "/var/lib/tremula/state.db").write_bytes(b"garbage" * 1_000)
     site.start("c")
-    assert site.nodes["c"].wait() != 0
+    assert site.wait_for_exit("c") != 0
     site.follow("replace-node", "Corrupt or lost data", "Next step")
     for folder in ("/etc/tremula", "/var/lib/tremula"):
         site.stop("c", signal.SIGKILL)

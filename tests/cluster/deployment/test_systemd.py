@@ -106,4 +106,4 @@ def test_the_first_node_starts_alone(site: Site, receiver: Receiver) -> None:  #
     assert site.run(health, "a") == "a is ready\n"
     site.nodes["a"].send_signal(signal.SIGTERM)
     receiver.read_until("STOPPING=1")
-    assert site.nodes["a"].wait(TIMEOUT_S) == 0
+    assert site.wait_for_exit("a") == 0
