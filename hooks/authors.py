@@ -17,6 +17,13 @@ from tremula.events.event import expand_meta
 SINCE: Final = 10
 SCHEDULE: Final = "schedule"
 WEBHOOK: Final = "webhook"
+REMEDIES: Final = {
+    SCHEDULE: "Review each with `cluster schedule show NAME`. Then remove it, or add it"
+    " again to become its author.",
+    WEBHOOK: "Review each with `cluster webhook show NAME`. Then delete it, or run `cluster"
+    " webhook update NAME --url URL` to become its author.",
+}
+"""The advice of `cluster doctor` for those whose author has lost its rights."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS authors(
@@ -53,7 +60,10 @@ def forget(connection: apsw.Connection, kind: str, name: str) -> None:
 
 
 def listing(connection: apsw.Connection) -> list[Authorship]:
-    """Return the known authors of the webhooks without an owner, and of schedules that can fire."""
+    """Return the known authors of the webhooks without an owner, and of schedules that can fire.
+
+    A webhook with an owner belongs to that owner, whose tokens may be short-lived.
+    """
     rows: Iterable[Any] = connection.execute(
         "SELECT ?1, s.name, coalesce(a.actor, s.actor), wall_ms FROM schedules AS s"
         " LEFT JOIN authors AS a ON kind = ?1 AND a.name = s.name"

@@ -1,4 +1,4 @@
-"""Findings of `cluster doctor` for schedules and webhooks whose author lost its rights."""
+"""Findings of `cluster doctor` for stored definitions whose author lost its rights."""
 
 from __future__ import annotations
 
@@ -16,23 +16,14 @@ from hooks import authors
 from hooks.authors import Authorship
 
 NAMES_LISTED_MAX: Final = 100
-"""The most schedules or webhooks that one finding names."""
+"""The most definitions that one finding names."""
 FINDINGS_MAX: Final = 100
 """The most findings of one kind. One more finding reports how many were omitted."""
 _TOKEN: Final = "token:"
-_REMEDIES: Final = {
-    authors.SCHEDULE: "Review each with `cluster schedule show NAME`. Then remove it, or add it"
-    " again to become its author.",
-    authors.WEBHOOK: "Review each with `cluster webhook show NAME`. Then delete it, or run `cluster"
-    " webhook update NAME --url URL` to become its author.",
-}
 
 
 def orphan_findings(connection: apsw.Connection) -> Iterator[Finding]:
-    """Yield one warning for each former author and kind.
-
-    A webhook with an owner belongs to that owner, whose tokens may be short-lived.
-    """
+    """Yield one warning for each former author and kind."""
     find = cache(partial(access_state.find, connection))
     orphans: dict[tuple[str, str, str], list[str]] = {}
     for each in authors.listing(connection):
@@ -43,10 +34,10 @@ def orphan_findings(connection: apsw.Connection) -> Iterator[Finding]:
         if len(names) > NAMES_LISTED_MAX:
             listed += f" and {len(names) - NAMES_LISTED_MAX} more"
         detail = f"{actor} {loss}, but the {kind}s that it defined remain: {listed}"
-        yield Finding(f"{kind}s", "warning", detail, _REMEDIES[kind])
+        yield Finding(f"{kind}s", "warning", detail, authors.REMEDIES[kind])
     for kind, more in Counter(kind for kind, *_ in islice(orphans, FINDINGS_MAX, None)).items():
         detail = f"{more} more authors lost their rights, but their {kind}s remain"
-        yield Finding(f"{kind}s", "warning", detail, _REMEDIES[kind])
+        yield Finding(f"{kind}s", "warning", detail, authors.REMEDIES[kind])
 
 
 def _loss_of_rights(
