@@ -10,11 +10,10 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from random import Random
 from secrets import token_hex
-from time import perf_counter, process_time
 
 import trio
 
-from cluster.bench.run import OpenClient, Result
+from cluster.bench.run import Result, Stopwatch
 from cluster.bench.workload import CONSUMED, Plan, Requests
 from tremula.client import Client
 from tremula.client.consumer import Consumer
@@ -35,11 +34,11 @@ class _Progress:
         self.duplicates = 0
         self.first = trio.Event()
         self.done = trio.Event()
-        self.started = self.started_cpu = 0.0
+        self.watch = Stopwatch()
 
     def record(self, revision: int) -> None:
         if not self.revisions:
-            self.started, self.started_cpu = perf_counter(), process_time()
+            self.watch = Stopwatch()
             self.first.set()
         if revision in self.revisions:
             self.duplicates += 1
@@ -49,30 +48,25 @@ class _Progress:
             self.done.set()
 
 
-async def run_consumers(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
+async def run_consumers(plan: Plan, clients: list[Client]) -> Result:
     """Run a consumer workload, with one group member per connection."""
-    async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(open_client(number))
-            for number in range(plan.connections)
-        ]
-        group = clients[0].group(f"bench-{token_hex(4)}")
-        # The group is unprotected, so that it cannot block retention if this program crashes.
-        in_flight = IN_FLIGHT * plan.connections if plan.workload == "competing" else None
-        await group.create(
-            CONSUMED,
-            mode=plan.workload,
-            start="latest",
-            protected=False,
-            max_in_flight=in_flight,
-        )
-        try:
-            for name, args in Requests(plan, Random(seed)).preload():
-                await clients[0].request(name, args)
-            return await _measure(plan, clients, group.name)
-        finally:
-            with trio.move_on_after(DELETE_TIMEOUT_S, shield=True):
-                await group.delete()
+    group = clients[0].group(f"bench-{token_hex(4)}")
+    # The group is unprotected, so that it cannot block retention if this program crashes.
+    in_flight = IN_FLIGHT * plan.connections if plan.workload == "competing" else None
+    await group.create(
+        CONSUMED,
+        mode=plan.workload,
+        start="latest",
+        protected=False,
+        max_in_flight=in_flight,
+    )
+    try:
+        for name, args in Requests(plan, Random(0)).preload():
+            await clients[0].request(name, args)
+        return await _measure(plan, clients, group.name)
+    finally:
+        with trio.move_on_after(DELETE_TIMEOUT_S, shield=True):
+            await group.delete()
 
 
 async def _measure(plan: Plan, clients: list[Client], group: str) -> Result:
@@ -91,15 +85,11 @@ async def _measure(plan: Plan, clients: list[Client], group: str) -> Result:
         taken = len(progress.revisions)
         for consumer in consumers:
             await consumer.flush()
-        elapsed = perf_counter() - progress.started
-        cpu = process_time() - progress.started_cpu
+        result = progress.watch.stop(plan)
         nursery.cancel_scope.cancel()
-    return Result(
-        plan=plan,
-        elapsed_s=elapsed,
+    return result(
         requests=taken,
         errors={"delivered again": progress.duplicates} if progress.duplicates else {},
-        client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
 

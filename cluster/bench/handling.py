@@ -15,11 +15,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
 from functools import partial
 from http import HTTPStatus
 from random import Random
-from time import monotonic, perf_counter, process_time
+from time import monotonic
 from typing import Any, Final
 
 import trio
@@ -27,7 +26,7 @@ import trio
 from cluster.bench.hook import HANDLER, MARKED, SEEN, TOPIC, WEBHOOK
 from cluster.bench.latency import Latencies
 from cluster.bench.receiver import receive
-from cluster.bench.run import Meter, OpenClient, Result
+from cluster.bench.run import Meter, Result, Stopwatch
 from cluster.bench.workload import CONSUMED_KEYS, RATE_DEFAULT, SEND, SENT, Plan, Requests
 from tremula.client import Client
 from tremula.errors import TremulaError
@@ -42,36 +41,28 @@ WARM_UP_BATCHES: Final = 4  # batches
 IN_FLIGHT: Final = 8  # concurrent batches, so that publishing is not the bottleneck
 
 
-async def run_handling(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
+async def run_handling(plan: Plan, clients: list[Client]) -> Result:
     """Measure how many events are handled per second."""
-    async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(open_client(number))
-            for number in range(plan.connections)
-        ]
-        batches = Requests(plan, Random(seed)).preload()
-        # Warm up with all keys, so that every partition has an owner before timing starts.
-        warm_up = await _publish_all(clients, batches[:WARM_UP_BATCHES])
-        await clients[0].hooks.wait(HANDLER, warm_up, timeout_ms=HANDLED_TIMEOUT_MS)
-        before = await _wait_until_idle(clients[0])
-        started, started_cpu = perf_counter(), process_time()
-        handled: dict[str, int] = {}
-        with trio.move_on_after(HANDLED_TIMEOUT_MS / 1000):
-            newest = await _publish_all(clients, batches)
-            await clients[0].hooks.wait(HANDLER, newest, timeout_ms=HANDLED_TIMEOUT_MS)
-            while True:
-                handled = await _counter_deltas(clients[0], before)
-                if _events(handled) >= plan.events:
-                    break
-                await trio.sleep(POLL_S)
-        elapsed, cpu = perf_counter() - started, process_time() - started_cpu
+    batches = Requests(plan, Random(0)).preload()
+    # Warm up with all keys, so that every partition has an owner before timing starts.
+    warm_up = await _publish_all(clients, batches[:WARM_UP_BATCHES])
+    await clients[0].hooks.wait(HANDLER, warm_up, timeout_ms=HANDLED_TIMEOUT_MS)
+    before = await _wait_until_idle(clients[0])
+    watch = Stopwatch()
+    handled: dict[str, int] = {}
+    with trio.move_on_after(HANDLED_TIMEOUT_MS / 1000):
+        newest = await _publish_all(clients, batches)
+        await clients[0].hooks.wait(HANDLER, newest, timeout_ms=HANDLED_TIMEOUT_MS)
+        while True:
+            handled = await _counter_deltas(clients[0], before)
+            if _events(handled) >= plan.events:
+                break
+            await trio.sleep(POLL_S)
+    result = watch.stop(plan)
     dead_letters = handled.get("dead_letters", 0)
-    return Result(
-        plan=plan,
-        elapsed_s=elapsed,
+    return result(
         requests=min(plan.events, _events(handled)),
         errors={"given up": dead_letters} if dead_letters else {},
-        client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
 
@@ -171,12 +162,13 @@ class Marks:
             self.complete.set()
 
 
-async def run_reaction(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
+async def run_reaction(plan: Plan, clients: list[Client]) -> Result:
     """Measure the latency from a write to its handler's start, or to a webhook's receiver."""
     meter = Meter()
     marks = Marks(meter)
     sends = plan.workload == SEND
-    async with open_client(0) as writer, open_client(1) as reader, trio.open_nursery() as nursery:
+    writer, reader = clients
+    async with trio.open_nursery() as nursery:
         if sends:
             await nursery.start(receive, partial(_record_webhook, marks))
         else:
@@ -185,19 +177,17 @@ async def run_reaction(plan: Plan, open_client: OpenClient, seed: int = 0) -> Re
         nursery.start_soon(_write, plan, writer, marks, SENT if sends else TOPIC)
         await trio.sleep(plan.warm_up_s)
         meter.on = True
-        started, started_cpu = perf_counter(), process_time()
+        watch = Stopwatch()
         await trio.sleep(plan.seconds)
         marks.end()
-        elapsed, cpu = perf_counter() - started, process_time() - started_cpu
+        result = watch.stop(plan)
         with trio.move_on_after(LAST_MARKS_TIMEOUT_S):
             await marks.complete.wait()
         nursery.cancel_scope.cancel()
     errors = dict(meter.errors)
     if marks.missing:
         errors["not seen"] = marks.missing
-    return Result(
-        plan=plan,
-        elapsed_s=elapsed,
+    return result(
         requests=len(meter.latencies),
         errors=errors,
         latency_ms=dict(meter.latencies.summary_ms()),
@@ -205,7 +195,6 @@ async def run_reaction(plan: Plan, open_client: OpenClient, seed: int = 0) -> Re
             "written": dict(marks.to_response.summary_ms()),
             f"written to {'received' if sends else 'started'}": dict(marks.to_start.summary_ms()),
         },
-        client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
 

@@ -8,15 +8,14 @@ jobs; by then a majority of the nodes has every completion on disk.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
 from secrets import token_hex
-from time import perf_counter, process_time
+from time import perf_counter
 from typing import Final
 
 import trio
 
 from cluster.bench.latency import Latencies
-from cluster.bench.run import OpenClient, Result
+from cluster.bench.run import Result, Stopwatch
 from cluster.bench.workload import BOTH, START, START_RATE, SUBMIT, WORK, Plan
 from tremula import effects
 from tremula.client import Client
@@ -55,40 +54,36 @@ class _Workers:
             await self._reached.wait()
 
 
-async def run_jobs(plan: Plan, open_client: OpenClient) -> Result:
+async def run_jobs(plan: Plan, clients: list[Client]) -> Result:
     """Run a job workload on a temporary queue."""
-    async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(open_client(number))
-            for number in range(max(plan.connections, 2 if plan.workload == START else 1))
-        ]
-        queue = clients[0].queue(f"bench-{token_hex(4)}")
-        await queue.define(keep_ms=0)
-        try:
-            return await _MEASURES[plan.workload](plan, clients, queue)
-        finally:
-            with trio.move_on_after(REMOVAL_TIMEOUT_S, shield=True):
-                await queue.remove()
+    queue = clients[0].queue(f"bench-{token_hex(4)}")
+    await queue.define(keep_ms=0)
+    try:
+        return await _MEASURES[plan.workload](plan, clients, queue)
+    finally:
+        with trio.move_on_after(REMOVAL_TIMEOUT_S, shield=True):
+            await queue.remove()
 
 
 async def _submit(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
-    started, started_cpu = perf_counter(), process_time()
+    watch = Stopwatch()
     await _submit_all(plan, clients, queue.name)
-    return _result(plan, started, perf_counter(), started_cpu)
+    return watch.stop(plan)(requests=plan.events)
 
 
 async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
     """Submit all jobs, then time the workers from the start of the first job."""
     await _submit_all(plan, clients, queue.name)
     workers = _Workers()
-    started_cpu = process_time()
+    watch = Stopwatch()
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(workers.work, client, queue.name)
-        ended = await _wait_until_empty(plan, workers, queue)
-        result = _result(plan, workers.first_at, ended, started_cpu)
+        await _wait_until_empty(plan, workers, queue)
+        watch.started = workers.first_at
+        result = watch.stop(plan)
         nursery.cancel_scope.cancel()
-    return result
+    return result(requests=plan.events)
 
 
 async def _submit_and_work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
@@ -98,12 +93,12 @@ async def _submit_and_work(plan: Plan, clients: Sequence[Client], queue: Queue) 
         for client in clients:
             nursery.start_soon(workers.work, client, queue.name)
         await _poll_until(queue, lambda found: found["workers"] == len(clients))
-        started, started_cpu = perf_counter(), process_time()
+        watch = Stopwatch()
         await _submit_all(plan, clients, queue.name)
-        ended = await _wait_until_empty(plan, workers, queue)
-        result = _result(plan, started, ended, started_cpu)
+        await _wait_until_empty(plan, workers, queue)
+        result = watch.stop(plan)
         nursery.cancel_scope.cancel()
-    return result
+    return result(requests=plan.events)
 
 
 async def _measure_start_latency(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
@@ -113,7 +108,7 @@ async def _measure_start_latency(plan: Plan, clients: Sequence[Client], queue: Q
     interval = 1.0 / (plan.rate or START_RATE)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(workers.work, worker, queue.name)
-        began, began_cpu = perf_counter(), process_time()
+        watch, began = Stopwatch(), perf_counter()
         submitted, is_measuring = 0, False
         # On a slow machine, the warm-up can outlast the whole run. Measure at least one job.
         while (now := perf_counter()) < began + plan.warm_up_s + plan.seconds or not is_measuring:
@@ -125,15 +120,12 @@ async def _measure_start_latency(plan: Plan, clients: Sequence[Client], queue: Q
                 to_start.add(workers.last_at - now)
                 to_response.add(responded - now)
             await trio.sleep(max(0.0, now + interval - perf_counter()))
-        elapsed, cpu = perf_counter() - began, process_time() - began_cpu
+        result = watch.stop(plan)
         nursery.cancel_scope.cancel()
-    return Result(
-        plan=plan,
-        elapsed_s=elapsed,
+    return result(
         requests=submitted,
         latency_ms=dict(to_start.summary_ms()),
         parts_ms={"submitted": dict(to_response.summary_ms())},
-        client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
 
@@ -162,12 +154,11 @@ async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None
             nursery.start_soon(submit, client)
 
 
-async def _wait_until_empty(plan: Plan, workers: _Workers, queue: Queue) -> float:
-    """Wait until all jobs have finished, and return the time."""
+async def _wait_until_empty(plan: Plan, workers: _Workers, queue: Queue) -> None:
+    """Wait until all jobs have finished."""
     with trio.fail_after(RUN_TIMEOUT_S):
         await workers.wait_until_started(plan.events)
         await _poll_until(queue, lambda found: not found["waiting"] + found["running"])
-    return perf_counter()
 
 
 async def _poll_until(queue: Queue, condition: Callable[[Details], bool]) -> None:
@@ -176,13 +167,3 @@ async def _poll_until(queue: Queue, condition: Callable[[Details], bool]) -> Non
         if condition(await queue.info()):
             return
         await trio.sleep(POLL_S)
-
-
-def _result(plan: Plan, started: float, ended: float, started_cpu: float) -> Result:
-    elapsed = ended - started
-    return Result(
-        plan=plan,
-        elapsed_s=elapsed,
-        requests=plan.events,
-        client_cpu_percent=round(100 * (process_time() - started_cpu) / elapsed, 1),
-    )

@@ -7,8 +7,9 @@ client was the bottleneck and not the cluster.
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from time import perf_counter, process_time
 from typing import Any
@@ -42,6 +43,19 @@ class Result:
         return self.requests * self.plan.batch / self.elapsed_s
 
 
+class Stopwatch:
+    """Measures the elapsed time and the client's share of a processor, from its creation."""
+
+    def __init__(self) -> None:
+        self.started, self._started_cpu = perf_counter(), process_time()
+
+    def stop(self, plan: Plan) -> partial[Result]:
+        """Return a function that makes the result from the other measurements."""
+        elapsed, cpu = perf_counter() - self.started, process_time() - self._started_cpu
+        percent = round(100 * cpu / elapsed, 1)
+        return partial(Result, plan=plan, elapsed_s=elapsed, client_cpu_percent=percent)
+
+
 class Meter:
     """Records latencies and errors while `on` is set, which excludes the warm-up. Hot path."""
 
@@ -59,36 +73,27 @@ class Meter:
         return True
 
 
-async def run(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
+async def run(plan: Plan, clients: list[Client]) -> Result:
     """Run a request workload and return its measurements."""
-    async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(open_client(number))
-            for number in range(plan.connections)
-        ]
-        requests = Requests(plan, Random(seed))
-        for name, args in requests.preload():
-            await clients[0].request(name, args)
-        for client in clients:
-            await client.request("ping")  # connect and greet before timing starts
-        meter = Meter()
-        async with trio.open_nursery() as nursery:
-            await _drive(plan, clients, requests, meter, nursery)
-            await trio.sleep(plan.warm_up_s)
-            meter.on = True
-            started, started_cpu = perf_counter(), process_time()
-            await trio.sleep(plan.seconds)
-            meter.on = False
-            elapsed = perf_counter() - started
-            cpu = process_time() - started_cpu
-            nursery.cancel_scope.cancel()
-    return Result(
-        plan=plan,
-        elapsed_s=elapsed,
+    requests = Requests(plan, Random(0))
+    for name, args in requests.preload():
+        await clients[0].request(name, args)
+    for client in clients:
+        await client.request("ping")  # connect and greet before timing starts
+    meter = Meter()
+    async with trio.open_nursery() as nursery:
+        await _drive(plan, clients, requests, meter, nursery)
+        await trio.sleep(plan.warm_up_s)
+        meter.on = True
+        watch = Stopwatch()
+        await trio.sleep(plan.seconds)
+        meter.on = False
+        result = watch.stop(plan)
+        nursery.cancel_scope.cancel()
+    return result(
         requests=len(meter.latencies),
         errors=dict(meter.errors),
         latency_ms=dict(meter.latencies.summary_ms()),
-        client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
 

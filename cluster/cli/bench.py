@@ -1,7 +1,7 @@
 """`cluster bench`: measure a cluster through the ordinary client."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import asdict, replace
 from typing import Annotated, Any
 
@@ -23,6 +23,7 @@ from cluster.bench.workload import (
     REACT_RATE,
     READ,
     SEND,
+    START,
     SUITE,
     WEBHOOK_SUITE,
     WORKLOADS,
@@ -134,13 +135,16 @@ async def _bench(
 
 
 async def _measure(plan: Plan, open_numbered: OpenClient) -> Result:
+    measure, count = run_consumers if plan.consumes else run, plan.connections
     if plan.workload == HANDLE:
-        return await run_handling(plan, open_numbered)
-    if plan.workload in (REACT, SEND):
-        return await run_reaction(plan, open_numbered)
-    if plan.workload in JOBS:
-        return await run_jobs(plan, open_numbered)
-    return await (run_consumers if plan.consumes else run)(plan, open_numbered)
+        measure = run_handling
+    elif plan.workload in (REACT, SEND):
+        measure, count = run_reaction, 2
+    elif plan.workload in JOBS:
+        measure, count = run_jobs, max(count, 2 if plan.workload == START else 1)
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(open_numbered(n)) for n in range(count)]
+        return await measure(plan, clients)
 
 
 async def _require_handler(open_numbered: OpenClient, handler: str) -> None:
@@ -249,7 +253,7 @@ def _show(out: Output, results: list[Result]) -> None:
         }
         for result in results
     ]
-    out.show({"results": documents}, lambda: out.table(COLUMNS, rows))
+    out.show_table({"results": documents}, COLUMNS, rows)
     for result in results:
         if result.errors:
             out.note(f"{result.plan.name}: errors {result.errors}", style="yellow")

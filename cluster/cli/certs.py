@@ -143,7 +143,7 @@ def _renew(
         for path, _, info in renewed
     ]  # fmt: skip
     table = [(r["name"], r["kind"], f"{not_after:%F}", r["certificate"]) for r in rows]
-    out.show({"renewed": rows}, lambda: out.table(("name", "kind", "expires", "file"), table))
+    out.show_table({"renewed": rows}, ("name", "kind", "expires", "file"), table)
     if not new_key:
         out.note("The keys are unchanged, so a revoked certificate stays revoked.")
     for each in files if new_key else ():
@@ -256,7 +256,7 @@ async def _revoked(cli: Cli) -> None:
         (row["name"], row["key_id"][:digits], show_time(row["revoked_ms"]), row["revoked_by"])
         for row in found
     ]
-    cli.out.show({"revoked": found}, lambda: cli.out.table(("name", "key", "revoked", "by"), rows))
+    cli.out.show_table({"revoked": found}, ("name", "key", "revoked", "by"), rows)
 
 
 async def _rotate_ca(

@@ -75,11 +75,12 @@ async def _list(
                     more = True
                     break
                 letters.append(letter)
-    cli.out.show(
+    cli.out.show_table(
         {"letters": letters, "more": more},
-        lambda: cli.out.table(
-            COLUMNS, map(_row, letters), first=("revision", "topic", "key", "error"), wide=wide
-        ),
+        COLUMNS,
+        map(_row, letters),
+        first=("revision", "topic", "key", "error"),
+        wide=wide,
     )
     if more:
         cli.out.note(f"showing the first {limit}; use --all to show the rest")
@@ -103,7 +104,7 @@ async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, A
         for each in found
     ]
     titles = ("letters", "example", "last died", "error")
-    cli.out.show({"errors": found}, lambda: cli.out.table(titles, rows))
+    cli.out.show_table({"errors": found}, titles, rows)
     if found:
         cli.out.note(
             f"`cluster dlq redrive {group} --error TEXT` redrives those whose error contains TEXT"

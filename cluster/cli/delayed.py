@@ -12,10 +12,7 @@ from cluster.cli.topics import LISTED_DEFAULT
 from tremula.client import DelayedEvent
 
 
-async def _list(
-    cli: Cli,
-    limit: MaxResults = LISTED_DEFAULT,
-) -> None:
+async def _list(cli: Cli, limit: MaxResults = LISTED_DEFAULT) -> None:
     """List pending delayed events in the order in which they were submitted."""
     found: list[DelayedEvent] = []
     more = True
@@ -25,12 +22,10 @@ async def _list(
             found += page
     more = more or len(found) > limit
     del found[limit:]
-    cli.out.show(
+    cli.out.show_table(
         {"delayed": [event._asdict() for event in found], "more": more},
-        lambda: cli.out.table(
-            ["id", "due", "topic", "key", "bytes"],
-            [(e.id, show_time(e.due_ms), e.topic, e.key, e.size_bytes) for e in found],
-        ),
+        ["id", "due", "topic", "key", "bytes"],
+        ((e.id, show_time(e.due_ms), e.topic, e.key, e.size_bytes) for e in found),
     )
     if more:
         cli.out.note(f"showing the first {len(found)}; use --limit to show more")

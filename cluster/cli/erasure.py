@@ -75,7 +75,7 @@ async def _list(cli: Cli) -> None:
         for e in found
     ]  # fmt: skip
     columns = ("id", "kind", "target", "state", "started", "waits for")
-    cli.out.show({"erasures": found}, lambda: cli.out.table(columns, rows))
+    cli.out.show_table({"erasures": found}, columns, rows)
 
 
 async def _erase(cli: Cli, what: str, yes: bool, wait_s: float, **target: Any) -> None:

@@ -120,14 +120,12 @@ async def _list(
         revision = int((await client.status())["revision"])
         found = await client.groups(after or "", limit, search=search)
     rows = [summary(group, revision) for group in found]
-    cli.out.show(
+    cli.out.show_table(
         {"groups": rows},
-        lambda: cli.out.table(
-            COLUMNS,
-            [[row[name] for name in COLUMNS] for row in rows],
-            first=("group", "lag", "members", "dead_letters", "pattern"),
-            wide=wide,
-        ),
+        COLUMNS,
+        ([row[name] for name in COLUMNS] for row in rows),
+        first=("group", "lag", "members", "dead_letters", "pattern"),
+        wide=wide,
     )
     if not rows:
         cli.out.note("no groups; create one with `cluster group create NAME PATTERN`")

@@ -40,17 +40,12 @@ async def _list(
         entries, more = await _page(client, prefix, None if every else limit, keys_only, level)
     columns = ["key", "revision", "version"] + ([] if keys_only else ["value"])
 
-    def rows() -> None:
-        cli.out.table(
-            columns,
-            (
-                (entry.key, entry.mod_revision, entry.version)
-                + (() if entry.value is None else (Brief(entry.value, 60),))
-                for entry in entries
-            ),
-        )
-
-    cli.out.show({"entries": [entry_fields(entry) for entry in entries], "more": more}, rows)
+    rows = (
+        (entry.key, entry.mod_revision, entry.version)
+        + (() if entry.value is None else (Brief(entry.value, 60),))
+        for entry in entries
+    )
+    cli.out.show_table({"entries": [*map(entry_fields, entries)], "more": more}, columns, rows)
     if more:
         cli.out.note(f"showing the first {len(entries)}; use --all to show the rest")
 

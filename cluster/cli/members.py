@@ -136,9 +136,8 @@ async def _list(cli: Cli) -> None:
         }
         for member in rows
     ]
-    cli.out.show(
-        {"members": members},
-        lambda: cli.out.table(tuple(members[0]), [list(member.values()) for member in members]),
+    cli.out.show_table(
+        {"members": members}, tuple(members[0]), (list(member.values()) for member in members)
     )
 
 
@@ -278,8 +277,7 @@ async def _transfer(
 
 
 async def _change(cli: Cli, request: str, args: list[object], sentence: str) -> None:
-    async with cli.client() as client:
-        result = await client.request(request, args)
+    result = await cli.request(request, args)
     _print_result(cli, request, result, sentence)
 
 

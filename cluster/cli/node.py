@@ -46,10 +46,7 @@ _ENVIRONMENT_ERRNOS = frozenset(
 )  # fmt: skip
 
 
-def _start(
-    config: Config,
-    until_eof: UntilEof = False,
-) -> None:
+def _start(config: Config, until_eof: UntilEof = False) -> None:
     """Run a node in the foreground. SIGTERM or Ctrl-C stops it gracefully."""
 
     def run() -> None:

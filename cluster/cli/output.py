@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 import typer
@@ -50,6 +51,12 @@ class Output:
             self.json_line(value)
         else:
             human()
+
+    def show_table(
+        self, value: object, columns: Sequence[str], rows: Iterable[Sequence[object]], **layout: Any
+    ) -> None:
+        """Print `value` with `--json`, or else a `table`."""
+        self.show(value, partial(self.table, columns, rows, **layout))
 
     def print_result(self, sentence: object, value: object) -> None:
         """Print `value` with `--json`, or else one sentence."""

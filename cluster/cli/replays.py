@@ -78,11 +78,8 @@ async def _replay(
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
     """List running and recently finished replays."""
-    async with cli.client() as client:
-        replays = await client.request("replay.list")
-    cli.out.show(
-        {"replays": replays}, lambda: cli.out.table(COLUMNS, map(_row, replays), wide=wide)
-    )
+    replays = await cli.request("replay.list")
+    cli.out.show_table({"replays": replays}, COLUMNS, map(_row, replays), wide=wide)
     if not replays:
         cli.out.note("no replays")
 
@@ -94,8 +91,7 @@ async def _cancel(
     ],
 ) -> None:
     """Cancel a replay. Events that were already delivered are not affected."""
-    async with cli.client() as client:
-        was_running = await client.request("replay.cancel", [replay_id])
+    was_running = await cli.request("replay.cancel", [replay_id])
     sentence = "cancelled" if was_running else "the replay had already finished"
     cli.out.print_result(sentence, {"id": replay_id, "cancelled": was_running})
 

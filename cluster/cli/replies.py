@@ -70,10 +70,7 @@ async def _wait(cli: Cli, identity: RequestIdArgument, raw: Raw = False) -> None
 
 
 async def _listen(
-    cli: Cli,
-    pattern: PatternArgument = ">",
-    start: Start = "latest",
-    count: Count = None,
+    cli: Cli, pattern: PatternArgument = ">", start: Start = "latest", count: Count = None
 ) -> None:
     """Print matching requests as they arrive, until Ctrl-C. Each line starts with the request
     ID."""

@@ -29,9 +29,8 @@ MaxBytes = Annotated[
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
     """List retention rules, most specific first. The first matching rule applies to an event."""
-    async with cli.client() as client:
-        rules = await client.request("retention.list")
-    cli.out.show({"rules": rules}, lambda: cli.out.table(COLUMNS, map(_row, rules), wide=wide))
+    rules = await cli.request("retention.list")
+    cli.out.show_table({"rules": rules}, COLUMNS, map(_row, rules), wide=wide)
     if not rules:
         cli.out.note("there are no rules: the log keeps everything")
 
@@ -72,8 +71,7 @@ async def _set(
 
 async def _delete(cli: Cli, pattern: PatternArgument) -> None:
     """Delete a retention rule. Its events fall back to the next matching rule."""
-    async with cli.client() as client:
-        await client.request("retention.delete", [pattern])
+    await cli.request("retention.delete", [pattern])
     cli.out.print_result(f"deleted: {pattern}", {"pattern": pattern})
 
 

@@ -125,6 +125,11 @@ class Cli:
         options = replace(self.options, timeout_ms=timeout_ms)
         return open_client(endpoints or self.endpoints, tls=self.tls, options=options)
 
+    async def request(self, name: str, args: Sequence[Any] = ()) -> Any:
+        """Connect, and send one request."""
+        async with self.client() as client:
+            return await client.request(name, args)
+
     @asynccontextmanager
     async def writer(
         self, break_glass: str | None, *, timeout_s: float | None = None

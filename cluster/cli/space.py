@@ -134,7 +134,7 @@ async def _defrag(
         for each in results
         if each["state"] == "done"
     ]
-    cli.out.show({"nodes": results}, lambda: cli.out.table(("node", "before", "after"), rows))
+    cli.out.show_table({"nodes": results}, ("node", "before", "after"), rows)
     raise typer.Exit(code)
 
 

@@ -124,7 +124,7 @@ async def _list(
     async with cli.client() as client:
         found = await client.tokens.list(after=after, limit=limit, search=search)
         must_warn = cli.tls is not None and await _are_certificates_admins(client)
-    cli.out.show({"tokens": found}, lambda: cli.out.table(COLUMNS, map(_row, found), wide=wide))
+    cli.out.show_table({"tokens": found}, COLUMNS, map(_row, found), wide=wide)
     if not found and not (search or after):
         cli.out.note("no tokens; create one with `cluster token create`")
     if must_warn:
@@ -231,7 +231,7 @@ async def _list_roles(cli: Cli) -> None:
     async with cli.client() as client:
         found = await client.tokens.roles()
     rows = [(role["name"], role["built_in"], Brief(", ".join(role["grants"]))) for role in found]
-    cli.out.show({"roles": found}, lambda: cli.out.table(("name", "built_in", "grants"), rows))
+    cli.out.show_table({"roles": found}, ("name", "built_in", "grants"), rows)
 
 
 async def _remove_role(cli: Cli, name: RoleArgument) -> None:

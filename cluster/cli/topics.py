@@ -19,10 +19,7 @@ LISTED_DEFAULT = 1_000
 
 
 async def _sub(
-    cli: Cli,
-    pattern: PatternArgument = ">",
-    start: Start = "latest",
-    count: Count = None,
+    cli: Cli, pattern: PatternArgument = ">", start: Start = "latest", count: Count = None
 ) -> None:
     """Print matching events as they arrive, until Ctrl-C."""
     known = check_pattern(pattern)
@@ -36,9 +33,7 @@ async def _sub(
 
 
 async def _list_topics(
-    cli: Cli,
-    pattern: PatternFilter = ">",
-    limit: MaxResults = LISTED_DEFAULT,
+    cli: Cli, pattern: PatternFilter = ">", limit: MaxResults = LISTED_DEFAULT
 ) -> None:
     """List user topics with the revision of their newest event."""
     if problem := validate_pattern(pattern):
@@ -53,12 +48,13 @@ async def _list_topics(
             after = page[-1][0] if page else after
     more = more or len(found) > limit
     del found[limit:]
-    cli.out.show(
+    cli.out.show_table(
         {
             "topics": [{"topic": t, "revision": r, "last_revision": r} for t, r in found],
             "more": more,
         },
-        lambda: cli.out.table(["topic", "last revision"], found),
+        ["topic", "last revision"],
+        found,
     )
     if more:
         cli.out.note(f"showing the first {len(found)}; use --limit to show more")

@@ -23,10 +23,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
     """List veto rules with their violation counts."""
     async with cli.client() as client:
         rules = await client.vetoes.list()
-    cli.out.show(
-        {"rules": rules},
-        lambda: cli.out.table(COLUMNS, map(_row, rules), first=FIRST_COLUMNS, wide=wide),
-    )
+    cli.out.show_table({"rules": rules}, COLUMNS, map(_row, rules), first=FIRST_COLUMNS, wide=wide)
     if not rules:
         cli.out.note("no veto rules")
 
@@ -44,7 +41,7 @@ async def _show(cli: Cli, name: Name) -> None:
     if last is not None:
         at = show_time(last["time_ms"])
         shown["last"] = f"{at} {last['operation']} {last['about']}: {last['reason']}"
-    cli.out.show(rule, lambda: cli.out.table(("key", "value"), [*map(_cells, shown.items())]))
+    cli.out.show_table(rule, ("key", "value"), [*map(_cells, shown.items())])
 
 
 async def _set(

@@ -130,7 +130,7 @@ async def _list(
     async with cli.client() as client:
         found = await client.webhooks.list(after=after, limit=limit, search=search, owner=owner)
     rows = [_row(each, wide) for each in found]
-    cli.out.show({"webhooks": found}, lambda: cli.out.table(COLUMNS, rows, wide=wide))
+    cli.out.show_table({"webhooks": found}, COLUMNS, rows, wide=wide)
     if not found and not (search or after or owner):
         cli.out.note("no webhooks; create one with `cluster webhook create URL --events PATTERN`")
     note_next_page(cli.out, found, "webhook", limit)
@@ -263,7 +263,7 @@ async def _deliveries(
             return
         found = await client.webhooks.deliveries(webhook, before, limit)
     rows = [_delivery(each, wide) for each in found]
-    cli.out.show({"deliveries": found}, lambda: cli.out.table(DELIVERY_COLUMNS, rows, wide=wide))
+    cli.out.show_table({"deliveries": found}, DELIVERY_COLUMNS, rows, wide=wide)
     if not found:
         cli.out.note("no deliveries yet; new ones take a few seconds to appear")
 
@@ -312,11 +312,7 @@ async def _rotate(
     _print_secret(cli, created)
 
 
-async def _enable(
-    cli: Cli,
-    webhook: Webhook,
-    start: ResumeAt = None,
-) -> None:
+async def _enable(cli: Cli, webhook: Webhook, start: ResumeAt = None) -> None:
     """Resume delivery where it stopped. An unverified receiver is verified again."""
     position = None if start is None else parse_start(start)
     async with cli.client() as client:
@@ -327,11 +323,7 @@ async def _enable(
     cli.out.print_result(f"enabled: {webhook}", found)
 
 
-async def _disable(
-    cli: Cli,
-    webhook: Webhook,
-    reason: Reason = None,
-) -> None:
+async def _disable(cli: Cli, webhook: Webhook, reason: Reason = None) -> None:
     """Stop delivery. Events wait until the webhook is enabled again."""
     async with cli.client() as client:
         is_new = await client.webhooks.disable(webhook, reason)

@@ -121,8 +121,7 @@ def recover(
 
 async def resume(cli: Cli) -> None:
     """Start the handlers, webhooks and schedules of a cluster that was restored with --paused."""
-    async with cli.client() as client:
-        was_paused = await client.request("backup.resume")
+    was_paused = await cli.request("backup.resume")
     text = "the cluster is resumed" if was_paused else "the cluster is not paused"
     cli.out.print_result(text, {"was_paused": was_paused})
 

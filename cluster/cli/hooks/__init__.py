@@ -60,14 +60,12 @@ async def _list(
     async with cli.client() as client:
         handlers = await client.hooks.list(after=after, limit=limit, search=search)
         load_problems = (await client.hooks.settings())["load_problems"]
-    cli.out.show(
+    cli.out.show_table(
         {"handlers": handlers, "load_problems": load_problems},
-        lambda: cli.out.table(
-            LIST_COLUMNS,
-            _rows(handlers, LIST_COLUMNS),
-            first=("handler", "state", "lag", "dead_letters_held", "problem"),
-            wide=wide,
-        ),
+        LIST_COLUMNS,
+        _rows(handlers, LIST_COLUMNS),
+        first=("handler", "state", "lag", "dead_letters_held", "problem"),
+        wide=wide,
     )
     for item in load_problems:
         cli.out.note(format_load_problem(item), style="yellow")
@@ -126,22 +124,20 @@ async def _metrics(
     columns = (*METRICS_COLUMNS, *rare)
     # These are not part of `failures`, which must not be the only one that fits on a terminal.
     failed = [name for name in OTHER_FAILURES if any(handler[name] for handler in handlers)]
-    cli.out.show(
+    cli.out.show_table(
         {"handlers": handlers, "nodes_asked": len(responses), "nodes_answered": len(reached)},
-        lambda: cli.out.table(
-            columns,
-            _rows(handlers, columns),
-            first=(
-                "handler",
-                "completed",
-                "lag",
-                "failures",
-                *failed,
-                "dead_letters_held",
-                "average_ms",
-            ),
-            wide=wide,
+        columns,
+        _rows(handlers, columns),
+        first=(
+            "handler",
+            "completed",
+            "lag",
+            "failures",
+            *failed,
+            "dead_letters_held",
+            "average_ms",
         ),
+        wide=wide,
     )
     warn_of_missing_nodes(cli, responses, reached, "their attempts are not included")
 

@@ -19,17 +19,11 @@ Prefix = Annotated[str, typer.Argument(help='Key prefix. Use "" for all keys.')]
 
 async def _list(cli: Cli) -> None:
     """List the capture rules. The longest matching prefix applies to a key."""
-    async with cli.client() as client:
-        rules = await client.request("capture.list")
-    cli.out.show(
+    rules = await cli.request("capture.list")
+    cli.out.show_table(
         {"rules": rules},
-        lambda: cli.out.table(
-            COLUMNS,
-            [
-                [rule["prefix"] or EVERY_KEY, rule["mode"], show_size(rule["bytes"])]
-                for rule in rules
-            ],
-        ),
+        COLUMNS,
+        ([rule["prefix"] or EVERY_KEY, rule["mode"], show_size(rule["bytes"])] for rule in rules),
     )
     if not rules:
         cli.out.note("there are no rules: the log keeps every value")
@@ -53,8 +47,7 @@ async def _set(
         )
     if size is not None and mode != TRUNCATED:
         raise typer.BadParameter(f"--bytes requires the mode {TRUNCATED}")
-    async with cli.client() as client:
-        changed = await client.request("capture.set", [prefix, mode, size])
+    changed = await cli.request("capture.set", [prefix, mode, size])
     cli.out.print_result(
         f"{'set' if changed else 'unchanged'}: {prefix or EVERY_KEY} {mode}",
         {"prefix": prefix, "mode": mode, "changed": changed},
@@ -65,8 +58,7 @@ async def _set(
 
 async def _delete(cli: Cli, prefix: Prefix) -> None:
     """Delete a capture rule. Its keys fall back to the rule of a shorter prefix, if any."""
-    async with cli.client() as client:
-        await client.request("capture.delete", [prefix])
+    await cli.request("capture.delete", [prefix])
     cli.out.print_result(f"deleted: {prefix or EVERY_KEY}", {"prefix": prefix})
 
 

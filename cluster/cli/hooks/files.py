@@ -61,10 +61,7 @@ def _counted(noun: str, names: list[str]) -> str:
     return f"{count_of(len(names), noun)}{listed}"
 
 
-def _events(
-    out: Output,
-    pattern: PatternFilter = "hooks.>",
-) -> None:
+def _events(out: Output, pattern: PatternFilter = "hooks.>") -> None:
     """List the system event types. With --json, include the JSON Schema of each payload."""
     matches = check_pattern(pattern).matches
     types = [each for each in CATALOGUE.values() if matches(each.topic)]

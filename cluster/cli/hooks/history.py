@@ -192,14 +192,12 @@ async def _history(
     ]
     attempts.sort(key=lambda attempt: -int(attempt.get("started_ms") or 0))
     del attempts[limit:]
-    cli.out.show(
+    cli.out.show_table(
         {"handler": name, "attempts": attempts, "nodes_answered": len(reached)},
-        lambda: cli.out.table(
-            ATTEMPT_COLUMNS,
-            map(attempt_row, attempts),
-            first=("started", "revision", "outcome", "said"),
-            wide=wide,
-        ),
+        ATTEMPT_COLUMNS,
+        map(attempt_row, attempts),
+        first=("started", "revision", "outcome", "said"),
+        wide=wide,
     )
     if not attempts:
         cli.out.note("no recent attempts; nodes forget them when they restart")

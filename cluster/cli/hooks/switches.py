@@ -16,11 +16,7 @@ from tremula.client import Client
 from tremula.events.catalogue import publish_problem
 
 
-async def _enable(
-    cli: Cli,
-    name: HandlerName,
-    start: ResumeAt = None,
-) -> None:
+async def _enable(cli: Cli, name: HandlerName, start: ResumeAt = None) -> None:
     """Enable a disabled handler on every node. A paused group stays paused."""
     position = None if start is None else parse_start(start)
     async with cli.client() as client:
@@ -37,11 +33,7 @@ async def _enable(
         cli.out.note(f"{name} is still paused; resume it with `cluster group resume`")
 
 
-async def _disable(
-    cli: Cli,
-    name: HandlerName,
-    reason: Reason = None,
-) -> None:
+async def _disable(cli: Cli, name: HandlerName, reason: Reason = None) -> None:
     """Disable a handler on every node. Its events wait until it is enabled again."""
     async with cli.client() as client:
         await _require_handler(client, name)

@@ -113,18 +113,14 @@ async def _revoke(cli: Cli, lease_id: LeaseId, break_glass: BreakGlass = None) -
 
 
 async def _list(
-    cli: Cli,
-    limit: MaxResults = LIST_LEASES_DEFAULT,
-    every: AllResults = False,
+    cli: Cli, limit: MaxResults = LIST_LEASES_DEFAULT, every: AllResults = False
 ) -> None:
     """List leases with their remaining time."""
     async with cli.client() as client:
         found = await client.leases.list(None if every else limit + 1)
     leases = [_with_hex_id(each) for each in (found if every else found[:limit])]
     more = len(found) > len(leases)
-    cli.out.show(
-        {"leases": leases, "more": more}, lambda: cli.out.table(COLUMNS, map(_row, leases))
-    )
+    cli.out.show_table({"leases": leases, "more": more}, COLUMNS, map(_row, leases))
     if more:
         cli.out.note(f"showing the first {limit}; use --all to show the rest")
 

@@ -132,7 +132,7 @@ async def _list(cli: Cli, search: Search = None, after: After = None, limit: Lim
     async with cli.client() as client:
         found = await client.schedules.list(after=after, limit=limit, search=search)
     columns = ("name", "when", "next", "fired", "state", "last", "zone", "skipped")
-    cli.out.show({"schedules": found}, lambda: cli.out.table(columns, map(_row, found)))
+    cli.out.show_table({"schedules": found}, columns, map(_row, found))
     if not found and not (search or after):
         cli.out.note("no schedules; create one with `cluster schedule add`")
     note_next_page(cli.out, found, "name", limit)

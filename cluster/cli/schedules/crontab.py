@@ -292,7 +292,7 @@ def _show(cli: Cli, found: Crontab, results: Mapping[int, str], removed: list[st
     cells = [
         [Brief(row.get(n)) if n == "command" else row.get(n) for n in COLUMNS] for row in listed
     ]
-    cli.out.show({"lines": listed, "removed": removed}, lambda: cli.out.table(COLUMNS, cells))
+    cli.out.show_table({"lines": listed, "removed": removed}, COLUMNS, cells)
 
 
 def _note_leftovers(cli: Cli, plan: Plan) -> None:

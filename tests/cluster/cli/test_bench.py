@@ -1,8 +1,6 @@
 """The measurement code of `cluster bench`."""
 
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from itertools import count
 from random import Random
 from time import monotonic
@@ -160,12 +158,7 @@ async def test_each_request_of_a_closed_loop_is_timed_on_its_own(
     """The order of responses does not matter, and an error does not reduce the depth."""
     monkeypatch.setattr(driving, "perf_counter", trio.current_time)
     client = AlternatingLatencyClient(nursery)
-
-    @asynccontextmanager
-    async def open_client(number: int) -> AsyncIterator[Client]:
-        yield cast(Client, client)
-
-    result = await driving.run(Plan(depth=4, warm_up_s=0.5, seconds=60.0), open_client)
+    result = await driving.run(Plan(depth=4, warm_up_s=0.5, seconds=60.0), [cast(Client, client)])
     assert client.in_flight == client.in_flight_max == 4
     assert set(result.latency_ms.values()) - {result.latency_ms["mean"]} == {1000.0, 3000.0}
     assert result.errors["timeout"] > 10
