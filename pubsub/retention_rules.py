@@ -9,6 +9,7 @@ gone. Readers learn about gaps from `retention_trims`, which outlives the rules.
 """
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -57,34 +58,22 @@ CREATE TABLE IF NOT EXISTS retention_losers(
 """
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Rule:
     """A mutable copy of a rule's row. `store` writes it back."""
 
-    __slots__ = (
-        "bytes", "counted_to", "events", "gone_to", "matches", "max_age_ms", "max_bytes",
-        "max_events", "pattern",
-    )  # fmt: skip
+    pattern: str
+    max_age_ms: int | None
+    max_events: int | None
+    max_bytes: int | None
+    gone_to: int = 0
+    counted_to: int = 0
+    events: int = 0
+    bytes: int = 0
+    matches: Callable[[str], bool] = field(init=False)
 
-    def __init__(
-        self,
-        pattern: str,
-        max_age_ms: int | None,
-        max_events: int | None,
-        max_bytes: int | None,
-        gone_to: int = 0,
-        counted_to: int = 0,
-        events: int = 0,
-        bytes: int = 0,
-    ) -> None:
-        self.pattern = pattern
-        self.max_age_ms = max_age_ms
-        self.max_events = max_events
-        self.max_bytes = max_bytes
-        self.gone_to = gone_to
-        self.counted_to = counted_to
-        self.events = events
-        self.bytes = bytes
-        self.matches: Callable[[str], bool] = compiled(pattern).matches if pattern else _anything
+    def __post_init__(self) -> None:
+        self.matches = compiled(self.pattern).matches if self.pattern else _anything
 
     @property
     def is_cap(self) -> bool:

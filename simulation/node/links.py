@@ -277,7 +277,7 @@ class SimulatedSession:
 
 
 class _Listening:
-    open = accepted = refused_full = refused_handshake = 0
+    open = refused_full = refused_handshake = 0
     on_full: Callable[[bool, str], None] | None = None
 
     def __init__(self, links: Links, host: str, port: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 from cloudevents.core.bindings.http import (
@@ -20,7 +21,6 @@ from hypothesis import strategies as st
 from tremula.events.cloudevents import (
     CloudEvent,
     InvalidCloudEvent,
-    from_binary,
     from_structured,
     from_user_event,
     to_binary,
@@ -68,6 +68,14 @@ def test_an_event_round_trips_in_both_modes(
         assert (published.topic, published.key, published.payload) == ("orders.created", key, body)
         assert (published.content_type, published.headers) == (content_type, found)
         assert (published.message_id, published.correlation_id) == ("c1-9", "c1-3")
+
+
+def from_binary(headers: dict[str, str], body: bytes) -> CloudEvent:
+    """Read binary mode as a receiver would. Tremula only writes it."""
+    found: Any = {name[3:]: unquote(text) for name, text in headers.items() if name[:3] == "ce-"}
+    if "content-type" in headers:
+        found["datacontenttype"] = headers["content-type"]
+    return from_structured(found)._replace(data=body or None)
 
 
 def _is_json(body: bytes) -> bool:

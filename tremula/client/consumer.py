@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 import trio
@@ -125,12 +124,7 @@ class Consumer:
         self._start()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         await self.aclose()
 
     def next_nowait(self) -> Delivery | None:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 from tremula.events.ancestry import event_id, origin_of
 from tremula.events.event import Event, Identifier
@@ -160,21 +160,6 @@ def from_structured(value: object) -> CloudEvent:
         if not event.is_from_tremula:
             event.attributes["datacontenttype"] = JSON_TYPE  # the specification's default
     return event._replace(data=_encoded(data, "data") if is_text else _from_json(data))
-
-
-def from_binary(headers: Mapping[str, str], body: bytes) -> CloudEvent:
-    """Parse a binary-mode event from the headers and body of a message."""
-    members: dict[str, Any] = {}
-    for header, value in headers.items():
-        name = header.lower()
-        if name == "content-type":
-            members["datacontenttype"] = value
-        elif name.startswith("ce-"):
-            try:
-                members[name[3:]] = unquote(value, errors="strict")
-            except UnicodeDecodeError:
-                raise InvalidCloudEvent(f"{name}: not percent-encoded UTF-8") from None
-    return CloudEvent(_validate_attributes(members), body or None)
 
 
 def to_publication(event: CloudEvent) -> Publication:

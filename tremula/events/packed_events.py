@@ -1,21 +1,22 @@
 """Events that a node sends in their stored form, so that only the consumer decodes them."""
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgpack
 
 from tremula.events.event import E, decode_next, topic_name
+from tremula.values.doc import Doc
 
 
 class PackedEvents(NamedTuple):
-    """Events of one log entry. It takes the place of their items in a response."""
+    """Events of one log entry, in their stored form. Sent only with `packed`."""
 
     attempt: int
-    stored: bytes  # the events, one after the other, in the format of event.py
-    ordinals: list[int]  # of each event; its revision is `first_revision` plus this
-    first_revision: int
+    stored: Annotated[bytes, Doc("One `[topic, key, data, meta]` in msgpack for each event.")]
+    ordinals: Annotated[list[int], Doc("The position of each event in its entry.")]
+    first_revision: Annotated[int, Doc("The revision of the event at position 0.")]
     log_index: int
-    wall_ms: int
+    wall_ms: Annotated[int, Doc("Milliseconds since 1970.")]
 
     def decode(self, kind: type[E]) -> list[E]:
         """Return the events as they are after the native protocol: nested arrays are lists."""

@@ -26,11 +26,8 @@ class TcpListener:
     """A bound `Listener`. Its connections never use the last `kept` file descriptors."""
 
     def __init__(self, sock: socket.socket, connections_max: int, kept: int) -> None:
-        name = sock.getsockname()
-        self.host: str = name[0]
-        self.port: int = name[1]
+        self.port: int = sock.getsockname()[1]
         self.open = 0
-        self.accepted = 0
         self.refused_full = 0
         self.refused_handshake = 0
         self.on_full: Callable[[bool, str], None] | None = None
@@ -61,7 +58,6 @@ class TcpListener:
                         await trio.sleep(OUT_OF_DESCRIPTORS_PAUSE_S)
                     continue
                 if self._has_capacity(client):
-                    self.accepted += 1
                     self.open += 1
                     nursery.start_soon(self._serve, client, serve)
                     continue

@@ -39,15 +39,10 @@ class Listener(Protocol):
     """A bound address whose connections go to a handler, until it is closed."""
 
     open: int  # currently open; the other counters are totals
-    accepted: int
     refused_full: int
     refused_handshake: int
     # Called at each refusal: whether descriptors were lacking, and the client's address.
     on_full: Callable[[bool, str], None] | None
-
-    @property
-    def host(self) -> str:
-        """The address that was bound."""
 
     @property
     def port(self) -> int:

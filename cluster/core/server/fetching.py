@@ -17,6 +17,7 @@ This module keeps no events. pubsub/consumer_groups/competing.py decides what a 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, pairwise
 from typing import Any, Final, Protocol
@@ -73,38 +74,18 @@ class FetchCaller(Protocol):
         """Return whether the request still waits for its response."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class _Fetch:
     """A fetch that is parked or proposed."""
 
-    __slots__ = (
-        "caller",
-        "deadline",
-        "events_max",
-        "operation",
-        "packed",
-        "parked_at",
-        "reports_lease",
-        "request_id",
-    )
-
-    def __init__(
-        self,
-        caller: FetchCaller,
-        request_id: int,
-        operation: bytes,
-        events_max: int,
-        until: float,
-        reports_lease: bool | None,
-        packed: bool | None,
-    ) -> None:
-        self.caller = caller
-        self.request_id = request_id
-        self.operation = operation
-        self.events_max = events_max
-        self.parked_at = trio.current_time()
-        self.deadline = until
-        self.reports_lease = reports_lease
-        self.packed = packed
+    caller: FetchCaller
+    request_id: int
+    operation: bytes
+    events_max: int
+    deadline: float
+    reports_lease: bool | None
+    packed: bool | None
+    parked_at: float = field(default_factory=trio.current_time)
 
 
 class _Group:

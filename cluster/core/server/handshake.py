@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
@@ -25,22 +26,15 @@ LINGER_S: Final = 1.0  # how long a refused client may keep sending
 LINGER_QUIET_S: Final = 0.05  # its connection is closed after this much silence
 
 
+@dataclass(eq=False, repr=False)
 class Handshake:
     """Greets new clients."""
 
-    def __init__(
-        self,
-        node: ServedNode,
-        admission: Admission,
-        limits: ServerLimits,
-        counters: Counters,
-        contain: ContainFault,
-    ) -> None:
-        self._node = node
-        self._admission = admission
-        self._limits = limits
-        self._counters = counters
-        self._contain_fault = contain
+    node: ServedNode
+    admission: Admission
+    limits: ServerLimits
+    counters: Counters
+    contain: ContainFault
 
     async def greet(self, caller: Caller, reader: Reader) -> Authorizer:
         """Exchange greetings, or raise a TremulaError that says why the client is refused."""
@@ -49,51 +43,49 @@ class Handshake:
         try:
             version = protocol.choose_version(greeting)
         except ProtocolViolation as violation:
-            self._counters.add("stranger_greeting")
+            self.counters.add("stranger_greeting")
             raise violation.error from None
         details = protocol.client_details(greeting)
         credentials = Credentials.of(session.peer.subject, details)
         # A proxy passes on the requests of clients that may not split them.
         caller.reads_leases = bool(details.get("reads_leases"))
         caller.splits_outcomes = bool(details.get("splits_outcomes")) and not credentials.for_others
-        credentials = await self._admission.verify(credentials)
-        rights = self._admission.rights(credentials) or await self._authenticate_again(credentials)
+        credentials = await self.admission.verify(credentials)
+        rights = self.admission.rights(credentials) or await self._authenticate_again(credentials)
         if rights is None:
-            self._counters.add(
+            self.counters.add(
                 "stranger_certificate" if credentials.token is None else "stranger_token"
             )
-            raise self._admission.refusal(credentials)
-        authorizer = Authorizer(
-            self._node, self._admission, self._contain_fault, credentials, rights
-        )
+            raise self.admission.refusal(credentials)
+        authorizer = Authorizer(self.node, self.admission, self.contain, credentials, rights)
         session.send_nowait(protocol.server_greeting(version, self._greeting_fields()))
         return authorizer
 
     async def refuse(self, session: Session, reason: TremulaError) -> None:
         """Respond to a client's greeting with an error, without authenticating it."""
-        self._counters.add_limit_hit(reason)
+        self.counters.add_limit_hit(reason)
         with trio.move_on_after(LINGER_S):
             await session.receive()
         await send_and_linger(session, protocol.server_refusal(reason))
 
     async def _receive_greeting(self, session: Session, reader: Reader) -> Any:
         greetings: list[Any] = []
-        with trio.move_on_after(self._limits.greeting_s):
+        with trio.move_on_after(self.limits.greeting_s):
             while not greetings and (chunk := await session.receive()):
                 try:
                     reader.feed(chunk)
                     greetings = reader.take(1)
                 except ProtocolViolation as violation:
-                    self._counters.add("stranger_bytes")
+                    self.counters.add("stranger_bytes")
                     raise violation.error from None
         if not greetings:
-            self._counters.add("stranger_silent")
+            self.counters.add("stranger_silent")
             raise Malformed("no greeting")
         return greetings[0]
 
     async def _authenticate_again(self, credentials: Credentials) -> Rights | None:
         """Catch up before refusing a client: this node may not have applied its token yet."""
-        if self._admission.is_revoked(credentials):
+        if self.admission.is_revoked(credentials):
             return None
         if credentials.token is None:
             may_be_new = credentials.certificate is not None and not credentials.for_others
@@ -104,28 +96,28 @@ class Handshake:
         if not may_be_new:
             return None
         error: object = NoLeader()
-        with trio.move_on_after(self._limits.greeting_s):
-            error = await await_callback(self._node.read_index)
-        rights = self._admission.rights(credentials)
+        with trio.move_on_after(self.limits.greeting_s):
+            error = await await_callback(self.node.read_index)
+        rights = self.admission.rights(credentials)
         if rights is None and error is not None:
             raise NoLeader
         return rights
 
     def _greeting_fields(self) -> dict[str, object]:
-        is_traced = self._node.machine.entry_version >= TRACED_SINCE
-        ancestors = self._node.machine.cluster_id.ancestors
+        is_traced = self.node.machine.entry_version >= TRACED_SINCE
+        ancestors = self.node.machine.cluster_id.ancestors
         return {
-            "node": self._node.name,
-            "cluster_id": self._node.cluster_id,
-            "leader": self._node.leader,
-            "request_bytes_max": self._limits.request_bytes_max,
-            "pipelined_requests_max": self._limits.pipelined_requests_max,
+            "node": self.node.name,
+            "cluster_id": self.node.cluster_id,
+            "leader": self.node.leader,
+            "request_bytes_max": self.limits.request_bytes_max,
+            "pipelined_requests_max": self.limits.pipelined_requests_max,
             "response_bytes_max": RESPONSE_BYTES_MAX,
             "series": SERIES_NAMES,
             "watches_prefixes": True,
             "watches_queues": True,
             "packs_events": True,
-            "request_values_max": self._limits.request_values_max,
+            "request_values_max": self.limits.request_values_max,
             **({"traces_outcomes": True} if is_traced else {}),
             **({"ancestors": ancestors} if ancestors else {}),
         }

@@ -8,6 +8,7 @@ Entries are deleted in slices, between ticks.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from math import inf
 
 import trio
@@ -29,61 +30,51 @@ SCRUB_ROUNDS_MAX = 10  # if writes outrun this many cuts, a longer log is rewrit
 SCRUB_PEERS_TIMEOUT_S = 5.0
 
 
+@dataclass(eq=False, repr=False)
 class Housekeeping:
-    """A task in the engine's thread. It calls `wake` so that the engine commits each compaction."""
+    """A task in the engine's thread. It calls `wake` so that the engine commits each compaction.
 
-    def __init__(
-        self,
-        storage: Storage,
-        log: SqliteLog,
-        wake: Callable[[], None],
-        *,
-        needed_index: Callable[[], int],
-        log_entries_max: int,
-        log_bytes_max: int,
-        on_compacted: Callable[[int, int], None] = lambda index, term: None,
-        disk_bytes_max: Callable[[], float] = lambda: inf,
-        state_bytes: Callable[[], int] = lambda: 0,
-    ) -> None:
-        """`on_compacted` receives the index and term up to which the log was compacted.
+    `on_compacted` receives the index and term up to which the log was compacted.
 
-        `disk_bytes_max` lowers the size limit of the log while the disk is nearly full.
-        """
-        self._storage = storage
-        self._log = log
-        self._wake = wake
-        self._needed_index = needed_index
-        self._entries_max = log_entries_max
-        self._bytes_max = log_bytes_max
-        self._on_compacted = on_compacted
-        self._disk_bytes_max = disk_bytes_max
-        self._state_bytes = state_bytes
+    `disk_bytes_max` lowers the size limit of the log while the disk is nearly full.
+    """
+
+    storage: Storage
+    log: SqliteLog
+    wake: Callable[[], None]
+    _: KW_ONLY
+    needed_index: Callable[[], int]
+    log_entries_max: int
+    log_bytes_max: int
+    on_compacted: Callable[[int, int], None] = lambda index, term: None
+    disk_bytes_max: Callable[[], float] = lambda: inf
+    state_bytes: Callable[[], int] = lambda: 0
 
     async def run(self) -> None:
         """Run until cancelled."""
         checkpointed = 0
         while True:
             await trio.sleep(CHECKPOINT_EVERY_S)
-            if self._storage.machine.applied_index == checkpointed:
+            if self.storage.machine.applied_index == checkpointed:
                 continue
-            durable = await self._storage.checkpoint()
+            durable = await self.storage.checkpoint()
             if durable is not None:
                 checkpointed = durable
                 await self._compact(durable)
 
     async def _compact(self, durable: int) -> None:
-        log, bound_bytes = self._log, int(min(self._bytes_max, self._disk_bytes_max()))
-        if len(log) <= self._entries_max and log.kept_bytes <= bound_bytes:
+        log, bound_bytes = self.log, int(min(self.log_bytes_max, self.disk_bytes_max()))
+        if len(log) <= self.log_entries_max and log.kept_bytes <= bound_bytes:
             return
         index = min(durable, log.persisted_index)
         # keep half of the limit, so that a peer needs no snapshot after a short absence
-        index = min(index, log.index_before(self._entries_max // 2, bound_bytes // 2))
-        times = max(len(log) / self._entries_max, log.kept_bytes / max(bound_bytes, 1))
-        for_state = self._state_bytes() / LARGE_STATE_SHARE / self._bytes_max
+        index = min(index, log.index_before(self.log_entries_max // 2, bound_bytes // 2))
+        times = max(len(log) / self.log_entries_max, log.kept_bytes / max(bound_bytes, 1))
+        for_state = self.state_bytes() / LARGE_STATE_SHARE / self.log_bytes_max
         if times <= max(NEEDED_TIMES_MAX, min(for_state, LARGE_STATE_TIMES_MAX)):
-            index = min(index, self._needed_index())
+            index = min(index, self.needed_index())
         # Freeing the entries holds the event loop, so a very long log is cut in several rounds.
-        index = min(index, log.first.index + NEEDED_TIMES_MAX * self._entries_max)
+        index = min(index, log.first.index + NEEDED_TIMES_MAX * self.log_entries_max)
         await self._cut(index, SWEEP_EVERY_S if times < 2 else SWEEP_BACKLOG_EVERY_S)
 
     async def scrub_log(self, index: int) -> None:
@@ -92,35 +83,35 @@ class Housekeeping:
         The file is rewritten in the event loop, so the log is first cut to a short tail. Peers that
         need older entries get a moment to catch up, and otherwise a snapshot.
         """
-        log = self._log
+        log = self.log
         with trio.move_on_after(SCRUB_PEERS_TIMEOUT_S):
-            while self._needed_index() < index:  # noqa: ASYNC110
+            while self.needed_index() < index:  # noqa: ASYNC110
                 await trio.sleep(SWEEP_EVERY_S)
         rounds = 0
         while rounds < SCRUB_ROUNDS_MAX:
-            durable = await self._storage.checkpoint()
+            durable = await self.storage.checkpoint()
             if durable is None or min(durable, log.persisted_index) < index:
                 await trio.sleep(CHECKPOINT_EVERY_S)
                 continue
             tail = log.index_before(SCRUB_ENTRIES_MAX // 2, SCRUB_BYTES_MAX // 2)
             target = max(index, min(tail, durable, log.persisted_index))
-            step = NEEDED_TIMES_MAX * self._entries_max
+            step = NEEDED_TIMES_MAX * self.log_entries_max
             for each in (*range(log.first.index + step, target, step), target):
                 await self._cut(each, SWEEP_BACKLOG_EVERY_S)
             is_short = len(log) <= SCRUB_ENTRIES_MAX and log.kept_bytes <= SCRUB_BYTES_MAX
             rounds = SCRUB_ROUNDS_MAX if is_short else rounds + 1
         while log.dirty:
-            self._wake()
+            self.wake()
             await trio.sleep(SWEEP_BACKLOG_EVERY_S)
         log.scrub()
 
     async def _cut(self, index: int, pause_s: float) -> None:
         """Compact the log up to a durable index, and delete the rows before it."""
-        log = self._log
+        log = self.log
         if index > log.first.index:
             log.compact(index)
-            self._wake()
-            self._on_compacted(index, log.first.term)
+            self.wake()
+            self.on_compacted(index, log.first.term)
         while log.sweep(SWEEP_ROWS):
-            self._wake()
+            self.wake()
             await trio.sleep(pause_s)

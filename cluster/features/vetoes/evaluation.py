@@ -8,6 +8,7 @@ runs it before it continues. Pure code, no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 from cluster.features.vetoes.key_states import KeyStates
@@ -31,29 +32,26 @@ _KEY_STATE_FIELDS: Final = frozenset(
 """Payload fields that depend on the key's state. A rule that reads one is tied to a revision."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Verdict:
     """The evaluation state of writes that are rejected together.
 
     These are the writes of a request, or the effects of one event.
     """
 
-    __slots__ = (
-        "actor", "code", "deadline_s", "is_refused_for_listed_key", "items", "keys", "notes",
-        "now_ms", "refusal", "seen", "times",
-    )  # fmt: skip
-
-    def __init__(self, items: list[Item], keys: KeyStates, actor: str | None, now_ms: int) -> None:
-        self.items = items
-        self.keys = keys
-        self.actor = actor  # the caller
-        self.now_ms = now_ms
-        self.refusal: Objection | None = None
-        self.is_refused_for_listed_key = False  # see `Item.is_listed`
-        self.notes: list[tuple[str, ...]] = []  # the mode and the objection
-        self.seen: dict[str, int] = {}  # key -> the revision that the rules saw
-        self.code: dict[str, list[int]] = {}  # rule with code -> indexes of the items in its scope
-        self.deadline_s = 0.0  # the deadline for all rule code; 0 until the first call
-        self.times: list[str] = []  # the time that each rule took
+    items: list[Item]
+    keys: KeyStates
+    actor: str | None  # the caller
+    now_ms: int
+    refusal: Objection | None = None
+    is_refused_for_listed_key: bool = False  # see `Item.is_listed`
+    notes: list[tuple[str, ...]] = field(default_factory=list)  # the mode and the objection
+    seen: dict[str, int] = field(default_factory=dict)  # key -> the revision that the rules saw
+    code: dict[str, list[int]] = field(
+        default_factory=dict
+    )  # rule with code -> indexes of the items in its scope
+    deadline_s: float = 0.0  # the deadline for all rule code; 0 until the first call
+    times: list[str] = field(default_factory=list)  # the time that each rule took
 
     def delivery_of(self, item: Item, reads_key: bool) -> Delivery:
         """Build an item's event. With `reads_key` it shows the state of the key, and the verdict

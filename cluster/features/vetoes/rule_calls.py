@@ -7,6 +7,7 @@ caller gets a response whatever the code is doing, so a hung process blocks no r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
@@ -42,26 +43,20 @@ class Runtime(Protocol):
     def runners(self) -> Mapping[HandlerType, Runner]: ...
 
 
+@dataclass(eq=False, repr=False)
 class RuleCaller:
-    """Calls the rule code that is configured on this node."""
+    """Calls the rule code that is configured on this node.
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        machine: Callable[[], Machine],
-        nursery: trio.Nursery,
-        log: Log,
-        subscribers: Callable[[str], Runner],
-    ) -> None:
-        """Attempts run in `nursery`, and may outlast the call that started them.
+    Attempts run in `nursery`, and may outlast the call that started them.
 
-        `subscribers` returns a runner that queries the subscribers of a topic.
-        """
-        self._subscribers = subscribers
-        self._log = log
-        self._runtime = runtime
-        self._machine = machine
-        self._nursery = nursery
+    `subscribers` returns a runner that queries the subscribers of a topic.
+    """
+
+    runtime: Runtime
+    machine: Callable[[], Machine]
+    nursery: trio.Nursery
+    log: Log
+    subscribers: Callable[[str], Runner]
 
     async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """Call the rules in order until one rejects, and record the results in `verdict`."""
@@ -81,12 +76,12 @@ class RuleCaller:
     ) -> bool:
         """Call one rule for all items concurrently, and return whether it ends the request."""
         code = self._code_of(rule)
-        if rule.type in _EXTERNAL and history.is_paused(self._machine().connection):
+        if rule.type in _EXTERNAL and history.is_paused(self.machine().connection):
             code = "it is not called until `cluster backup resume`"
         if isinstance(code, str):
             return verdict.record_failure(rule, items[0], code)
         runner, handler = code
-        cluster_id = self._machine().cluster_id
+        cluster_id = self.machine().cluster_id
         attempts = (
             Attempt(
                 handler=handler,
@@ -113,7 +108,7 @@ class RuleCaller:
                 continue
             # log the error, because the caller must not see source locations
             if isinstance(outcome, Failed):
-                self._log.warning("veto rule failed", rule=rule.name, error=outcome.error)
+                self.log.warning("veto rule failed", rule=rule.name, error=outcome.error)
             if verdict.record_failure(rule, item, _failure(outcome, rule, deadline >= end, times)):
                 return True
         return False
@@ -136,7 +131,7 @@ class RuleCaller:
 
             return on_end
 
-        tasks = Tasks(self._nursery)
+        tasks = Tasks(self.nursery)
         stops: list[Callable[[], None]] = []
         try:
             with trio.move_on_at(deadline):
@@ -155,20 +150,20 @@ class RuleCaller:
     def _code_of(self, rule: Rule) -> tuple[Runner, HandlerDefinition] | str:
         """Return the runner and handler for a rule on this node, or why there are none."""
         if rule.type == SUBSCRIBER:
-            return self._subscribers(str(rule.ask)), HandlerDefinition(
+            return self.subscribers(str(rule.ask)), HandlerDefinition(
                 name=rule.name,
                 pattern=Pattern(">"),
                 type=HandlerType.IN_PROCESS,
                 timeout_ms=rule.timeout_ms,
             )
-        config = self._runtime.config
+        config = self.runtime.config
         local = next((veto for veto in config.vetoes if veto.rule.name == rule.name), None)
         if local is None or local.code is None or local.rule.type != rule.type:
             return "this node does not have its code"
         settings = local.code.settings
         if isinstance(settings, ShellSettings) and (refusal := config.shell.refusal(settings)):
             return refusal
-        runner = self._runtime.runners.get(local.code.type)
+        runner = self.runtime.runners.get(local.code.type)
         return "the hooks of this node are off" if runner is None else (runner, local.code)
 
 

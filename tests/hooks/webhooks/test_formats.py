@@ -93,9 +93,8 @@ def test_a_binary_cloud_event_has_the_payload_as_its_body(
     if body is not None:
         assert request.body == body
     lower = {name.lower(): value for name, value in request.headers.items()}
-    found = cloudevents.from_binary(lower, request.body)
-    assert found.attributes["type"] == event.topic
-    assert found.attributes["id"] == f"c1-{event.revision}"
+    assert lower["ce-type"] == event.topic
+    assert lower["ce-id"] == f"c1-{event.revision}"
 
 
 def test_thin_payload_links_to_the_event() -> None:

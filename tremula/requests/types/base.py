@@ -3,26 +3,13 @@
 A TypedDict is a map on the wire, and a NamedTuple is an array.
 """
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from pydantic import AfterValidator, Field, GetJsonSchemaHandler, with_config
-from pydantic_core import CoreSchema
+from pydantic import AfterValidator, Field, with_config
 
 from tremula.events.topics import validate_pattern
-
-
-@dataclass(frozen=True, slots=True)
-class Doc:
-    """The description of an annotated value, for the reference and OpenAPI."""
-
-    text: str
-
-    def __get_pydantic_json_schema__(
-        self, schema: CoreSchema, handler: GetJsonSchemaHandler
-    ) -> dict[str, Any]:
-        return {**handler(schema), "description": self.text}
+from tremula.values.doc import Doc as Doc
 
 
 class Check(Enum):

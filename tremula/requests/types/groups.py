@@ -4,6 +4,7 @@ from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 
 from typing_extensions import TypedDict
 
+from tremula.events.packed_events import PackedEvents
 from tremula.requests.types.base import Count, Doc, Effects, EventRecord, Time, closed
 
 Floor = Annotated[int, Doc("Every event up to this revision is complete.")]
@@ -190,17 +191,6 @@ class LeasedEvent(NamedTuple):
         None
     )
     redrives: int | None = None
-
-
-class PackedEvents(NamedTuple):
-    """Leased events of one log entry, in their stored form. Sent only with `packed`."""
-
-    attempt: int
-    stored: Annotated[bytes, Doc("One `[topic, key, data, meta]` in msgpack for each event.")]
-    ordinals: Annotated[list[int], Doc("The position of each event in its entry.")]
-    first_revision: Annotated[int, Doc("The revision of the event at position 0.")]
-    log_index: int
-    wall_ms: Time
 
 
 class Lease(NamedTuple):
