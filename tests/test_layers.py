@@ -66,6 +66,8 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "pytest_plugin",
+    "tremula/django": "backend worker",
+    "tremula/django/management": "service",
     "tremula/handlers": "context",
     "tremula/outbox": "metrics relay table term",
     "tremula/values": "typed_json",  # parses UUIDs

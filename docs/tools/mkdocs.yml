@@ -65,6 +65,7 @@ nav:
       - guides/forwarding.md
       - guides/erasure.md
       - guides/etcd.md
+      - guides/django.md
       - guides/from-celery-or-cron.md
   - Operations:
       - guides/deployment.md

@@ -20,7 +20,8 @@ CLIENT = ROOT / "clients/python"
 IMPORT_ALL = """
 import importlib, pkgutil, tremula
 for each in pkgutil.walk_packages(tremula.__path__, "tremula."):
-    importlib.import_module(each.name)
+    if not each.name.startswith("tremula.django."):  # needs a project; see tests/django/
+        importlib.import_module(each.name)
 """
 
 

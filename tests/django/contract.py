@@ -1,0 +1,284 @@
+"""The task backend's tests. Django's settings are global, so test_backend.py runs this file in a
+separate process for each version of Django, with TREMULA_ENDPOINTS set."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import django
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.test import override_settings
+from django.utils import timezone
+
+from tests.cleanup import kill_at_exit
+from tests.databases import Postgres
+from tests.waiting import TIMEOUT_S, until_sync
+from tremula import DefiniteError, JobFailed, LimitExceeded
+
+PACKAGE = "django_tasks" if django.VERSION < (6,) else "django.tasks"
+BACKEND = "tremula.django.backend.TremulaBackend"
+backend = import_module(PACKAGE).default_task_backend
+DoesNotExist = import_module(f"{PACKAGE}.exceptions").TaskResultDoesNotExist
+
+
+@contextmanager
+def worker(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", "django", "tremula_worker", *arguments]
+    with subprocess.Popen(command, start_new_session=True, text=True, **options) as process:
+        kill_at_exit(process.pid)
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def finished(result: Any) -> Any:
+    until_sync(lambda: result.refresh() or result.is_finished, lambda: repr(result))
+    return result
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Postgres]:
+    with Postgres() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def log(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("worker") / "log"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def tasks(server: Postgres, log: Path) -> Iterator[Any]:
+    """The project's tasks, with a worker for the queue `default`."""
+    os.environ["DATABASE_URL"] = server.create_database()
+    os.environ["DJANGO_SETTINGS_MODULE"] = "tests.django.project.settings"
+    django.setup()
+    call_command("migrate")
+    with log.open("w") as stream, worker("default", stderr=stream):
+        yield import_module("tests.django.project.tasks")
+
+
+def test_a_result_has_its_value_times_and_signals(tasks: Any, log: Path) -> None:
+    """Django logs the worker's two signals."""
+    enqueued: list[Any] = []
+    signal = import_module(f"{PACKAGE}.signals").task_enqueued
+    signal.connect(receiver := lambda task_result, **_: enqueued.append(task_result))
+    result = tasks.echo.enqueue((1, 2**70), text="é\0")
+    assert signal.disconnect(receiver)
+    assert (enqueued, result.status, result.attempts) == ([result], "READY", 0)
+    assert finished(result).return_value == [[[1, 2**70]], {"text": "é\0"}]
+    assert result.enqueued_at is not None
+    assert result.started_at == result.last_attempted_at <= result.finished_at
+    assert (result.attempts, result.errors) == (1, [])
+    assert tasks.echo.get_result(result.id) == result
+    lines = [line for line in log.read_text().splitlines() if result.id in line]
+    assert [line.split()[-1] for line in lines] == ["state=RUNNING", "state=SUCCESSFUL"]
+
+
+def test_async_tasks_use_and_close_database_connections(tasks: Any) -> None:
+    """They fail as sync tasks do."""
+    pid = finished(asyncio.run(tasks.select_async.aenqueue("pg_backend_pid()"))).return_value
+    until_sync(lambda: tasks.select.call(f"count(*) = 0 FROM pg_stat_activity WHERE pid = {pid}"))
+    (error,) = finished(tasks.select_async.enqueue("1 / 0")).errors
+    assert error.exception_class is django.db.DataError
+    assert "in select_async" in error.traceback
+
+
+@pytest.mark.parametrize(
+    ("how", "kind"),
+    [("raise", KeyError), ("exit", SystemExit), ("object", TypeError), ("large", LimitExceeded)],
+)
+def test_a_task_fails_without_a_retry(tasks: Any, how: str, kind: type) -> None:
+    """So does one whose return value cannot be stored."""
+    result = finished(tasks.misbehave.enqueue(how))
+    assert (result.status, result.attempts) == ("FAILED", 1)
+    assert [error.exception_class for error in result.errors] == [kind]
+
+
+def test_max_attempts_enables_retries(tasks: Any) -> None:
+    """The context has the attempt's number and the earlier errors."""
+    task = tasks.succeed_at.using(backend="retrying")
+    result = finished(task.enqueue(3))
+    assert (result.return_value, result.attempts) == ([result.id, 2], 3)
+    assert result.started_at < result.last_attempted_at
+    assert len(set(result.worker_ids)) == 1
+    assert finished(task.enqueue(4)).errors[-1].traceback.endswith("ValueError: attempt 3\n")
+
+
+def test_a_timeout_stops_sync_and_async_tasks(tasks: Any, tmp_path: Path) -> None:
+    """The coroutine is cancelled, and runs its `finally`."""
+    for task in (tasks.hang, tasks.wait_for_removal):
+        result = finished(task.using(backend="limited").enqueue(str(tmp_path / task.name)))
+        assert "TimeoutError" in result.errors[0].traceback
+    until_sync((tmp_path / "hang").exists)
+
+
+def test_a_deferred_task_waits_and_can_be_cancelled(tasks: Any) -> None:
+    """A time in the past means now."""
+    day = timedelta(days=1)
+    later = tasks.echo.using(run_after=timezone.now() + day, priority=7).enqueue()
+    finished(tasks.echo.using(run_after=timezone.now() - day).enqueue())
+    assert backend.get_result(later.id) == later
+    queue = backend.client.queue("default")
+    queue.cancel(queue.find(state="scheduled"))
+    assert finished(later).errors[0].exception_class is JobFailed
+
+
+def test_priorities_and_draining(tasks: Any, tmp_path: Path) -> None:
+    """After SIGTERM, a task that ends in time completes, and another returns to its queue."""
+    priorities = (0, 99, -100, 100, -99, 1)
+    results = {p: tasks.position.using(queue_name="a", priority=p).enqueue() for p in priorities}
+    with worker("a", "b", "--grace", "3s") as process:
+        order = sorted(priorities, key=lambda p: finished(results[p]).return_value)
+        assert order == sorted(priorities, reverse=True)
+        quick, slow = (
+            tasks.wait_for_removal.using(queue_name=name).enqueue(str(tmp_path / name))
+            for name in "ab"
+        )
+        until_sync(lambda: len([*tmp_path.iterdir()]) == 2)
+        assert backend.get_result(slow.id).status == "RUNNING"
+        process.terminate()
+        (tmp_path / "a").unlink()
+        assert process.wait(TIMEOUT_S) == 0
+    assert backend.get_result(quick.id).status == "SUCCESSFUL"
+    assert backend.get_result(slow.id) == slow
+
+
+def test_other_submitters_can_run_only_tasks(tasks: Any, tmp_path: Path) -> None:
+    """A job without a payload, as from a schedule, is a call without arguments."""
+    job = backend.client.submit("default", tasks.echo.module_path, b"")
+    assert finished(backend.get_result(f"default:{job.id}")).return_value == [[], {}]
+    for name in ("os.mkdir", f"{tasks.__name__}.undecorated", "django.__main__.x"):
+        payload = {"args": [str(tmp_path / "created")]}
+        with pytest.raises(JobFailed, match="is not a task"):
+            backend.client.submit("default", name, payload, max_attempts=1).wait(timeout="90s")
+    assert [*tmp_path.iterdir()] == []
+
+
+def test_unknown_ids_have_no_result(tasks: Any) -> None:
+    """An enqueued task cannot be found by guessing its job's id."""
+    key = tasks.echo.enqueue().id.partition(":")[2]
+    (job_id,) = backend.client.queue("default").find(unique_key=key)
+    for wrong in ("", None, "default:0", f"x:{key}", "\0:1", "a:" + "9" * 19, f"default:{job_id}"):
+        with pytest.raises(DoesNotExist):
+            backend.get_result(wrong)
+
+
+def test_bad_arguments_are_refused(tasks: Any) -> None:
+    """The transaction stays usable."""
+    for argument, kind in ((object(), TypeError), ("x" * 2**21, DefiniteError)):
+        with pytest.raises(kind):
+            tasks.echo.enqueue(argument)
+        with transaction.atomic():
+            with pytest.raises(kind):
+                tasks.echo.enqueue(argument)
+            assert tasks.select.call("count(*) FROM tremula_outbox") == 0
+
+
+def test_a_transaction_enqueues_through_the_outbox(tasks: Any) -> None:
+    """A result can be read before the relay has run. A refused row is a failed task."""
+    with transaction.atomic():
+        kept = tasks.echo.using(priority=-50).enqueue(1)
+        refused = tasks.echo.using(run_after=timezone.now() + timedelta(days=9_999)).enqueue()
+        with transaction.atomic():
+            undone = tasks.echo.enqueue(2)
+            transaction.set_rollback(True)
+    assert backend.get_result(kept.id) == kept
+    call_command("tremula_relay", "--once")
+    assert finished(kept).return_value == [[1], {}]
+    assert "at_ms" in finished(refused).errors[0].traceback
+    with pytest.raises(DoesNotExist):
+        undone.refresh()
+
+
+def test_missing_tables_are_explained(tasks: Any) -> None:
+    """The migration can be reversed and repeated."""
+    call_command("migrate", "tremula", "zero")
+    with pytest.raises(Exception, match="migrate"), transaction.atomic():
+        tasks.echo.enqueue()
+    with pytest.raises(CommandError, match="migrate"):
+        call_command("tremula_relay", "--once")
+    call_command("migrate")
+
+
+def test_tasks_survive_a_restart_of_postgres(tasks: Any, server: Postgres) -> None:
+    """A stale connection costs no attempt, and a task that meets the outage is retried."""
+    pids = {finished(tasks.select.enqueue("pg_backend_pid()")).return_value for _ in range(2)}
+    assert len(pids) == 1
+    connection.close()
+    server.stop()
+    server.start()
+    assert finished(tasks.select.enqueue("1")).errors == []
+    server.stop()
+    result = tasks.select.enqueue("2")
+    until_sync(lambda: result.refresh() or result.errors)
+    server.start()
+    assert finished(result).return_value == 2
+
+
+def test_a_forked_child_enqueues(tasks: Any) -> None:
+    """Its parent has used the client before, as with `gunicorn --preload`."""
+    before = tasks.echo.enqueue()
+    if (child := os.fork()) == 0:
+        try:
+            os._exit(finished(tasks.select.enqueue("42")).return_value)
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 42
+    assert finished(before).status == "SUCCESSFUL"
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"OPTIONS": {"ENDPOINT": "a:1"}}, "there is no option 'ENDPOINT'"),
+        ({"OPTIONS": {"ENDPOINTS": "a:b"}}, "the port must be"),
+        ({"OPTIONS": {"OUTBOX": True}}, "an alias in DATABASES"),
+        ({"OPTIONS": {"TIMEOUT": "soon"}}, "soon"),
+        ({"OPTIONS": {"TLS": True}}, "client_context"),
+        ({"QUEUES": ["a b"]}, "no spaces"),
+    ],
+)
+def test_system_checks_find_bad_settings(given: dict[str, Any], message: str) -> None:
+    """`manage.py check` reports them."""
+    changed = override_settings(TASKS={"default": {"BACKEND": BACKEND, **given}})
+    with changed, pytest.raises(CommandError, match=message):
+        call_command("check")
+
+
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [("c", "QUEUES"), ("--backend=x", "TASKS"), ("--concurrency=0", "from 1"), ("--grace=x", "x")],
+)
+def test_the_worker_refuses_bad_arguments(argument: str, message: str) -> None:
+    """Django prints a CommandError without a traceback."""
+    with pytest.raises(CommandError, match=message):
+        call_command("tremula_worker", argument)
+
+
+def test_narrow_grants_suffice_and_missing_ones_are_named(tasks: Any) -> None:
+    """This test is last, because the first token locks out the other clients."""
+
+    def using(token: str) -> Any:
+        options = {"BACKEND": BACKEND, "OPTIONS": {"TOKEN": token}}
+        return override_settings(TASKS={"default": options})
+
+    with using(backend.client.tokens.create("admin", ["admin"])["token"]):
+        web = backend.client.tokens.create("web", ["jobs.submit:default", "jobs.read:default"])
+        work = backend.client.tokens.create("work", ["jobs.work:default"])
+    with using(web["token"]), worker("default", env={**os.environ, "TREMULA_TOKEN": work["token"]}):
+        assert finished(tasks.echo.enqueue()).status == "SUCCESSFUL"
+        with pytest.raises(DoesNotExist):
+            backend.get_result("other:1")
+        with pytest.raises(CommandError, match=r"jobs\.work:default"):
+            call_command("tremula_worker")

@@ -1,0 +1,76 @@
+"""The tasks of the test project."""
+
+import asyncio
+import itertools
+import sys
+from pathlib import Path
+from typing import Any
+
+import django
+from asgiref.sync import sync_to_async
+from django.db import connection
+
+from tests.waiting import until_sync
+
+if django.VERSION < (6,):
+    from django_tasks import task
+else:
+    from django.tasks import task
+
+_positions = itertools.count()
+
+
+@task
+def echo(*args: object, **kwargs: object) -> object:
+    return args, kwargs
+
+
+@task
+def position() -> int:
+    return next(_positions)
+
+
+@task
+def select(expression: str) -> object:
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT {expression}")
+        return cursor.fetchone()[0]
+
+
+@task
+async def select_async(expression: str) -> object:
+    return await sync_to_async(select.func)(expression)
+
+
+@task
+def misbehave(how: str) -> object:
+    if how == "exit":
+        sys.exit(3)
+    if how == "raise":
+        raise KeyError("é" * 5_000)
+    return {"object": object(), "large": "x" * 70_000}[how]
+
+
+@task(takes_context=True)
+def succeed_at(context: Any, attempt: int) -> object:
+    if context.attempt < attempt:
+        raise ValueError(f"attempt {context.attempt}")
+    return context.task_result.id, len(context.task_result.errors)
+
+
+@task
+def wait_for_removal(file: str) -> None:
+    Path(file).touch()
+    until_sync(lambda: not Path(file).exists())
+
+
+@task
+async def hang(file: str) -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.to_thread(Path(file).touch)
+
+
+def undecorated(file: str) -> None:
+    Path(file).touch()

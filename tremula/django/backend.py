@@ -1,0 +1,157 @@
+"""The backend for Django's `TASKS` setting, which stores each task as a job.
+
+A result's id is `QUEUE:KEY`, with the job's random unique key: a job in the outbox has no id yet.
+A job that was submitted in another way has the result `QUEUE:JOB_ID`.
+"""
+
+import re
+import secrets
+import time
+from collections.abc import Iterator
+from ssl import SSLContext
+from typing import Any, Final
+
+from django.apps import apps
+from django.core import checks
+from django.db import connections
+
+from tremula import outbox
+from tremula.client.blocking import BlockingClient, open_client
+from tremula.client.environment import ConnectionSettings, resolve_settings
+from tremula.client.options import ClientOptions
+from tremula.django import results
+from tremula.django.framework import BaseTaskBackend, exceptions, signals
+from tremula.effects import submit
+from tremula.errors import Rejected, TremulaError
+from tremula.events.topics import validate_name
+from tremula.jobs.options import parse_job_options
+from tremula.outbox.rows import decode
+from tremula.outbox.table import POSTPONED
+
+ATTEMPTS: Final = 5  # without the option MAX_ATTEMPTS, for a task that is interrupted
+QUEUE_CHARACTERS_MAX: Final = 38  # Django promises result ids of fewer than 64 characters
+_CONNECTION_OPTIONS: Final = ("ENDPOINTS", "TLS", "TOKEN")
+_JOB_OPTIONS: Final = ("MAX_ATTEMPTS", "BACKOFF", "TIMEOUT")
+_OPTIONS: Final = (*_CONNECTION_OPTIONS, *_JOB_OPTIONS, "OUTBOX")
+_RESULT_ID: Final = re.compile(r"(.+):(?:([0-9a-f]{24})|([0-9]{1,18}))")
+
+# Django creates a backend for each thread or request. A client reopens itself after a fork.
+_clients: dict[str, BlockingClient] = {}
+
+
+class TremulaBackend(BaseTaskBackend):
+    """Enqueues tasks for `manage.py tremula_worker`."""
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def connection_settings(self) -> ConnectionSettings:
+        """Return the settings from the options, or else from the TREMULA_* variables."""
+        endpoints, tls, token = map(self.options.get, _CONNECTION_OPTIONS)
+        return resolve_settings(endpoints, tls, ClientOptions(token=token) if token else None)
+
+    @property
+    def client(self) -> BlockingClient:
+        """The client that this process shares, opened on first use."""
+        key = repr([self.options.get(name) for name in _CONNECTION_OPTIONS])
+        if key not in _clients:
+            endpoints, tls, options = self.connection_settings()
+            client = open_client(endpoints, tls=tls, options=options)
+            if _clients.setdefault(key, client) is not client:  # another thread was faster
+                client.close()
+        return _clients[key]
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Submit a task, or write it to the outbox if that database is in a transaction."""
+        self.validate_task(task)
+        key, priority = secrets.token_hex(12), int(task.priority)
+        payload = {
+            "id": f"{task.queue_name}:{key}",
+            "backend": self.alias,
+            "priority": priority,
+            "run_after": task.run_after and task.run_after.isoformat(),
+            "enqueued_ms": int(time.time() * 1000),
+        }
+        result = results.new_result(task, {**payload, "args": args, "kwargs": kwargs})
+        payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
+        options = self._job_options()
+        options |= {"priority": priority or None, "at": task.run_after}
+        effect = submit(task.queue_name, task.module_path, payload, unique_key=key, **options)
+        alias = self.options.get("OUTBOX")
+        if alias and connections[alias].in_atomic_block:
+            outbox.add(connections[alias], effect)
+        else:
+            self.client.request(*effect)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a task's current result. Raises TaskResultDoesNotExist."""
+        parts, result = _RESULT_ID.fullmatch(str(result_id)), None
+        if parts and (
+            parts[1] in self.queues or not (self.queues or validate_name(parts[1], None))
+        ):
+            queue, key, job_id = parts.groups()
+            result = self._from_cluster(queue, key, job_id)
+            if result is None and key and self.options.get("OUTBOX"):
+                # The relay may move the row between the first two reads.
+                result = self._from_outbox(key) or self._from_cluster(queue, key, job_id)
+        if result is None or result.id != result_id:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        return result
+
+    def _from_cluster(self, queue: str, key: str | None, job_id: str) -> Any:
+        try:
+            found = self.client.queue(queue).list(unique_key=key) if key else [{"id": int(job_id)}]
+            if not found:
+                return None
+            job = self.client.job(queue, found[0]["id"]).info()
+        except Rejected as error:
+            if error.code not in ("unknown_queue", "unknown_job"):
+                raise
+            return None
+        result = results.decode_result(self.alias, queue, job["id"], job["name"], job["payload"])
+        results.add_attempts(result, job)
+        return result
+
+    def _from_outbox(self, key: str) -> Any:
+        with connections[self.options["OUTBOX"]].cursor() as cursor:
+            query = "SELECT effect, error FROM tremula_outbox WHERE effect LIKE %s"
+            cursor.execute(query, [f'%"unique_key":"{key}"%'])
+            effect, error = cursor.fetchone() or (None, None)
+        if effect is None:
+            return None
+        _, queue, name, payload, *_ = decode(effect)
+        result = results.decode_result(self.alias, queue, 0, name, payload)
+        if error is not None and not error.startswith(POSTPONED):
+            results.add_error(result, error)
+            results.update(result, "FAILED")
+        return result
+
+    def _job_options(self) -> dict[str, Any]:
+        given = {name.lower(): self.options[name] for name in _JOB_OPTIONS if name in self.options}
+        return {"max_attempts": ATTEMPTS, **given}
+
+    def check(self, **kwargs: Any) -> list[Any]:
+        """Run Django's system checks, without connecting to the cluster."""
+        where = f"TASKS[{self.alias!r}]"
+        found = [checks.Error(each, obj=where, id="tremula.E001") for each in self._problems()]
+        if not apps.is_installed("tremula.django"):
+            advice = 'add "tremula.django" to INSTALLED_APPS, for the worker and the outbox'
+            found.append(checks.Warning(advice, obj=where, id="tremula.W001"))
+        return found
+
+    def _problems(self) -> Iterator[str]:
+        for name in self.options.keys() - _OPTIONS:
+            yield f"there is no option {name!r}; there are {', '.join(_OPTIONS)}"
+        if (alias := self.options.get("OUTBOX")) and alias not in connections:
+            yield f'OUTBOX: expected an alias in DATABASES, such as "default", got {alias!r}'
+        if not isinstance(self.options.get("TLS"), SSLContext | None):
+            yield "TLS: expected an SSLContext, as from tremula.client_context(...)"
+        for queue in self.queues:
+            if validate_name(queue, None) or len(queue) > QUEUE_CHARACTERS_MAX:
+                yield f"queue {queue!r}: use 1 to {QUEUE_CHARACTERS_MAX} characters and no spaces"
+        try:
+            parse_job_options(self._job_options(), "", b"")
+            self.connection_settings()
+        except (TypeError, ValueError, TremulaError) as error:
+            yield f"OPTIONS: {error}"

@@ -1,0 +1,37 @@
+"""What the worker's and the relay's commands share: the backend, logging and error reports."""
+
+import logging
+from typing import Any
+
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError
+
+from tremula.django.backend import TremulaBackend
+from tremula.django.framework import IS_BACKPORT, PACKAGE, task_backends
+from tremula.errors import TremulaError
+from tremula.outbox import OutboxError
+
+
+class ServiceCommand(BaseCommand):
+    """A command whose method `serve` runs until it is stopped."""
+
+    def add_arguments(self, parser: Any) -> None:
+        parser.add_argument("--backend", default="default", help="An alias in TASKS.")
+
+    def handle(self, *, backend: str, **options: Any) -> None:
+        if backend not in task_backends or not isinstance(task_backends[backend], TremulaBackend):
+            path = "tremula.django.backend.TremulaBackend"
+            raise CommandError(f'set TASKS["{backend}"]["BACKEND"] to "{path}", or use --backend')
+        # With DEBUG, Django already prints what its own loggers get.
+        for name in ["tremula", PACKAGE] if IS_BACKPORT or not settings.DEBUG else ["tremula"]:
+            if not settings.LOGGING:
+                logging.getLogger(name).addHandler(logging.StreamHandler())
+                logging.getLogger(name).setLevel("INFO" if options["verbosity"] else "WARNING")
+        try:
+            self.serve(task_backends[backend], options)
+        except Exception as error:
+            while isinstance(error, ExceptionGroup):  # several queues may fail at once
+                error = error.exceptions[0]
+            if not isinstance(error, TremulaError | OutboxError):
+                raise
+            raise CommandError(str(error)) from error

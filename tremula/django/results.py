@@ -1,0 +1,123 @@
+"""Build Django's `TaskResult` from a job.
+
+The job's name is the task's import path, and its payload is a JSON object with the arguments. Every
+field is optional, so that a schedule or a program in another language can submit a task.
+"""
+
+import json
+import re
+import sys
+from datetime import UTC, datetime
+from traceback import format_exception
+from typing import Any, Final
+
+from django.conf import settings
+from django.utils.module_loading import import_string
+
+from tremula.django.framework import TASK_TYPES, base
+from tremula.limits.events import ERROR_BYTES_MAX, NAME_BYTES_MAX
+from tremula.values.encoding import shorten
+
+UNKNOWN_WORKER: Final = "unknown"  # a worker's id is stored with the outcome of its attempt
+_STATUSES: Final = {
+    "running": "RUNNING",
+    "completed": "SUCCESSFUL",
+    "dead": "FAILED",
+    "cancelled": "FAILED",
+}
+_FAILURE: Final = re.compile(r"(?P<type>\S+): [^\n]*\nWorker: (?P<worker>\S+)\n")
+
+
+def load_task(path: str) -> Any:
+    """Import a task. A submitter chooses the path, so anything else raises ImportError."""
+    parts = path.split(".")
+    # Importing one of these may run a program.
+    is_refused = "__main__" in parts or parts[0] in sys.stdlib_module_names
+    if is_refused or not isinstance(task := import_string(path), TASK_TYPES):
+        raise ImportError(f"{path} is not a task: decorate a module-level function with @task")
+    return task
+
+
+def new_result(task: Any, payload: dict[str, Any]) -> Any:
+    """Return the result of a task that has not started."""
+    return base.TaskResult(
+        task=task,
+        id=payload["id"],
+        backend=task.backend,
+        args=payload.get("args", []),
+        kwargs=payload.get("kwargs", {}),
+        status=base.TaskResultStatus.READY,
+        enqueued_at=_moment(payload.get("enqueued_ms")),
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def decode_result(backend: str, queue: str, job_id: int, name: str, data: bytes) -> Any:
+    """Return the result for a job's content, as it was before the first attempt."""
+    payload = json.loads(data or "null") or {}
+    if not isinstance(payload, dict):
+        raise TypeError('expected a payload like {"args": [...], "kwargs": {...}}')
+    task, run_after = load_task(name), payload.get("run_after")
+    changes = {
+        "backend": payload.get("backend", backend),
+        "queue_name": queue,
+        "priority": payload.get("priority", 0),
+        "run_after": run_after and datetime.fromisoformat(run_after),
+    }
+    if any(getattr(task, field) != value for field, value in changes.items()):
+        task = task.using(**changes)  # slow, because it validates the task again
+    return new_result(task, {"id": f"{queue}:{job_id}", **payload})
+
+
+def update(result: Any, status: str, **fields: object) -> None:
+    """Change a result in place, as Django's own backends do."""
+    for name, value in {"status": base.TaskResultStatus[status], **fields}.items():
+        object.__setattr__(result, name, value)
+
+
+def add_attempts(result: Any, job: dict[str, Any]) -> None:
+    """Update a new result with the details of its job."""
+    starts = [_moment(failure["started_ms"]) for failure in job["failures"]]
+    for failure in job["failures"]:
+        result.worker_ids.append(add_error(result, failure["error"]))
+    outcome = job["result"] or {}
+    if job["state"] in ("running", "completed"):
+        result.worker_ids.append(outcome.get("worker", UNKNOWN_WORKER))
+        starts.append(_moment(job["started_ms"]))
+    elif job["state"] == "cancelled":
+        add_error(result, "the job was cancelled")
+    update(
+        result,
+        _STATUSES.get(job["state"], "READY"),
+        enqueued_at=result.enqueued_at or _moment(job["submitted_ms"]),
+        started_at=starts[0] if starts else None,
+        last_attempted_at=starts[-1] if starts else None,
+        finished_at=_moment(job["ended_ms"]),
+        _return_value=outcome.get("value"),
+    )
+
+
+def format_failure(error: BaseException, worker: str) -> str:
+    """Format an exception as a job's error: a summary, the worker, and the end of the traceback."""
+    summary = shorten(str(error).partition("\n")[0], NAME_BYTES_MAX)
+    head = f"{type(error).__module__}.{type(error).__qualname__}: {summary}\nWorker: {worker}\n"
+    traceback = "".join(format_exception(error)).encode(errors="replace")
+    return head + traceback[len(head.encode()) - ERROR_BYTES_MAX :].decode(errors="ignore")
+
+
+def add_error(result: Any, text: str) -> str:
+    """Append a job's error to a result, and return the id of the worker that reported it."""
+    path, worker = "tremula.JobFailed", UNKNOWN_WORKER  # as for a timeout or a lost worker
+    if found := _FAILURE.match(text):
+        path, worker, text = found["type"], found["worker"], text[found.end() :]
+    result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
+    return worker
+
+
+def _moment(ms: int | None) -> datetime | None:
+    zone = UTC if settings.USE_TZ else None
+    return None if ms is None else datetime.fromtimestamp(ms / 1000, zone)
