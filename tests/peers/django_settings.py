@@ -1,0 +1,10 @@
+"""The Django settings of django_tasks.py."""
+
+from tests.django.project import settings
+
+DATABASES = settings.DATABASES
+INSTALLED_APPS = [*settings.INSTALLED_APPS, "django_tasks_db"]
+TASKS = {
+    "default": {"BACKEND": "django_tasks_db.DatabaseBackend"},
+    "tremula": {"BACKEND": "tremula.django.backend.TremulaBackend"},
+}
