@@ -22,6 +22,7 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from tests.databases import Postgres
 from tests.etcd_clients.programs import program
 from tests.hooks.receiver import running_receiver
 from tests.real.ports import free_port_numbers
@@ -163,6 +164,30 @@ async def test_nginx(tmp_path: Path) -> None:
                     await client.put("services/web/1", service.url.split("/")[2], lease=lease)
                     await application.wait_for_output(status, "204")
                 await application.wait_for_output(status, "502")
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not (Postgres.find() and shutil.which("npm")), reason="needs Postgres and npm")
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_shop(tmp_path: Path) -> None:
+    """Each committed order is shipped and counted once, also after the leader is killed."""
+    client, built = "clients/typescript", shutil.ignore_patterns("node_modules", "dist")
+    shutil.copytree(ROOT / client, tmp_path / client, ignore=built)
+    shop, (port,) = Application("shop", tmp_path / "examples"), free_port_numbers(1)
+    shutil.rmtree(shop.folder / "labels/node_modules", ignore_errors=True)
+    shop.environment |= {"PORT": str(port), "npm_config_prefer_offline": "true"}
+    shop.page, url = shop.page.replace(":8000", f":{port}"), f"http://127.0.0.1:{port}"
+    async with shop.running(ready_text="The shop is ready"):
+        assert await shop.run_documented(f"curl -d item=tea {url}/orders") == '{"order": 1}'
+        assert "out of stock" in await shop.run_documented(f"curl -d item=caviar {url}/orders")
+        shipped = {"status": "shipped", "payment": "SUCCESSFUL", "label": "PARCEL-1"}
+        await shop.wait_for_output(f"curl {url}/orders/1", json.dumps(shipped))
+        (leader,) = re.findall(r"\t(\d+)\tyes$", shop.output.read_text(), re.MULTILINE)
+        os.kill(int(leader), signal.SIGKILL)
+        await shop.do(f"curl -d item=tea {url}/orders")
+        await shop.wait_for_output(f"curl {url}/sales", '{"tea": 2}')
+        assert (await shop.run_documented("cluster job list default")).count("charge") == 2
+    assert not (shop.folder / ".tremula/postgres").exists()
 
 
 @pytest.mark.full

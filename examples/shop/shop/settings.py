@@ -1,0 +1,25 @@
+"""Settings for development. Only the last two concern Tremula."""
+
+from pathlib import Path
+
+SECRET_KEY = "only for this example"
+ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+ROOT_URLCONF = "shop.views"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "HOST": str((Path(__file__).parents[1] / ".tremula/postgres").resolve()),  # see ../run
+        "USER": "postgres",
+        "NAME": "postgres",
+    }
+}
+
+# With Django 6, you can remove "django_tasks" here, and import from `django.tasks` instead.
+INSTALLED_APPS = ["shop", "django_tasks", "tremula.django"]
+TASKS = {
+    "default": {
+        "BACKEND": "tremula.django.backend.TremulaBackend",
+        "OPTIONS": {"OUTBOX": "default"},
+    }
+}
