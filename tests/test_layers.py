@@ -66,8 +66,6 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "pytest_plugin",
-    "tremula/django": "backend worker",
-    "tremula/django/management": "service",
     "tremula/handlers": "context",
     "tremula/outbox": "metrics relay table term",
     "tremula/values": "typed_json",  # parses UUIDs
@@ -77,7 +75,7 @@ IO_MODULES = {
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
     "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
-    "cluster/core/security/", "tremula/client/", "tremula/net/",
+    "cluster/core/security/", "tremula/client/", "tremula/django/", "tremula/net/",
 )  # fmt: skip
 PURE_IN_IO_FOLDERS = (
     "tremula/client/call.py",
