@@ -20,6 +20,7 @@ from tests.real.processes import ROOT, RealCluster, make_ca, make_certificate
 from tremula.version import VERSION
 
 PACKAGE = ROOT / "clients" / "typescript"
+FEW_KEYS = "[limits.client]\nidempotency_bytes_max = 40000\n"
 # The option --revision-margin would need ten restores to get there.
 RESTORE_BEYOND_2_53 = """
 from cluster.cli import main
@@ -84,7 +85,7 @@ async def check_features(project: Path, folder: Path) -> None:
 
 async def check_failover(project: Path, folder: Path) -> None:
     """Let the suite pause a gateway and kill the leader."""
-    async with RealCluster(folder) as cluster:
+    async with RealCluster(folder, settings=FEW_KEYS) as cluster:
         nodes = ",".join(str(cluster.endpoint(label)) for label in cluster.nodes)
         addresses = [f"{HOST}:{port}" for port in free_port_numbers(2)]
         for node in cluster.nodes.values():

@@ -5,13 +5,11 @@ import { operationsOf } from "./effects.js";
 import { DefiniteError, TremulaError, hasCode, messageOf } from "./errors.js";
 import { Snooze, type Verdict, completionOf, encodeResult, failure } from "./handlers.js";
 import type { Member } from "./member.js";
-import { Renewal } from "./renewal.js";
+import { Renewal, TTL_MS_MIN } from "./renewal.js";
 import { Scope, abortable, onAbort, settledWithin } from "./tasks.js";
 
 /** An extension also reports a cancellation, so it is sent at least this often. */
 const EXTEND_MS_MAX = 2_000;
-/** The shortest extension that the cluster accepts. */
-const LEASE_MS_MIN = 500;
 /** The time for a handler to end after its signal. JavaScript cannot interrupt it. */
 const STOP_MS = 1_000;
 export const RELEASE: Verdict = { verdict: "later", delay_ms: 0 };
@@ -36,7 +34,7 @@ export class Attempt {
 
   /** Never throws: an event that is not settled is redelivered. */
   async run(handler: Run, leaseMs: number, since: number): Promise<void> {
-    const ttlMs = Math.max(leaseMs, LEASE_MS_MIN);
+    const ttlMs = Math.max(leaseMs, TTL_MS_MIN);
     const renew = () => this.#settle({ verdict: "extend", lease_ms: ttlMs });
     let renewal: Renewal | undefined;
     try {

@@ -1,8 +1,8 @@
 /** A lease that the client renews in the background. */
 
-import { DefiniteError, hasCode, messageOf } from "./errors.js";
+import { DefiniteError, hasCode, inRange, messageOf } from "./errors.js";
 import type { CallOptions } from "./options.js";
-import { Renewal } from "./renewal.js";
+import { Renewal, TTL_MS_MIN } from "./renewal.js";
 import { onAbort } from "./tasks.js";
 import type { Transport } from "./transport.js";
 
@@ -49,7 +49,7 @@ export class Lease implements AsyncDisposable {
       signal,
       timeoutMs,
       isRepeatable: true,
-      renewsMs: Math.max(ttlMs, 500),
+      renewsMs: inRange("ttlMs", ttlMs, TTL_MS_MIN),
       onAttempt,
     };
     const { id } = await transport.send("POST /leases", { body: { ttl_ms: ttlMs } }, options);

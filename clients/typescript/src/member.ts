@@ -56,7 +56,7 @@ export class Member {
     this.#sessionMs = Math.min(this.#leaseMs + SESSION_MS.min, SESSION_MS.max);
     const body = { member: this.name, ttl_ms: this.#sessionMs };
     // With a key, because a second join that arrives late would end this member's leases.
-    const options = { ...this.#options, idempotencyKey: randomUUID() };
+    const options = { ...this.#options, isRepeatable: false };
     await this.transport.send("POST /groups/{group}/join", { path: this.#path, body }, options);
   }
 

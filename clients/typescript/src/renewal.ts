@@ -3,6 +3,8 @@
 import { DefiniteError } from "./errors.js";
 import { Scope, onAbort, sleep } from "./tasks.js";
 
+/** The shortest lease that the cluster accepts. */
+export const TTL_MS_MIN = 500;
 /** A holder gives up a fifth of the TTL early, and at most this much, to have time to stop. */
 const MARGIN_MS_MAX = 2_000;
 

@@ -6,7 +6,7 @@ import { Endpoint, type Request, encodeRequest, readResponse } from "./endpoint.
 import {
   DefiniteError,
   OutcomeUnknown,
-  inRange,
+  hasCode, inRange,
   isTemporary,
   malformed,
   messageOf,
@@ -62,6 +62,7 @@ export class Transport {
     renewals: new Limiter(32),
   };
   #current = 0;
+  #hasWarnedOfKeys = false;
   #closed?: DefiniteError;
 
   constructor(options: ClientOptions) {
@@ -120,7 +121,7 @@ export class Transport {
   ): Promise<Output<R>> {
     const request = encodeRequest(route, input);
     const isWrite = request.method !== "GET" && !options.isRepeatable;
-    const key =
+    let key =
       options.idempotencyKey ?? (isWrite && KEYED_ROUTES.has(route) ? randomUUID() : undefined);
     if (key !== undefined) request.headers["idempotency-key"] = key;
     const scope = new Scope(options.signal);
@@ -136,7 +137,17 @@ export class Transport {
     const limiter =
       this.#limiters[options.renewsMs ? "renewals" : options.waitMs ? "polls" : "calls"];
     try {
-      const retry = () => this.#retry(call, !isWrite || key !== undefined);
+      const retry = (): Promise<unknown> =>
+        this.#retry(call, !isWrite || key !== undefined).catch((error) => {
+          const isOptional = key !== options.idempotencyKey && !call.mayHaveApplied;
+          if (!(isOptional && hasCode(error, "idempotency_keys_full"))) throw error;
+          // Keys that the program did not ask for must not limit its writes per day.
+          if (!this.#hasWarnedOfKeys) this.warn("writes with an unknown outcome cannot be retried", error);
+          this.#hasWarnedOfKeys = true;
+          key = undefined;
+          delete request.headers["idempotency-key"];
+          return retry();
+        });
       return (await (options.isUrgent ? retry() : limiter.run(retry, scope.signal))) as Output<R>;
     } catch (error) {
       // Even a refusal of the retry settles nothing: a paused gateway may still send the first.

@@ -82,3 +82,11 @@ test("nothing is lost or repeated when the leader dies and a gateway is paused",
   await lock.release();
   assert.ok((await waiter).token > lock.token);
 });
+
+test("writes continue when the caller has used up its idempotency keys", async () => {
+  let [writes, warnings] = [0, 0];
+  const client = connect({ endpoints: second, onWarning: () => warnings++ });
+  for (; !warnings; writes++) await client.put("counted", "");
+  assert.equal((await client.get("counted"))?.version, writes);
+  await assert.rejects(client.put("counted", "", { idempotencyKey: "mine" }), definite("idempotency_keys_full"));
+});
