@@ -39,6 +39,7 @@ TITLES: Final = {
     "webhooks": "Webhooks", "vetoes": "Veto rules", "certificates": "Certificates",
     "tickets": "Stream tickets", "usage": "Disk usage", "defrag": "Defragmentation",
 }  # fmt: skip
+_LISTED_UNDER: Final = {"contenders": "locks", "consumers": "groups", "delayed": "events"}
 _CODE: Final = re.compile(r"`([^`]+)`")
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 
@@ -93,7 +94,8 @@ def grant_of(route: Route) -> str:
 
 
 def _part(route: Route) -> str:
-    return route.path.split("/")[1]
+    name = route.path.split("/")[1]
+    return _LISTED_UNDER.get(name, name)
 
 
 def _chapter(name: str, rows: Iterable[Route]) -> str:
