@@ -27,7 +27,7 @@ from tremula.client.leases.lease import Lease
 from tremula.client.lifetime import Lifetime
 from tremula.client.options import ClientOptions
 from tremula.client.portal import CrossThreadBuffer, Portal
-from tremula.client.proxy import Proxy, SharedIterator, SharedMethod
+from tremula.client.proxy import Proxy, SharedAttribute, SharedIterator, SharedMethod
 from tremula.client.publishing import Meta, trace_of
 from tremula.client.results import Event
 from tremula.client.schedules import Schedules
@@ -72,31 +72,15 @@ class DeliveryFacade(ProcessBoundFacade[Delivery]):
     nack = SharedMethod(Delivery.nack)
     dead_letter = SharedMethod(Delivery.dead_letter)
     extend = SharedMethod(Delivery.extend)
-
-    @property
-    def event(self) -> Event:
-        """The event to handle."""
-        return self._target.event
-
-    @property
-    def revision(self) -> int:
-        """The position of the delivery in the group."""
-        return self._target.revision
-
-    @property
-    def attempt(self) -> int:
-        """1 for the first delivery, as far as is known."""
-        return self._target.attempt
-
-    @property
-    def replayed(self) -> bool:
-        """Whether the event is delivered again by a replay or a redrive."""
-        return self._target.replayed
-
-    @property
-    def is_valid(self) -> bool:
-        """False once it was settled or lost."""
-        return self._target.is_valid
+    event = SharedAttribute[Event]()
+    revision = SharedAttribute[int]()
+    """The position of the delivery in the group."""
+    attempt = SharedAttribute[int]()
+    """1 for the first delivery, as far as is known."""
+    replayed = SharedAttribute[bool]()
+    """Whether the event is delivered again by a replay or a redrive."""
+    is_valid = SharedAttribute[bool]()
+    """False once it was settled or lost."""
 
     def ack_nowait(self, effects: Iterable[Effect] = ()) -> None:
         """Acknowledge the event with the next batch, without waiting."""
@@ -136,6 +120,8 @@ class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
     _delivery: type[D]
 
     flush = SharedMethod(Consumer.flush)
+    member = SharedAttribute[str]()
+    """The member name in the group."""
 
     def __init__(
         self, lifetime: Lifetime, portal: Portal, target: Consumer, auto_ack: bool
@@ -144,11 +130,6 @@ class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
         self._auto_ack = auto_ack
         self._last: D | None = None
         self._arrivals: CrossThreadBuffer[Delivery] = CrossThreadBuffer(portal, lambda: target)
-
-    @property
-    def member(self) -> str:
-        """The member name in the group."""
-        return self._target.member
 
     def _ack_last(self) -> None:
         """Ack the previous delivery unless it is settled."""
@@ -183,11 +164,7 @@ class GroupFacade(Facade[Group], Generic[C]):
     dead_letters = SharedMethod(Group.dead_letters)
     redrive = SharedMethod(Group.redrive)
     purge = SharedMethod(Group.purge)
-
-    @property
-    def name(self) -> str:
-        """The group's name."""
-        return self._resolve()[1].name
+    name = SharedAttribute[str]()
 
     def consume(
         self, member: str | None = None, *, auto_ack: bool = True, **how: Unpack[Consuming]
@@ -205,16 +182,9 @@ class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
     """An iterator over the jobs of a queue; see `tremula.client.jobs.consumer.Jobs`."""
 
     _job: type[J]
-
-    @property
-    def queue(self) -> str:
-        """The name of the queue."""
-        return self._target.queue
-
-    @property
-    def worker(self) -> str:
-        """The member name in the queue's group."""
-        return self._target.worker
+    queue = SharedAttribute[str]()
+    worker = SharedAttribute[str]()
+    """The member name in the queue's group."""
 
     def _wrap(self, job: Job) -> J:
         return self._job(self._lifetime, self._portal, job)
@@ -262,11 +232,8 @@ class CollectionFacade(Facade[Collection]):
     scan = SharedIterator(Collection.scan)
     backfill = SharedMethod(Collection.backfill)
     drop_index = SharedMethod(Collection.drop_index)
-
-    @property
-    def records(self) -> Subspace:
-        """The subspace of the records without the indexes, for watches and handlers."""
-        return self._resolve()[1].records
+    records = SharedAttribute[Subspace]()
+    """The subspace of the records without the indexes, for watches and handlers."""
 
 
 class QueueFacade(Facade[Queue]):
@@ -285,43 +252,24 @@ class QueueFacade(Facade[Queue]):
     retry = SharedMethod(Queue.retry)
     change = SharedMethod(Queue.change)
     move = SharedMethod(Queue.move)
-
-    @property
-    def name(self) -> str:
-        """The queue's name."""
-        return self._resolve()[1].name
+    name = SharedAttribute[str]()
 
 
 class LeaseFacade(ProcessBoundFacade[Lease]):
     """A lease that the client's thread renews; see `tremula.client.leases.lease.Lease`."""
 
     wait_lost = SharedMethod(Lease.wait_lost)
+    id = SharedAttribute[int]()
+    ttl = SharedAttribute[str]()
+    ttl_ms = SharedAttribute[int]()
+    lost = SharedAttribute[bool]()
+    """Whether the lease may be gone. Once true, this stays true."""
 
     def __index__(self) -> int:
         return self._target.id
 
     def __repr__(self) -> str:
         return repr(self._target)
-
-    @property
-    def id(self) -> int:
-        """The lease ID."""
-        return self._target.id
-
-    @property
-    def ttl(self) -> str:
-        """The TTL, such as "10s"."""
-        return self._target.ttl
-
-    @property
-    def ttl_ms(self) -> int:
-        """The TTL in milliseconds."""
-        return self._target.ttl_ms
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lease may be gone. Once true, this stays true."""
-        return self._target.lost
 
     def check(self) -> None:
         """Raise `LeaseLost` if the lease may be gone."""
@@ -394,6 +342,10 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
     queues = SharedMethod(Client.queues)
     locks = SharedMethod(Client.locks)
     contenders = SharedMethod(Client.contenders)
+    node = SharedAttribute[str | None]()
+    """The name of the connected node, if any."""
+    cluster_id = SharedAttribute[str | None]()
+    """The cluster ID of the connected node, if any."""
 
     @classmethod
     def open(
@@ -413,16 +365,6 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
         lifetime = Lifetime(partial(Portal, addresses, tls=tls, options=options))
         _ = lifetime.portal  # raise startup errors here
         return cls(lifetime, lambda client: client)
-
-    @property
-    def node(self) -> str | None:
-        """The name of the connected node, if any."""
-        return self._resolve()[1].node
-
-    @property
-    def cluster_id(self) -> str | None:
-        """The cluster ID of the connected node, if any."""
-        return self._resolve()[1].cluster_id
 
     @property
     def hooks(self) -> H:

@@ -138,6 +138,17 @@ class SharedIterator(Generic[P, T]):
         def __get__(self, proxy: Form | None, owner: type) -> Any: ...
 
 
+class SharedAttribute(property, Generic[T]):
+    """Declares a read-only attribute that has the same name on the proxy's object."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        super().__init__(lambda proxy: getattr(proxy._resolve()[1], name))
+
+    if TYPE_CHECKING:
+
+        def __get__(self, proxy: Any, owner: type | None = None) -> T: ...  # type: ignore[override]
+
+
 class BlockingForm(Form):
     """A proxy whose shared methods block."""
 

@@ -14,6 +14,7 @@ from tremula.client.locks import Election, Lock, LockOptions, OpenBlocks
 from tremula.client.locks.held_lock import HeldLock
 from tremula.client.proxy import (
     BlockingForm,
+    SharedAttribute,
     SharedIterator,
     SharedMethod,
     wait_for_result,
@@ -28,36 +29,16 @@ class HeldLockFacade(ProcessBoundFacade[HeldLock]):
     proclaim = SharedMethod(HeldLock.proclaim)
     release = resign = SharedMethod(HeldLock.release)
     detach = SharedMethod(HeldLock.detach)
-
-    @property
-    def name(self) -> str:
-        """The lock's name."""
-        return self._target.name
-
-    @property
-    def key(self) -> str:
-        """The holder's key."""
-        return self._target.key
-
-    @property
-    def token(self) -> int:
-        """The fencing token, which is greater for each later holder."""
-        return self._target.token
-
-    @property
-    def lease(self) -> int:
-        """The id of its lease. Keys that are attached to it are deleted after the release."""
-        return self._target.lease
-
-    @property
-    def fence(self) -> list[Any]:
-        """A condition for `txn` that is true only while this is a holder."""
-        return self._target.fence
-
-    @property
-    def lost(self) -> bool:
-        """Whether the holder must stop, because another one may acquire the lock."""
-        return self._target.lost
+    name = SharedAttribute[str]()
+    key = SharedAttribute[str]()
+    token = SharedAttribute[int]()
+    """The fencing token, which is greater for each later holder."""
+    lease = SharedAttribute[int]()
+    """The id of its lease. Keys that are attached to it are deleted after the release."""
+    fence = SharedAttribute[list[Any]]()
+    """A condition for `txn` that is true only while this is a holder."""
+    lost = SharedAttribute[bool]()
+    """Whether the holder must stop, because another one may acquire the lock."""
 
     def check(self) -> None:
         """Raise LockLost if the lock was lost or released. This sends no request."""
