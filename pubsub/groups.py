@@ -3,8 +3,8 @@
 Operations (first argument `apply`) change the replicated state and return a value or a Rejection.
 Only the state machine calls them. Reads (first argument `connection`) may be called anywhere.
 
-This module also re-exports the operations of `membership` (joining and leaving), `checkpoint`
-(progress) and `group_control` (operator commands). Competing groups are in `competing`.
+The other operations are in `membership` (joining and leaving), `checkpoint` (progress) and
+`group_control` (operator commands). Competing groups are in `competing`.
 """
 
 from typing import Any, Final, NamedTuple
@@ -14,24 +14,6 @@ import apsw
 from pubsub import history, log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import losses, membership, purging, replays, sleeping
-from pubsub.consumer_groups.checkpoint import checkpoint
-from pubsub.consumer_groups.group_control import (
-    hold,
-    pause,
-    protect,
-    release,
-    resume,
-    skip,
-)
-from pubsub.consumer_groups.membership import (
-    expire,
-    join,
-    keepalive,
-    leave,
-    next_deadline,
-    next_rebalance,
-    rebalance,
-)
 from pubsub.group_state import (
     competing_tables,
     dead_letter_copies,
@@ -53,43 +35,6 @@ from tremula.limits.events import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
-
-__all__ = [
-    "SCHEMA",
-    "Assignment",
-    "assignments",
-    "assignments_version",
-    "changed_between",
-    "checkpoint",
-    "completions",
-    "dead_letters",
-    "define",
-    "delete_dead_letters",
-    "delete_group",
-    "describe",
-    "expire",
-    "floor_min",
-    "has_session",
-    "hold",
-    "is_completed",
-    "join",
-    "keepalive",
-    "leave",
-    "memberships",
-    "names",
-    "next_deadline",
-    "next_rebalance",
-    "patterns",
-    "pause",
-    "progress",
-    "protect",
-    "protected_floors",
-    "rebalance",
-    "release",
-    "resume",
-    "seek",
-    "skip",
-]
 
 SCHEMA: Final = (
     tables.SCHEMA

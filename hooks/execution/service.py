@@ -203,13 +203,6 @@ class HookService:
         to load."""
         return {**self.registrar.conflicts, **self.registrar.problems}
 
-    def running(self) -> dict[str, int]:
-        """Return the number of running attempts per handler, for events and jobs together."""
-        found = self._workers.running()
-        for work in self.works:
-            found[work.definition.name] += work.running
-        return found
-
     def running_of(self, name: str) -> int:
         """Return the number of one handler's running attempts, for events and jobs together."""
         lane = self.lane_of(name)

@@ -22,9 +22,8 @@ import apsw
 from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name, handler_of
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups
-from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.consumer_groups import sleeping
+from pubsub.consumer_groups import group_control, sleeping
 from pubsub.group_state import group_tables
 from pubsub.group_state.group_tables import Group
 from pubsub.retention_rules import compacted
@@ -66,7 +65,7 @@ def abandon(apply: Apply, steady_ms: Any, names: Any = ()) -> int | Rejection:
         return malformed(problem)
     found = overdue(apply.connection, steady_ms, names)
     for row in found:
-        groups.protect(apply, row.name, False)
+        group_control.protect(apply, row.name, False)
         apply.connection.execute(
             "INSERT INTO group_gaps VALUES(?, 1, NULL, NULL)"
             " ON CONFLICT(group_id) DO UPDATE SET is_abandoned = 1",
@@ -86,7 +85,7 @@ def protect_again(apply: Apply, handler: str) -> None:
         if row is None or not _state(connection, row)[0]:
             continue
         connection.execute("UPDATE group_gaps SET is_abandoned = 0 WHERE group_id = ?", (row.id,))
-        groups.protect(apply, group, is_used)
+        group_control.protect(apply, group, is_used)
         if gap := _open_gap(connection, row):
             connection.execute(
                 "UPDATE group_gaps SET from_revision = ?, to_revision = ? WHERE group_id = ?",

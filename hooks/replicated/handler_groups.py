@@ -16,6 +16,7 @@ from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_n
 from hooks.configuration.terms import Scope
 from pubsub import groups
 from pubsub.apply import Apply
+from pubsub.consumer_groups import group_control
 from tremula.values.rejection import Rejection
 
 _NODE: Final = Scope.NODE.value
@@ -93,19 +94,19 @@ def settle(apply: Apply, used_before: Mapping[str, Mapping[str, bool]]) -> None:
         now = usage(apply.connection, handler, before)
         for group, was_used in before.items():
             if now[group] != was_used:
-                groups.protect(apply, group, now[group])
+                group_control.protect(apply, group, now[group])
 
 
 def hold(apply: Apply, own_groups: Iterable[str]) -> None:
     """Stop delivery in the groups of a disabled handler."""
     for group in own_groups:
-        groups.hold(apply, group)
+        group_control.hold(apply, group)
 
 
 def release(apply: Apply, own_groups: Iterable[str]) -> None:
     """Resume delivery in a handler's groups, except those that are also paused."""
     for group in own_groups:
-        groups.release(apply, group)
+        group_control.release(apply, group)
 
 
 def remove_of_node(apply: Apply, node: str) -> None:
@@ -128,9 +129,9 @@ def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -
     handler = handler_of(group)
     if handler is not None:
         if _is_disabled(apply.connection, handler):
-            groups.hold(apply, group)
+            group_control.hold(apply, group)
         if not usage(apply.connection, handler, [group])[group]:
-            groups.protect(apply, group, False)
+            group_control.protect(apply, group, False)
     return floor
 
 
@@ -142,7 +143,7 @@ def resume(apply: Apply, group: Any) -> bool | Rejection:
         if not (described and described["paused"] and described["held"]):
             detail = f'handler "{handler}" is disabled; enable it instead'
             return Rejection("handler_disabled", detail)
-    return groups.resume(apply, group)
+    return group_control.resume(apply, group)
 
 
 def _check_webhook_group(

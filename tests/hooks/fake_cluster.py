@@ -27,7 +27,7 @@ from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, history, log, retention
 from pubsub.apply import Apply
-from pubsub.consumer_groups import dead_letters, idle_floors, replays
+from pubsub.consumer_groups import dead_letters, idle_floors, membership, replays
 from pubsub.retention_rules import CAP, record_trim
 from tests.hooks.workbench import CLUSTER_ID, ListLog
 from tremula.events import event as events
@@ -68,10 +68,10 @@ class FakeCluster:
         self._log_index = 0
         self._operations: dict[str, Callable[..., Any]] = {
             "group.define": handler_groups.define,
-            "group.join": groups.join,
-            "group.keepalive": groups.keepalive,
-            "group.leave": groups.leave,
-            "group.expire": groups.expire,
+            "group.join": membership.join,
+            "group.keepalive": membership.keepalive,
+            "group.leave": membership.leave,
+            "group.expire": membership.expire,
             "group.checkpoint": completion.checkpoint,
             "group.advance": idle_floors.advance,
             "group.seek": groups.seek,
@@ -152,7 +152,7 @@ class FakeCluster:
         """Expire group members periodically, as the leader does."""
         while True:
             await trio.sleep(EXPIRE_SECONDS)
-            deadline = groups.next_deadline(self.connection)
+            deadline = membership.next_deadline(self.connection)
             if deadline is not None and deadline <= trio.current_time() * 1000:
                 self.do("group.expire", int(trio.current_time() * 1000))
 

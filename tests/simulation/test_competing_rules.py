@@ -8,7 +8,7 @@ import pytest
 from cluster.core.machine import operations
 from cluster.core.raft.log import LogEntry
 from pubsub import groups
-from pubsub.consumer_groups import competing
+from pubsub.consumer_groups import competing, group_control, membership
 from simulation.node.cursors import CursorChecker, read_groups, step_of
 from simulation.violation import Violation
 from tests.pubsub.small_machine import SmallMachine
@@ -16,7 +16,7 @@ from tests.pubsub.small_machine import SmallMachine
 TTL = 100_000
 LOSE = "DELETE FROM competing_waiting; DELETE FROM competing_keys WHERE order_key = 'm'"
 NAMES = {
-    groups.seek: "group.seek", groups.skip: "group.skip", groups.leave: "group.leave",
+    groups.seek: "group.seek", group_control.skip: "group.skip", membership.leave: "group.leave",
     competing.fetch: "group.fetch", competing.settle: "group.settle",
     competing.expire: "lease.expire",
 }  # fmt: skip
@@ -30,7 +30,7 @@ class CheckedGroup:
         self.machine.publish("k", "k", "l", "m")
         options = {"mode": "competing", "ordered": True}
         self.machine.do(groups.define, "g", ">", 1, "earliest", 1, options)
-        self.machine.do(groups.join, "g", "a", TTL)
+        self.machine.do(membership.join, "g", "a", TTL)
         self.cursors = CursorChecker()
         self.cursors.check(step_of([]), read_groups(self.connection))
         self.do(competing.fetch, "g", "a", 9, 9_999)
@@ -56,12 +56,12 @@ def test_legal_operations_pass() -> None:
     """Settles, lease expiry, skips and seeks pass the checks."""
     watched = CheckedGroup()
     watched.do(competing.settle, "g", "a", [[1, 1, "ack", None], [3, 1, "dead", "no"]], [])
-    watched.do(groups.skip, "g", 4)
+    watched.do(group_control.skip, "g", 4)
     watched.do(competing.fetch, "g", "a", 9, 9_999)
     watched.machine.elapsed_ms = 50_000
     watched.do(competing.expire, 50_000)
     watched.do(competing.fetch, "g", "a", 9, 9_999)
-    watched.do(groups.leave, "a")
+    watched.do(membership.leave, "a")
     watched.do(groups.seek, "g", "earliest")
 
 

@@ -100,14 +100,14 @@ WEBHOOK_MUTANTS = [
             (
                 "an_enabled_webhook_stays_abandoned",
                 abandoned.protect_again,
-                "groups.protect(apply, group, is_used)",
+                "group_control.protect(apply, group, is_used)",
                 "pass",
                 "retention ignores the protected",
             ),
             (
                 "an_abandoned_webhook_holds_back_retention",
                 abandoned.abandon,
-                "groups.protect(apply, row.name, False)",
+                "group_control.protect(apply, row.name, False)",
                 "pass",
                 "retention protects the abandoned",
             ),

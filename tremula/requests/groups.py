@@ -157,7 +157,7 @@ def group_advance(to: Count, readers: list[tuple[str, str, str | None, Count]]) 
     """Move the floors of idle groups past events that are not for them."""
 
 
-@Request("group.rebalance", INTERNAL, "pubsub.groups:rebalance", "", BOUNDED)
+@Request("group.rebalance", INTERNAL, "pubsub.consumer_groups.membership:rebalance", "", BOUNDED)
 def group_rebalance(elapsed_ms: Count) -> int:
     """Rebalance the groups whose cooldown has ended, and return their number."""
 
@@ -275,7 +275,9 @@ def group_seek(group: str, start: Start) -> t.Floor:
     """Move a group to another position in the log."""
 
 
-@Request("group.pause", MUTATION, "pubsub.groups:pause", "group.manage()", BOUNDED)
+@Request(
+    "group.pause", MUTATION, "pubsub.consumer_groups.group_control:pause", "group.manage()", BOUNDED
+)
 def group_pause(group: str) -> Changed:
     """Stop delivering events to a group."""
 
@@ -292,7 +294,14 @@ def group_resume(group: str) -> Changed:
     """Resume a paused group. It stays held while its handler is disabled."""
 
 
-@Request("group.skip", MUTATION, "pubsub.groups:skip", "group.manage()", BOUNDED, also="contents")
+@Request(
+    "group.skip",
+    MUTATION,
+    "pubsub.consumer_groups.group_control:skip",
+    "group.manage()",
+    BOUNDED,
+    also="contents",
+)
 def group_skip(group: str, revision: Count) -> Changed:
     """Mark an event as complete without handling it."""
 

@@ -131,11 +131,6 @@ class Machine:
         return kv.over_ms(self.steady_ms, self.entry_version)
 
     @property
-    def is_gated(self) -> bool:
-        """Whether a feature checks each operation before it is applied."""
-        return self._apply.gate is not None
-
-    @property
     def is_published(self) -> Callable[[str], bool] | None:
         """The filter of the system topics that reach subscribers; None means all."""
         return self._apply.is_published

@@ -11,6 +11,8 @@ from hooks.execution.partition import Item, State
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
 from pubsub import groups, log
+from pubsub.consumer_groups import checkpoint as checkpoints
+from pubsub.consumer_groups import membership
 from tests.hooks.workbench import TIGHT_LIMITS, definition
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
@@ -128,13 +130,13 @@ class Schedule:
     def join(self) -> None:
         """Add a member, or restart a killed one under the same name."""
         name = self.random.choice("abc")
-        self.machine.do(groups.join, GROUP, name, 10_000)
+        self.machine.do(membership.join, GROUP, name, 10_000)
         self.members[name] = Member(self.machine, name, self.now_ms, self.keys)
         self.members[name].assign()
 
     def leave(self) -> None:
         """Remove a member without notifying it."""
-        self.machine.do(groups.leave, self.random.choice("abc"))
+        self.machine.do(membership.leave, self.random.choice("abc"))
 
     def run_iteration(self) -> None:
         """Run one iteration of the service loop."""
@@ -178,9 +180,9 @@ class Schedule:
     def toggle_extra_member(self) -> None:
         """Add or remove an extra member, which starts or cancels the release of partitions."""
         if self.random.random() < 0.5:
-            self.machine.do(groups.join, GROUP, "visitor", 10_000)
+            self.machine.do(membership.join, GROUP, "visitor", 10_000)
         else:
-            self.machine.do(groups.leave, "visitor")
+            self.machine.do(membership.leave, "visitor")
 
     def seek_back(self) -> None:
         """Seek back to replay the most recent events."""
@@ -219,7 +221,7 @@ class Schedule:
 
     def finish(self) -> None:
         """Stop injecting faults, and check that the remaining members handle everything."""
-        self.machine.do(groups.leave, "visitor")
+        self.machine.do(membership.leave, "visitor")
         while not self._live_members():
             self.join()
         for _ in range(1_000):
@@ -329,7 +331,7 @@ class Schedule:
         checkpoint = member.progress.in_flight
         assert checkpoint is not None
         result: Any = self.machine.do(
-            groups.checkpoint, GROUP, member.name, checkpoint.rows, checkpoint.effects
+            checkpoints.checkpoint, GROUP, member.name, checkpoint.rows, checkpoint.effects
         )
         if isinstance(result, Rejection):
             assert result.code == "fenced"

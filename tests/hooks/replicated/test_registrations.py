@@ -15,6 +15,7 @@ from hooks.replicated import registrations
 from hooks.replicated.registrations import LoadProblem, Registration
 from hooks.replicated.trigger import matching_handlers
 from pubsub import groups
+from pubsub.group_state import group_settings
 from tests.cluster.entries import Driver
 from tremula.events.topics import Pattern
 
@@ -55,7 +56,7 @@ def define(driver: Driver, group: str, partitions: int = 16) -> None:
 
 def is_protected(driver: Driver, group: str) -> bool:
     """Return whether retention waits for the group."""
-    return group in [name for name, _, _ in groups.protected_floors(driver.connection)]
+    return group in [name for name, _, _ in group_settings.protected_floors(driver.connection)]
 
 
 def is_held(driver: Driver, group: str) -> bool:

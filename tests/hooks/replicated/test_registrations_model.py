@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from hooks.configuration.definition import group_name
 from hooks.replicated import handler_groups, registrations
 from pubsub import groups
+from pubsub.group_state import group_settings
 from tests.cluster.entries import Driver
 
 NODES = ("a", "b", "c")
@@ -144,7 +145,7 @@ def check(driver: Driver, model: Model) -> None:
             node: (has[name] == active, None) for node, has in model.has.items() if name in has
         }
         assert handler.nodes == reports
-    protected = [name for name, _, _ in groups.protected_floors(driver.connection)]
+    protected = [name for name, _, _ in group_settings.protected_floors(driver.connection)]
     assert groups.names(driver.connection) == sorted(group_name(*each) for each in model.groups)
     for name, node in model.groups:
         group = groups.describe(driver.connection, group_name(name, node))

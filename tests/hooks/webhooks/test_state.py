@@ -19,6 +19,7 @@ from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import UNVERIFIED
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import groups
+from pubsub.group_state import group_settings
 from tests.cluster.entries import Driver
 from tremula.values.rejection import Rejection
 
@@ -163,7 +164,7 @@ def test_webhook_exists_without_node_registrations() -> None:
     reported(driver, "a")
     driver.do("hook.register", "a", [])
     assert not registrations.load(driver.connection)["ep_shop"].removed
-    assert groups.protected_floors(driver.connection)
+    assert group_settings.protected_floors(driver.connection)
     refused = driver.do("hook.forget", "ep_shop")
     assert isinstance(refused, Rejection)
     assert refused.code == "handler_in_use"

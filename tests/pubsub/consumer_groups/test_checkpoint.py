@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups
+from pubsub.consumer_groups import checkpoint, membership
 from tests.pubsub.small_machine import SmallMachine
 from tremula.limits import events as limits
 from tremula.values.rejection import Rejection
@@ -19,7 +20,7 @@ def machine() -> SmallMachine:
     machine.publish("k", "k", "k", meta=["ann", "c-1", None, 3])
     machine.publish("k", "k")
     machine.do(groups.define, "g", ">", 1, "earliest", 1)
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     return machine
 
 
@@ -36,7 +37,7 @@ def item(
 
 
 def save(machine: SmallMachine, progress: Any, effects: Any = (), member: Any = "a") -> Any:
-    return machine.do(groups.checkpoint, "g", member, [progress], effects, meta=["svc"])
+    return machine.do(checkpoint.checkpoint, "g", member, [progress], effects, meta=["svc"])
 
 
 def code(result: Any) -> str | None:
@@ -98,7 +99,7 @@ def test_a_foreign_or_old_token_is_fenced(machine: SmallMachine, member: Any, to
 
 def test_a_checkpoint_of_an_unowned_partition_is_fenced(machine: SmallMachine) -> None:
     """A member of None does not count as the owner of an unowned partition."""
-    machine.do(groups.leave, "a")
+    machine.do(membership.leave, "a")
 
     assert code(save(machine, item(1), member=None)) == "fenced"
 
@@ -106,13 +107,13 @@ def test_a_checkpoint_of_an_unowned_partition_is_fenced(machine: SmallMachine) -
 def test_one_fenced_partition_rejects_the_checkpoint(machine: SmallMachine) -> None:
     """A checkpoint is rejected entirely if the member does not own one of its partitions."""
     machine.do(groups.define, "h", ">", 2, "earliest", 1)
-    machine.do(groups.join, "h", "a", TTL)
+    machine.do(membership.join, "h", "a", TTL)
     before = machine.dump()
     items = [[0, 1, 3, [], False, 0, []], [1, 9, 3, [], False, 0, []]]
 
-    assert code(machine.do(groups.checkpoint, "h", "a", items, [])) == "fenced"
+    assert code(machine.do(checkpoint.checkpoint, "h", "a", items, [])) == "fenced"
     items[1][0] = 5
-    assert code(machine.do(groups.checkpoint, "h", "a", items, [])) == "fenced"
+    assert code(machine.do(checkpoint.checkpoint, "h", "a", items, [])) == "fenced"
     assert before == machine.dump()
 
 
@@ -308,7 +309,7 @@ def test_malformed_partition_lists_are_rejected(machine: SmallMachine) -> None:
     """A malformed partition list, a duplicate partition and an unknown group are all rejected."""
 
     def result(group: Any, items: Any) -> str | None:
-        return code(machine.do(groups.checkpoint, group, "a", items, []))
+        return code(machine.do(checkpoint.checkpoint, group, "a", items, []))
 
     assert result("g", None) == "malformed"
     assert result("g", [item(), item()]) == "malformed"

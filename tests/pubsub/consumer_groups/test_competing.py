@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups, retention
-from pubsub.consumer_groups import competing, dead_letters
+from pubsub.consumer_groups import checkpoint, competing, dead_letters, group_control, membership
 from tests.pubsub.small_machine import SmallMachine
 from tremula.events.event import GROUP_EVENT_REPLAYED
 from tremula.groups import failures
@@ -29,7 +29,7 @@ def define(machine: SmallMachine, name: str, pattern: str = "orders.>", **option
     settings = {"mode": "competing", **options}
     assert machine.do(groups.define, name, pattern, 1, "earliest", 1, settings) == 0
     for member in ("a", "b"):
-        machine.do(groups.join, name, member, TTL)
+        machine.do(membership.join, name, member, TTL)
 
 
 def fetch(machine: SmallMachine, member: str = "a", events_max: int = 10, group: str = "g") -> Any:
@@ -147,7 +147,7 @@ def test_failure_history_is_removed_with_the_event(way: str) -> None:
     fetch(machine)
     settle(machine, (1, 1, "nack", [0, "first"]))
     if way == "skip":
-        assert machine.do(groups.skip, "g", 1) is True
+        assert machine.do(group_control.skip, "g", 1) is True
     elif way == "seek":
         assert not isinstance(machine.do(groups.seek, "g", 1), Rejection)
     else:
@@ -170,7 +170,7 @@ def test_leaving_releases_leases_immediately() -> None:
     machine = make("k", backoff_ms=[5_000])
     fetch(machine)
 
-    machine.do(groups.leave, "a")
+    machine.do(membership.leave, "a")
 
     assert fetch(machine, "b") == [2, LEASE, [[1, 1]]]
 
@@ -180,14 +180,14 @@ def test_a_dead_member_counts_as_a_failed_attempt(again: bool) -> None:
     """Session expiry, or rejoining under the same name, counts as a failed attempt with backoff."""
     machine = make("k", backoff_ms=[5_000])
     fetch(machine)
-    machine.do(groups.keepalive, "b")
+    machine.do(membership.keepalive, "b")
     if again:
-        machine.do(groups.join, "g", "a", TTL)
+        machine.do(membership.join, "g", "a", TTL)
     else:
-        machine.do(groups.join, "g", "b", 2 * TTL)
+        machine.do(membership.join, "g", "b", 2 * TTL)
         settle(machine, (1, 1, "extend", 2 * TTL))
         machine.elapsed_ms = TTL
-        assert machine.do(groups.expire, TTL) == 1
+        assert machine.do(membership.expire, TTL) == 1
 
     assert fetch(machine, "b") == [0, 0, []]
     machine.elapsed_ms += 5_000
@@ -198,7 +198,7 @@ def test_only_current_members_can_fetch() -> None:
     """A fetch is rejected if the member has expired, never joined, or joined another group."""
     machine = make("k")
     machine.do(groups.define, "h", ">", 1, "latest", 1, {"mode": "competing"})
-    machine.do(groups.join, "h", "c", 2 * TTL)
+    machine.do(membership.join, "h", "c", 2 * TTL)
     machine.elapsed_ms = TTL
 
     for member in ("a", "c", "nobody", None, 7):
@@ -276,7 +276,7 @@ def test_a_skipped_held_event_does_not_block_its_key() -> None:
     machine = make("k", "k", "k", ordered=True)
     fetch(machine)
 
-    assert machine.do(groups.skip, "g", 2) is True
+    assert machine.do(group_control.skip, "g", 2) is True
 
     assert state(machine)["held"] == 1
     settle(machine, (1, 1, "ack", None))
@@ -359,7 +359,7 @@ def test_members_own_no_partition() -> None:
 
     assert groups.assignments(machine.connection, "a") == []
     item = [0, 0, 1, [], False, 1, []]
-    assert code(machine.do(groups.checkpoint, "g", "a", [item], [])) == "fenced"
+    assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"
 
 
 def test_seek_ends_every_lease() -> None:
@@ -379,7 +379,7 @@ def test_a_removed_group_leaves_nothing() -> None:
     machine = make("k", "k", "l", ordered=True)
     fetch(machine)
     settle(machine, (3, 1, "nack", [9_000, None]))
-    machine.do(groups.pause, "g")
+    machine.do(group_control.pause, "g")
 
     assert machine.do(groups.delete_group, "g") is True
 
@@ -419,7 +419,7 @@ def test_a_removed_group_leaves_nothing() -> None:
         (competing.settle, ("g", "a", [[1, 1, "ack", None]], [[1, []], [1, []]]), "malformed"),
         (competing.settle, ("g", "a", [[1, 1, "ack", None]], [[[], []]]), "malformed"),
         (competing.expire, (-1,), "malformed"),
-        (groups.rebalance, ("now",), "malformed"),
+        (membership.rebalance, ("now",), "malformed"),
     ],
 )
 def test_bad_input_changes_nothing(operation: Any, arguments: Any, expected: str) -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from pubsub import groups
-from pubsub.consumer_groups import competing
+from pubsub.consumer_groups import competing, group_control, membership
 from pubsub.event_summaries import SummaryCache
 from pubsub.group_state import competing_tables
 from tests.pubsub.small_machine import SmallMachine
@@ -296,7 +296,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
         model.end_leases(member, left=False)
         model.sessions[member] = model.now + TTL
         model.expire_leases()
-        assert self.both(groups.join, "g", member, TTL) == model.now + TTL
+        assert self.both(membership.join, "g", member, TTL) == model.now + TTL
 
     @rule(member=members)
     def leave(self, member: str) -> None:
@@ -304,13 +304,13 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
         model.end_leases(member, left=True)
         joined = model.sessions.pop(member, None) is not None
         model.expire_leases()
-        assert self.both(groups.leave, member) == joined
+        assert self.both(membership.leave, member) == joined
 
     @rule(milliseconds=st.sampled_from([1, 50, 100, 300, LEASE]), kept=st.booleans())
     def time_passes(self, milliseconds: int, kept: bool) -> None:
         for member, deadline in self.model.sessions.items():
             if kept and deadline > self.model.now:
-                self.both(groups.keepalive, member)
+                self.both(membership.keepalive, member)
                 self.model.sessions[member] = self.model.now + TTL
         self.model.now += milliseconds
 
@@ -322,7 +322,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
             model.end_leases(member, left=False)
             del model.sessions[member]
         model.expire_leases()
-        assert self.both(groups.expire, model.now) == len(expired)
+        assert self.both(membership.expire, model.now) == len(expired)
 
     @rule()
     def leases_end(self) -> None:
@@ -394,7 +394,9 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
         if what == "pause":
             paused = data.draw(st.booleans())
             expected, model.paused = model.paused != paused, paused
-            assert self.both(groups.pause if paused else groups.resume, "g") == expected
+            assert (
+                self.both(group_control.pause if paused else group_control.resume, "g") == expected
+            )
         elif what == "seek" and data.draw(st.integers(0, 9)) == 0:
             start = data.draw(st.integers(1, len(model.log) + 1))
             model.start_at(start - 1)
@@ -403,8 +405,8 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
             unread = range(model.cursor + 1, len(model.log) + 1)[:4]
             revision = data.draw(st.sampled_from([*unread, *model.states, 1]))
             expected = model.skip(revision)
-            assert self.both(groups.skip, "g", revision) == expected
-            assert self.both(groups.skip, "g", revision) is False
+            assert self.both(group_control.skip, "g", revision) == expected
+            assert self.both(group_control.skip, "g", revision) is False
         elif what == "discard":
             gone = sorted(model.dead_letters)[: data.draw(st.integers(1, LETTERS))]
             for revision in gone:

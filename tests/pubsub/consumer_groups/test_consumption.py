@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups, log
+from pubsub.consumer_groups import checkpoint, group_control, membership
 from pubsub.consumption import Consumption, PumpOutput
 from pubsub.log import Compacted
 from tests.pubsub.small_machine import SmallMachine
@@ -81,12 +82,12 @@ def tokens(machine: SmallMachine) -> list[tuple[str | None, int]]:
 def save(machine: SmallMachine, member: str, number: int, floor: int, **fields: Any) -> Any:
     token = tokens(machine)[number][1]
     row = [number, token, floor, fields.get("done", []), fields.get("release", False), 0, []]
-    return machine.do(groups.checkpoint, "g", member, [row], [])
+    return machine.do(checkpoint.checkpoint, "g", member, [row], [])
 
 
 def test_every_event_is_sent_once_in_order(machine: SmallMachine) -> None:
     """A sole member is assigned all partitions and then receives every event once, in order."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     member = Member(machine, "m")
     sent = member.pump()
     assert member.changes == [("assigned", 0, 1), ("assigned", 1, 2)]
@@ -99,7 +100,7 @@ def test_every_event_is_sent_once_in_order(machine: SmallMachine) -> None:
 
 def test_small_credits_and_limits_lose_no_events(machine: SmallMachine) -> None:
     """No event is lost, however small the credits and limits are."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     own = list(range(1, 11))
     for _ in range(5):
         machine.publish("x", topic="other.topic")
@@ -115,7 +116,7 @@ def test_small_credits_and_limits_lose_no_events(machine: SmallMachine) -> None:
 
 def test_a_new_owner_starts_at_the_floor_and_skips_completions(machine: SmallMachine) -> None:
     """A new stream starts at the replicated floor and skips completed events."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     first, *middle, last = of_partition(0)
     assert save(machine, "m", 0, first, done=[last]) == []
     member = Member(machine, "m")
@@ -125,13 +126,13 @@ def test_a_new_owner_starts_at_the_floor_and_skips_completions(machine: SmallMac
 
 def test_a_partition_that_is_taken_over_does_not_repeat_the_others(machine: SmallMachine) -> None:
     """Taking over a partition rewinds to its floor without resending other partitions' events."""
-    machine.do(groups.join, "g", "m", TTL)
-    machine.do(groups.join, "g", "n", TTL)
+    machine.do(membership.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "n", TTL)
     member = Member(machine, "m")
     member.pump()
     ((_, leaving, _),) = [change for change in member.changes if change[0] == "releasing"]
     assert member.revisions == of_partition(1 - leaving)
-    machine.do(groups.leave, "n")
+    machine.do(membership.leave, "n")
     while member.pump().more:
         pass
     assert member.revisions == of_partition(1 - leaving) + of_partition(leaving)
@@ -140,11 +141,11 @@ def test_a_partition_that_is_taken_over_does_not_repeat_the_others(machine: Smal
 def test_a_releasing_partition_sends_no_more_events(machine: SmallMachine) -> None:
     """A releasing partition sends no more events, and its next owner gets the rest after
     release."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     first, second = Member(machine, "m", credits=3), Member(machine, "n")
     first.pump()
     assert first.revisions == [1, 2, 3]
-    machine.do(groups.join, "g", "n", TTL)
+    machine.do(membership.join, "g", "n", TTL)
     first.consumption.grant(100)
     first.pump()
     second.pump()
@@ -161,10 +162,10 @@ def test_a_releasing_partition_sends_no_more_events(machine: SmallMachine) -> No
 
 def test_rejoining_and_seeking_restart_from_the_floor(machine: SmallMachine) -> None:
     """Rejoining or seeking issues new tokens, and delivery restarts from the floor."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     member = Member(machine, "m")
     member.pump()
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     member.pump()
     assert [change[0] for change in member.changes] == ["assigned"] * 2 + ["lost"] * 2 + [
         "assigned"
@@ -181,9 +182,9 @@ def test_a_non_member_is_rejected(machine: SmallMachine) -> None:
     refusal = member.pump().refusal
     assert refusal is not None
     assert refusal.code == "unknown_member"
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     assert member.pump().refusal is None
-    machine.do(groups.leave, "m")
+    machine.do(membership.leave, "m")
     sent = member.pump()
     assert sent.refusal is not None
     assert sent.refusal.code == "unknown_member"
@@ -196,7 +197,7 @@ def test_a_non_member_is_rejected(machine: SmallMachine) -> None:
 
 def test_a_changed_pattern_applies_to_later_events(machine: SmallMachine) -> None:
     """After the group's pattern changes, topics are matched against the new pattern."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     member = Member(machine, "m")
     member.pump()
     machine.publish("a", topic="stock.low")
@@ -211,11 +212,11 @@ def test_a_changed_pattern_applies_to_later_events(machine: SmallMachine) -> Non
 
 def test_a_paused_group_is_sent_nothing(machine: SmallMachine) -> None:
     """A paused group receives no events, and continues from the same position when resumed."""
-    machine.do(groups.join, "g", "m", TTL)
-    machine.do(groups.pause, "g")
+    machine.do(membership.join, "g", "m", TTL)
+    machine.do(group_control.pause, "g")
     member = Member(machine, "m")
     assert not member.pump().events
-    machine.do(groups.resume, "g")
+    machine.do(group_control.resume, "g")
     member.pump()
     assert member.revisions == list(range(1, 11))
 
@@ -223,7 +224,7 @@ def test_a_paused_group_is_sent_nothing(machine: SmallMachine) -> None:
 def test_many_unmatched_events_produce_a_bookmark(machine: SmallMachine) -> None:
     """A long run of unmatched events produces a bookmark, so that the member can report
     progress."""
-    machine.do(groups.join, "g", "m", TTL)
+    machine.do(membership.join, "g", "m", TTL)
     member = Member(machine, "m")
     member.pump()
     for _ in range(limits.BOOKMARK_REVISIONS // 100):

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from pubsub import groups, log
-from pubsub.consumer_groups import split_batches
+from pubsub.consumer_groups import checkpoint as checkpoints
+from pubsub.consumer_groups import membership, split_batches
 from pubsub.consumption import Consumption
 from tests.pubsub.consumer_groups.test_consumption import Source, items_of
 from tests.pubsub.small_machine import SmallMachine
@@ -82,7 +83,7 @@ class Stream:
         if not sent:
             return []
         fields = [row.fields for row in sent]
-        result = self.machine.do(groups.checkpoint, "g", self.member, fields, [])
+        result = self.machine.do(checkpoints.checkpoint, "g", self.member, fields, [])
         for cursor in self.cursors.values():
             if cursor.sent is not None and isinstance(result, Rejection):
                 cursor.on_refused()
@@ -113,14 +114,14 @@ class Group(RuleBasedStateMachine):
 
     @rule(member=MEMBERS)
     def join(self, member: str) -> None:
-        self.machine.do(groups.join, "g", member, TTL)
+        self.machine.do(membership.join, "g", member, TTL)
         self.streams[member] = Stream(self.machine, member)
 
     @precondition(lambda self: self.streams)
     @rule(data=st.data())
     def leave(self, data: st.DataObject) -> None:
         member = data.draw(st.sampled_from(sorted(self.streams)))
-        self.machine.do(groups.leave, member)
+        self.machine.do(membership.leave, member)
         del self.streams[member]
 
     @precondition(lambda self: self.streams)
@@ -199,7 +200,7 @@ class Group(RuleBasedStateMachine):
         assert sorted(self.acked) == self.published
 
     def leave_now(self, member: str) -> None:
-        self.machine.do(groups.leave, member)
+        self.machine.do(membership.leave, member)
         del self.streams[member]
 
 

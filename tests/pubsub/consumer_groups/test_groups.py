@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups
+from pubsub.consumer_groups import checkpoint, membership
 from pubsub.groups import Assignment
 from tests.pubsub.small_machine import SmallMachine
 from tremula.limits import events as limits
@@ -43,7 +44,7 @@ def release_all(machine: SmallMachine, member: str) -> None:
         for a in owned(machine, member)
         if a.releasing
     ]
-    assert machine.do(groups.checkpoint, "g", member, items, []) == []
+    assert machine.do(checkpoint.checkpoint, "g", member, items, []) == []
 
 
 @pytest.mark.parametrize(
@@ -130,10 +131,10 @@ def test_the_number_of_groups_is_bounded(machine: SmallMachine) -> None:
 
 def test_a_removed_group_leaves_nothing(machine: SmallMachine) -> None:
     """Removing a group deletes its state and releases retention."""
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     (first, *_) = owned(machine, "a")
     item = [first.partition, first.token, 0, [2, 3], False, 2, [[3, 5, "no"]]]
-    assert machine.do(groups.checkpoint, "g", "a", [item], []) == []
+    assert machine.do(checkpoint.checkpoint, "g", "a", [item], []) == []
     assert groups.floor_min(machine.connection) == 0
 
     assert machine.do(groups.delete_group, "g") is True
@@ -158,14 +159,14 @@ def test_the_first_member_owns_everything(machine: SmallMachine) -> None:
     """Joining returns the session's deadline and gives the partitions with rising tokens."""
     machine.elapsed_ms = 500
 
-    assert machine.do(groups.join, "g", "a", TTL) == 500 + TTL
+    assert machine.do(membership.join, "g", "a", TTL) == 500 + TTL
     assert owned(machine, "a") == [Assignment("g", n, n + 1, 0, False) for n in range(4)]
 
 
 def test_handover_between_live_members_has_two_steps(machine: SmallMachine) -> None:
     """A newcomer waits until the old owner has drained and released; then it has a new token."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
     releasing = [a for a in owned(machine, "a") if a.releasing]
     assert len(releasing) == 2
     assert owned(machine, "b") == []
@@ -181,92 +182,92 @@ def test_handover_between_live_members_has_two_steps(machine: SmallMachine) -> N
 
 def test_cancelled_release_is_an_ordinary_checkpoint(machine: SmallMachine) -> None:
     """If a move is cancelled, a late release leaves the owner its partition and token."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
     items = [[a.partition, a.token, 3, [], True, 0, []] for a in owned(machine, "a")]
-    machine.do(groups.leave, "b")
+    machine.do(membership.leave, "b")
 
-    assert machine.do(groups.checkpoint, "g", "a", items, []) == []
+    assert machine.do(checkpoint.checkpoint, "g", "a", items, []) == []
     assert owned(machine, "a") == [Assignment("g", n, n + 1, 3, False) for n in range(4)]
 
 
 def test_leaving_hands_over_at_once(machine: SmallMachine) -> None:
     """A member that leaves has drained, so its partitions move in the same command."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
     release_all(machine, "a")
 
-    assert machine.do(groups.leave, "a") == 1
+    assert machine.do(membership.leave, "a") == 1
 
     assert len(owned(machine, "b")) == 4
-    assert machine.do(groups.leave, "a") == 0
-    assert code(machine.do(groups.keepalive, "a")) == "unknown_member"
+    assert machine.do(membership.leave, "a") == 0
+    assert code(machine.do(membership.keepalive, "a")) == "unknown_member"
 
 
 def test_leaving_one_of_several_groups(machine: SmallMachine) -> None:
     """A member can leave a single group; its session and the others stay."""
     machine.do(groups.define, "h", ">", 1, "latest", 1)
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "h", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "h", "a", TTL)
 
-    assert machine.do(groups.leave, "a", "g") == 1
+    assert machine.do(membership.leave, "a", "g") == 1
 
     assert [a.group for a in owned(machine, "a")] == ["h"]
-    assert machine.do(groups.keepalive, "a") == TTL
+    assert machine.do(membership.keepalive, "a") == TTL
 
 
 def test_expired_member_loses_its_partitions(machine: SmallMachine) -> None:
     """When a session's deadline passes, the survivors own everything at once, with new tokens."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", 2 * TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", 2 * TTL)
     release_all(machine, "a")
     machine.elapsed_ms = TTL - 1
-    assert machine.do(groups.expire, TTL) == 0  # never ahead of the cluster's own clock
+    assert machine.do(membership.expire, TTL) == 0  # never ahead of the cluster's own clock
     machine.elapsed_ms = TTL
-    assert groups.next_deadline(machine.connection) == TTL
+    assert membership.next_deadline(machine.connection) == TTL
 
-    assert machine.do(groups.expire, TTL) == 1
+    assert machine.do(membership.expire, TTL) == 1
 
     tokens = [a.token for a in owned(machine, "b")]
     assert len(tokens) == 4
     assert sorted(tokens) == [5, 6, 7, 8]
-    assert groups.next_deadline(machine.connection) == 2 * TTL
+    assert membership.next_deadline(machine.connection) == 2 * TTL
 
 
 def test_keepalive_prolongs_one_session_for_all_groups(machine: SmallMachine) -> None:
     """A member keeps its partitions in every group as long as it renews its one session."""
     machine.do(groups.define, "h", ">", 1, "latest", 1)
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "h", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "h", "a", TTL)
     machine.elapsed_ms = TTL - 1
 
-    assert machine.do(groups.keepalive, "a") == 2 * TTL - 1
+    assert machine.do(membership.keepalive, "a") == 2 * TTL - 1
 
     machine.elapsed_ms = TTL
-    assert machine.do(groups.expire, TTL) == 0
+    assert machine.do(membership.expire, TTL) == 0
     assert len(owned(machine, "a")) == 5
 
 
 def test_session_expires_at_its_deadline(machine: SmallMachine) -> None:
     """An expired session cannot be renewed even before cleanup, and joining starts a new one."""
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     machine.elapsed_ms = TTL
 
-    assert code(machine.do(groups.keepalive, "a")) == "unknown_member"
-    assert machine.do(groups.join, "g", "a", TTL) == 2 * TTL
+    assert code(machine.do(membership.keepalive, "a")) == "unknown_member"
+    assert machine.do(membership.join, "g", "a", TTL) == 2 * TTL
     assert [a.token for a in owned(machine, "a")] == [5, 6, 7, 8]
 
 
 def test_tokens_only_rise_when_an_expired_member_rejoins(machine: SmallMachine) -> None:
     """An expired member leaves before it rejoins, and the tokens issued by that leave are
     counted."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", 2 * TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", 2 * TTL)
     releasing = [a for a in groups.assignments(machine.connection, "a") if a.releasing]
     released = [[a.partition, a.token, a.floor, [], True, 0, []] for a in releasing]
-    machine.do(groups.checkpoint, "g", "a", released, [])
+    machine.do(checkpoint.checkpoint, "g", "a", released, [])
     machine.elapsed_ms = TTL
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     described = groups.describe(machine.connection, "g")
     assert described is not None
     issued = max(partition["token"] for partition in described["partitions"])
@@ -276,22 +277,22 @@ def test_tokens_only_rise_when_an_expired_member_rejoins(machine: SmallMachine) 
 
 def test_joining_again_fences_the_former_run(machine: SmallMachine) -> None:
     """A process that restarts under its name keeps its partitions under new tokens."""
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     old = owned(machine, "a")
 
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
 
     assert [a.token for a in owned(machine, "a")] == [5, 6, 7, 8]
     item = [old[0].partition, old[0].token, 3, [], False, 0, []]
-    assert code(machine.do(groups.checkpoint, "g", "a", [item], [])) == "fenced"
+    assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"
 
 
 def test_rejoining_releases_moving_partitions(machine: SmallMachine) -> None:
     """A restarted process has nothing to drain, so its releasing partitions move at once."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
 
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
 
     assert len(owned(machine, "a")) == len(owned(machine, "b")) == 2
     assert not any(a.releasing for a in owned(machine, "a"))
@@ -302,13 +303,13 @@ def test_expiry_takes_bounded_steps(machine: SmallMachine) -> None:
     count = limits.EXPIRE_MEMBERSHIPS_MAX + 3
     for n in range(count):
         machine.do(groups.define, f"h{n:03}", ">", 1, "latest", 1)
-        machine.do(groups.join, f"h{n:03}", "a", TTL)
+        machine.do(membership.join, f"h{n:03}", "a", TTL)
     machine.elapsed_ms = TTL
 
-    removed = [machine.do(groups.expire, TTL) for _ in range(3)]
+    removed = [machine.do(membership.expire, TTL) for _ in range(3)]
 
     assert removed == [limits.EXPIRE_MEMBERSHIPS_MAX, 3, 0]
-    assert groups.next_deadline(machine.connection) is None
+    assert membership.next_deadline(machine.connection) is None
 
 
 @pytest.mark.parametrize(("version", "slices"), [(9, [0, 0, 0]), (10, [16, 3, 0])])
@@ -319,29 +320,29 @@ def test_leaving_reassigns_a_bounded_number_of_partitions(
     machine._apply.version = version
     for n in range(35):
         machine.do(groups.define, f"h{n:03}", ">", 256, "latest", 1)
-        machine.do(groups.join, f"h{n:03}", "a", TTL)
+        machine.do(membership.join, f"h{n:03}", "a", TTL)
 
-    assert machine.do(groups.leave, "a") == 35
+    assert machine.do(membership.leave, "a") == 35
 
-    assert [machine.do(groups.expire, machine.elapsed_ms) for _ in slices] == slices
+    assert [machine.do(membership.expire, machine.elapsed_ms) for _ in slices] == slices
     assert groups.memberships(machine.connection, "a") == []
 
 
 @pytest.mark.parametrize(
     ("operation", "arguments", "expected"),
     [
-        (groups.join, ("nowhere", "a", TTL), "unknown_group"),
-        (groups.join, (None, "a", TTL), "unknown_group"),
-        (groups.join, ("g", "a b", TTL), "malformed"),
-        (groups.join, ("g", None, TTL), "malformed"),
-        (groups.join, ("g", "a", limits.SESSION_TTL_MS_MIN - 1), "malformed"),
-        (groups.join, ("g", "a", limits.SESSION_TTL_MS_MAX + 1), "malformed"),
-        (groups.join, ("g", "a", "1000"), "malformed"),
-        (groups.keepalive, ("a",), "unknown_member"),
-        (groups.keepalive, (7,), "unknown_member"),
-        (groups.leave, (7,), "malformed"),
-        (groups.expire, (-1,), "malformed"),
-        (groups.expire, ("now",), "malformed"),
+        (membership.join, ("nowhere", "a", TTL), "unknown_group"),
+        (membership.join, (None, "a", TTL), "unknown_group"),
+        (membership.join, ("g", "a b", TTL), "malformed"),
+        (membership.join, ("g", None, TTL), "malformed"),
+        (membership.join, ("g", "a", limits.SESSION_TTL_MS_MIN - 1), "malformed"),
+        (membership.join, ("g", "a", limits.SESSION_TTL_MS_MAX + 1), "malformed"),
+        (membership.join, ("g", "a", "1000"), "malformed"),
+        (membership.keepalive, ("a",), "unknown_member"),
+        (membership.keepalive, (7,), "unknown_member"),
+        (membership.leave, (7,), "malformed"),
+        (membership.expire, (-1,), "malformed"),
+        (membership.expire, ("now",), "malformed"),
         (groups.seek, ("nowhere", 1), "unknown_group"),
         (groups.seek, ("g", "soon"), "malformed"),
         (groups.delete_dead_letters, ("nowhere", []), "unknown_group"),
@@ -362,24 +363,24 @@ def test_bad_input_changes_nothing(
 def test_the_members_of_a_group_are_bounded(machine: SmallMachine) -> None:
     """One member more than the limit is refused; a known one may join again."""
     for n in range(limits.MEMBERS_MAX):
-        assert code(machine.do(groups.join, "g", f"m{n}", TTL)) is None
+        assert code(machine.do(membership.join, "g", f"m{n}", TTL)) is None
 
-    assert code(machine.do(groups.join, "g", "one-more", TTL)) == "limit_exceeded"
-    assert code(machine.do(groups.join, "g", "m7", TTL)) is None
+    assert code(machine.do(membership.join, "g", "one-more", TTL)) == "limit_exceeded"
+    assert code(machine.do(membership.join, "g", "m7", TTL)) is None
 
 
 def test_seek_moves_all_partitions_and_fences_old_tokens(machine: SmallMachine) -> None:
     """After a seek every partition has the same floor, and old checkpoints are fenced."""
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     old = owned(machine, "a")[0]
     item = [old.partition, old.token, 1, [3], False, 2, []]
-    machine.do(groups.checkpoint, "g", "a", [item], [])
+    machine.do(checkpoint.checkpoint, "g", "a", [item], [])
 
     assert machine.do(groups.seek, "g", 2) == 1
 
     assert owned(machine, "a") == [Assignment("g", n, n + 5, 1, False) for n in range(4)]
     assert groups.completions(machine.connection, "g", old.partition) == []
-    assert code(machine.do(groups.checkpoint, "g", "a", [item], [])) == "fenced"
+    assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"
     assert machine.do(groups.seek, "g", "earliest") == 0
     assert machine.do(groups.seek, "g", "latest") == 3
 
@@ -392,22 +393,22 @@ def test_watchers_see_every_change_of_an_assignment(machine: SmallMachine) -> No
         assert code(machine.do(operation, *arguments)) is None
         return groups.assignments_version(machine.connection) > before
 
-    assert changed(groups.join, "g", "a", TTL)
-    assert not changed(groups.keepalive, "a")
+    assert changed(membership.join, "g", "a", TTL)
+    assert not changed(membership.keepalive, "a")
     items = [[a.partition, a.token, 1, [], False, 0, []] for a in owned(machine, "a")]
-    assert not changed(groups.checkpoint, "g", "a", items, [])
-    assert changed(groups.join, "g", "b", TTL)
+    assert not changed(checkpoint.checkpoint, "g", "a", items, [])
+    assert changed(membership.join, "g", "b", TTL)
     items = [[a.partition, a.token, 1, [], True, 0, []] for a in owned(machine, "a")]
-    assert changed(groups.checkpoint, "g", "a", items, [])
+    assert changed(checkpoint.checkpoint, "g", "a", items, [])
     assert changed(groups.seek, "g", "latest")
-    assert changed(groups.leave, "b")
+    assert changed(membership.leave, "b")
     assert changed(groups.delete_group, "g")
 
 
 def test_describe(machine: SmallMachine) -> None:
     """A description shows definition, counters, members and partitions of a group."""
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
     description = groups.describe(machine.connection, "g")
 
     assert description is not None

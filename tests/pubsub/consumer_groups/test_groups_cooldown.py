@@ -5,6 +5,7 @@ from typing import Any
 from hypothesis import given
 
 from pubsub import groups
+from pubsub.consumer_groups import checkpoint, membership
 from tests.pubsub.consumer_groups.test_assignment import groups as assignments
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import assign
@@ -37,7 +38,7 @@ def release(machine: SmallMachine, member: str) -> None:
         for a in groups.assignments(machine.connection, member)
         if a.releasing
     ]
-    assert machine.do(groups.checkpoint, "g", member, items, []) == []
+    assert machine.do(checkpoint.checkpoint, "g", member, items, []) == []
 
 
 @given(assignments())
@@ -66,37 +67,37 @@ def test_live_members_keep_their_partitions_without_moves(case: Any) -> None:
 def test_a_new_member_waits_for_the_cooldown() -> None:
     """The first move happens immediately, and the next only after the cooldown."""
     machine = make()
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
     assert holders(machine) == ["a", "a", "b", "b"]
     release(machine, "a")
     machine.elapsed_ms = 400
-    machine.do(groups.join, "g", "c", TTL)
+    machine.do(membership.join, "g", "c", TTL)
     assert holders(machine) == ["a", "a", "b", "b"]
-    assert groups.next_rebalance(machine.connection) == COOLDOWN
+    assert membership.next_rebalance(machine.connection) == COOLDOWN
 
     machine.elapsed_ms = COOLDOWN - 1
-    assert machine.do(groups.rebalance, COOLDOWN) == 0
+    assert machine.do(membership.rebalance, COOLDOWN) == 0
     machine.elapsed_ms = COOLDOWN
-    assert machine.do(groups.rebalance, COOLDOWN) == 1
+    assert machine.do(membership.rebalance, COOLDOWN) == 1
 
     assert holders(machine) in (["a", "a", "b", "c"], ["a", "b", "b", "c"])
-    assert groups.next_rebalance(machine.connection) is None
+    assert membership.next_rebalance(machine.connection) is None
 
 
 def test_partitions_of_a_departed_member_move_immediately() -> None:
     """A departed member's partitions go to the least loaded members even during the cooldown."""
     machine = make()
-    machine.do(groups.join, "g", "a", TTL)
-    machine.do(groups.join, "g", "b", TTL)
+    machine.do(membership.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "b", TTL)
     release(machine, "a")
-    machine.do(groups.join, "g", "c", TTL)
+    machine.do(membership.join, "g", "c", TTL)
 
-    machine.do(groups.leave, "b")
+    machine.do(membership.leave, "b")
 
     assert [p["owner"] for p in partitions(machine)].count("c") == 2
     assert holders(machine) == ["a", "a", "c", "c"]
-    assert groups.next_rebalance(machine.connection) is None
+    assert membership.next_rebalance(machine.connection) is None
 
 
 def test_a_rolling_restart_moves_nothing_between_live_members() -> None:
@@ -104,16 +105,16 @@ def test_a_rolling_restart_moves_nothing_between_live_members() -> None:
     leaves."""
     machine = make()
     for member in "ab":
-        machine.do(groups.join, "g", member, TTL)
+        machine.do(membership.join, "g", member, TTL)
         release(machine, "a")
     machine.elapsed_ms = 10 * COOLDOWN
     tokens = sum(p["token"] for p in partitions(machine))
     moves = 0
     for member in "ab":
         before = partitions(machine)
-        machine.do(groups.leave, member)
+        machine.do(membership.leave, member)
         machine.elapsed_ms += 100
-        machine.do(groups.join, "g", member, TTL)
+        machine.do(membership.join, "g", member, TTL)
         after = partitions(machine)
         moves += sum(a["owner"] != b["owner"] for a, b in zip(before, after, strict=True))
         assert not any(p["next_owner"] for p in after)
@@ -125,13 +126,13 @@ def test_no_moves_are_recorded_without_a_cooldown() -> None:
     """After a group's cooldown is removed, the next rebalance clears its record of moves."""
     machine = make()
     for member in "abc":
-        machine.do(groups.join, "g", member, TTL)
-    assert groups.next_rebalance(machine.connection) == COOLDOWN
+        machine.do(membership.join, "g", member, TTL)
+    assert membership.next_rebalance(machine.connection) == COOLDOWN
 
     machine.do(groups.define, "g", ">", 4, "latest", 2, {})
     machine.elapsed_ms = COOLDOWN
-    assert machine.do(groups.rebalance, COOLDOWN) == 1
+    assert machine.do(membership.rebalance, COOLDOWN) == 1
 
     assert "c" in holders(machine)
-    assert groups.next_rebalance(machine.connection) is None
+    assert membership.next_rebalance(machine.connection) is None
     assert machine.connection.execute("SELECT count(*) FROM group_moves").get == 0

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from pubsub import groups
+from pubsub.consumer_groups import checkpoint as checkpoints
+from pubsub.consumer_groups import membership
 from pubsub.groups import Assignment
 from tests.pubsub.small_machine import SmallMachine
 from tremula.values.rejection import Rejection
@@ -87,24 +89,24 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
     def join(self, member: str) -> None:
         again = member in self.deadlines
         self.deadlines[member] = self.elapsed_ms + TTL
-        self.changes_members(groups.join, "g", member, TTL, released=member if again else None)
+        self.changes_members(membership.join, "g", member, TTL, released=member if again else None)
 
     @rule(member=members)
     def leave(self, member: str) -> None:
         expected = 1 if self.deadlines.pop(member, None) else 0
-        assert expected == self.changes_members(groups.leave, member)
+        assert expected == self.changes_members(membership.leave, member)
 
     @rule(milliseconds=st.integers(1, TTL // 2), kept=st.lists(members, unique=True))
     def time_passes(self, milliseconds: int, kept: list[str]) -> None:
         for member in kept:
             if member in self.deadlines:
                 self.deadlines[member] = self.elapsed_ms + TTL
-                assert self.both(groups.keepalive, member) == self.elapsed_ms + TTL
+                assert self.both(membership.keepalive, member) == self.elapsed_ms + TTL
         self.elapsed_ms += milliseconds
         dead = [name for name, at in sorted(self.deadlines.items()) if at <= self.elapsed_ms]
         for name in dead:
             del self.deadlines[name]
-        assert len(dead) == self.changes_members(groups.expire, self.elapsed_ms)
+        assert len(dead) == self.changes_members(membership.expire, self.elapsed_ms)
 
     @rule(count=st.integers(1, 6))
     def publish(self, count: int) -> None:
@@ -133,7 +135,7 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
         ] + done
         effects = [[assignment.partition, r, [["put", [f"{self.seeks}/{r}"]]]] for r in completes]
         item = [assignment.partition, assignment.token, floor, done, release, len(completes), []]
-        result = self.both(groups.checkpoint, "g", member, [item], effects)
+        result = self.both(checkpoints.checkpoint, "g", member, [item], effects)
         return result, completes, floor, release
 
     @precondition(lambda self: self.valid())

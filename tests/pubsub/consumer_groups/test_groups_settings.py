@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from pubsub import groups
-from pubsub.consumer_groups import competing
+from pubsub.consumer_groups import checkpoint, competing, group_control, membership
+from pubsub.group_state import group_settings
 from pubsub.groups import Assignment
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
@@ -123,7 +124,7 @@ def test_retention_waits_for_protected_groups_only(machine: SmallMachine) -> Non
     machine.do(groups.define, "h", ">", 4, 3, 1)
     machine.do(groups.define, "c", "a.*", 1, "latest", 1, COMPETING)
 
-    assert groups.protected_floors(machine.connection) == [("c", "a.*", 3), ("h", ">", 2)]
+    assert group_settings.protected_floors(machine.connection) == [("c", "a.*", 3), ("h", ">", 2)]
     assert groups.floor_min(machine.connection) == 2
 
 
@@ -150,25 +151,25 @@ def test_a_malformed_start_time_is_rejected(machine: SmallMachine) -> None:
 def test_a_paused_group_delivers_nothing(machine: SmallMachine) -> None:
     """A paused group leases no events until resumed, but in-flight events can be settled."""
     define(machine, COMPETING)
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     token, *_ = machine.do(competing.fetch, "g", "a", 1, 1)
 
-    assert machine.do(groups.pause, "g") is True
-    assert machine.do(groups.pause, "g") is False
+    assert machine.do(group_control.pause, "g") is True
+    assert machine.do(group_control.pause, "g") is False
     assert describe(machine)["paused"] is True
     assert machine.do(competing.fetch, "g", "a", 1, 1) == [0, 0, []]
     assert machine.do(competing.settle, "g", "a", [[1, token, "ack", None]], []) == []
-    assert machine.do(groups.resume, "g") is True
-    assert machine.do(groups.resume, "g") is False
+    assert machine.do(group_control.resume, "g") is True
+    assert machine.do(group_control.resume, "g") is False
     assert machine.do(competing.fetch, "g", "a", 1, 1)[2] == [[2, 1]]
 
 
 def test_owners_see_the_pause(machine: SmallMachine) -> None:
     """Pausing and resuming show in the assignments and increase their version."""
     define(machine, None)
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     versions = [groups.assignments_version(machine.connection)]
-    for operation, paused in ((groups.pause, True), (groups.resume, False)):
+    for operation, paused in ((group_control.pause, True), (group_control.resume, False)):
         machine.do(operation, "g")
         versions.append(groups.assignments_version(machine.connection))
         assert groups.assignments(machine.connection, "a") == [
@@ -180,31 +181,31 @@ def test_owners_see_the_pause(machine: SmallMachine) -> None:
 def test_skipping_completes_the_event_and_fences_the_owner(machine: SmallMachine) -> None:
     """Skipping completes the event and restarts the partition's owner with a new token."""
     define(machine, None, partitions=4)
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     number = partition_of("k2", 4)
 
-    assert machine.do(groups.skip, "g", 2) is True
-    assert machine.do(groups.skip, "g", 2) is False
+    assert machine.do(group_control.skip, "g", 2) is True
+    assert machine.do(group_control.skip, "g", 2) is False
 
     assert groups.completions(machine.connection, "g", number) == [2]
     assert describe(machine)["completed"] == 1
     tokens = [a.token for a in groups.assignments(machine.connection, "a")]
     assert tokens[number] == 5
     item = [number, number + 1, 3, [], False, 1, []]
-    assert code(machine.do(groups.checkpoint, "g", "a", [item], [])) == "fenced"
+    assert code(machine.do(checkpoint.checkpoint, "g", "a", [item], [])) == "fenced"
     item[1] = 5
-    assert machine.do(groups.checkpoint, "g", "a", [item], []) == []
-    assert machine.do(groups.skip, "g", 2) is False
+    assert machine.do(checkpoint.checkpoint, "g", "a", [item], []) == []
+    assert machine.do(group_control.skip, "g", 2) is False
 
 
 def test_a_skipped_event_is_neither_settled_nor_delivered(machine: SmallMachine) -> None:
     """A skipped event can no longer be settled if it is leased, and is not delivered if unread."""
     define(machine, COMPETING)
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     token, *_ = machine.do(competing.fetch, "g", "a", 1, 1)
 
-    assert machine.do(groups.skip, "g", 1) is True
-    assert machine.do(groups.skip, "g", 2) is True
+    assert machine.do(group_control.skip, "g", 1) is True
+    assert machine.do(group_control.skip, "g", 2) is True
 
     result = machine.do(competing.settle, "g", "a", [[1, token, "ack", None]], [])
     assert result[0][1] == "fenced"
@@ -222,19 +223,19 @@ def test_skips_above_the_floor_are_bounded(machine: SmallMachine, options: Any) 
     rows = [(1, 0, revision) for revision in range(1, most + 1)]
     machine.connection.executemany("INSERT INTO group_completions VALUES(?, ?, ?)", rows)
 
-    assert code(machine.do(groups.skip, "g", most + 1)) == "limit_exceeded"
-    assert machine.do(groups.skip, "g", most) is False
+    assert code(machine.do(group_control.skip, "g", most + 1)) == "limit_exceeded"
+    assert machine.do(group_control.skip, "g", most) is False
 
 
 @pytest.mark.parametrize(
     ("operation", "arguments", "expected"),
     [
-        (groups.pause, ("nowhere",), "unknown_group"),
-        (groups.resume, (7,), "unknown_group"),
-        (groups.skip, ("nowhere", 1), "unknown_group"),
-        (groups.skip, ("g", 0), "malformed"),
-        (groups.skip, ("g", 4), "malformed"),
-        (groups.skip, ("g", "1"), "malformed"),
+        (group_control.pause, ("nowhere",), "unknown_group"),
+        (group_control.resume, (7,), "unknown_group"),
+        (group_control.skip, ("nowhere", 1), "unknown_group"),
+        (group_control.skip, ("g", 0), "malformed"),
+        (group_control.skip, ("g", 4), "malformed"),
+        (group_control.skip, ("g", "1"), "malformed"),
     ],
 )
 def test_bad_input_changes_nothing(
@@ -254,4 +255,4 @@ def test_a_deleted_event_cannot_be_skipped(machine: SmallMachine) -> None:
     define(machine, None)
     machine.connection.execute("DELETE FROM event_batches WHERE first_revision = 1")
 
-    assert code(machine.do(groups.skip, "g", 1)) == "compacted"
+    assert code(machine.do(group_control.skip, "g", 1)) == "compacted"

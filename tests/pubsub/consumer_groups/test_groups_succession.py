@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub import groups
+from pubsub.consumer_groups import checkpoint, membership
 from pubsub.groups import Assignment
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import Partition, assign
@@ -35,22 +36,22 @@ def release_all(machine: SmallMachine, member: str) -> None:
         for a in owned(machine, member)
         if a.releasing
     ]
-    assert machine.do(groups.checkpoint, "g", member, items, []) == []
+    assert machine.do(checkpoint.checkpoint, "g", member, items, []) == []
 
 
 def test_a_successor_gets_exactly_its_predecessors_partitions(machine: SmallMachine) -> None:
     """The predecessor's partitions move to the successor on release, and no others move."""
     for member in ("a1", "b1"):
-        machine.do(groups.join, "g", member, TTL)
+        machine.do(membership.join, "g", member, TTL)
     release_all(machine, "a1")
     before = {member: owned(machine, member) for member in ("a1", "b1")}
-    machine.do(groups.join, "g", "a2", TTL, "a1")
+    machine.do(membership.join, "g", "a2", TTL, "a1")
     assert all(each.releasing for each in owned(machine, "a1"))
     assert owned(machine, "a2") == []
     assert owned(machine, "b1") == before["b1"]
 
     release_all(machine, "a1")
-    machine.do(groups.leave, "a1", "g")
+    machine.do(membership.leave, "a1", "g")
 
     moved = [(each.partition, each.floor) for each in owned(machine, "a2")]
     assert moved == [(each.partition, each.floor) for each in before["a1"]]
@@ -59,11 +60,11 @@ def test_a_successor_gets_exactly_its_predecessors_partitions(machine: SmallMach
 
 def test_a_draining_member_gets_no_freed_partitions(machine: SmallMachine) -> None:
     """Partitions freed while a predecessor is draining go to the members that stay."""
-    machine.do(groups.join, "g", "a1", TTL)
-    machine.do(groups.join, "g", "b1", TTL)
+    machine.do(membership.join, "g", "a1", TTL)
+    machine.do(membership.join, "g", "b1", TTL)
     release_all(machine, "a1")
-    machine.do(groups.join, "g", "a2", TTL, "a1")
-    machine.do(groups.leave, "b1")
+    machine.do(membership.join, "g", "a2", TTL, "a1")
+    machine.do(membership.leave, "b1")
     assert len(owned(machine, "a1")) == 8
     assert len(owned(machine, "a2")) == 8
     assert all(each.releasing for each in owned(machine, "a1"))
@@ -71,28 +72,28 @@ def test_a_draining_member_gets_no_freed_partitions(machine: SmallMachine) -> No
 
 def test_a_predecessor_stays_when_its_successor_dies(machine: SmallMachine) -> None:
     """If no other member remains, the predecessor keeps its partitions."""
-    machine.do(groups.join, "g", "a1", TTL)
-    machine.do(groups.join, "g", "a2", TTL, "a1")
-    machine.do(groups.leave, "a2")
+    machine.do(membership.join, "g", "a1", TTL)
+    machine.do(membership.join, "g", "a2", TTL, "a1")
+    machine.do(membership.leave, "a2")
     assert len(owned(machine, "a1")) == 16
     assert not any(each.releasing for each in owned(machine, "a1"))
 
 
 def test_rejoining_clears_the_leaving_mark(machine: SmallMachine) -> None:
     """A predecessor that rejoins is no longer marked as leaving."""
-    machine.do(groups.join, "g", "a1", TTL)
-    machine.do(groups.join, "g", "a2", TTL, "a1")
-    machine.do(groups.join, "g", "a1", TTL)
+    machine.do(membership.join, "g", "a1", TTL)
+    machine.do(membership.join, "g", "a2", TTL, "a1")
+    machine.do(membership.join, "g", "a1", TTL)
     shares = [len(owned(machine, member)) for member in ("a1", "a2")]
     assert sum(shares) == 16
-    machine.do(groups.leave, "a2")
+    machine.do(membership.leave, "a2")
     assert len(owned(machine, "a1")) == 16
 
 
 @pytest.mark.parametrize("predecessor", ["a2", 7, "", "x\n"])
 def test_an_invalid_predecessor_is_rejected(machine: SmallMachine, predecessor: Any) -> None:
     """A join is rejected unless its predecessor is a valid name other than the member's own."""
-    refused = machine.do(groups.join, "g", "a2", TTL, predecessor)
+    refused = machine.do(membership.join, "g", "a2", TTL, predecessor)
     assert isinstance(refused, Rejection)
     assert refused.code == "malformed"
     assert owned(machine, "a2") == []
@@ -100,9 +101,9 @@ def test_an_invalid_predecessor_is_rejected(machine: SmallMachine, predecessor: 
 
 def test_an_unknown_predecessor_is_ignored(machine: SmallMachine) -> None:
     """An unknown predecessor is ignored, so a restarted process need not know if it has expired."""
-    machine.do(groups.join, "g", "a2", TTL, "a1")
+    machine.do(membership.join, "g", "a2", TTL, "a1")
     assert len(owned(machine, "a2")) == 16
-    machine.do(groups.join, "g", "a1", TTL)
+    machine.do(membership.join, "g", "a1", TTL)
     release_all(machine, "a2")
     assert len(owned(machine, "a1")) == 8, "it was never marked"
 
@@ -110,12 +111,12 @@ def test_an_unknown_predecessor_is_ignored(machine: SmallMachine) -> None:
 def test_a_removed_group_and_a_member_that_left_leave_no_mark(machine: SmallMachine) -> None:
     """The `group_leavers` table holds only current members."""
     count = "SELECT count(*) FROM group_leavers"
-    machine.do(groups.join, "g", "a1", TTL)
-    machine.do(groups.join, "g", "a2", TTL, "a1")
+    machine.do(membership.join, "g", "a1", TTL)
+    machine.do(membership.join, "g", "a2", TTL, "a1")
     assert machine.connection.execute(count).get == 1
-    machine.do(groups.leave, "a1")
+    machine.do(membership.leave, "a1")
     assert machine.connection.execute(count).get == 0
-    machine.do(groups.join, "g", "a3", TTL, "a2")
+    machine.do(membership.join, "g", "a3", TTL, "a2")
     machine.do(groups.delete_group, "g")
     assert machine.connection.execute(count).get == 0
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups, log
+from pubsub.consumer_groups import membership
 from pubsub.consumer_groups.split_batches import SplitBatches
 from pubsub.consumption import Consumption
 from tests.pubsub.consumer_groups.test_consumption import TTL, Source, items_of
@@ -30,7 +31,7 @@ def with_backlog(random: Random) -> SmallMachine:
     batch = list(log.batches(machine.connection, 1))[4]
     log.remove_events(machine.connection, batch, log.event_locations(batch)[::2])
     machine.do(groups.define, "g", random.choice(["orders.>", "orders.b", ">"]), 4, "earliest", 0)
-    machine.do(groups.join, "g", "a", TTL)
+    machine.do(membership.join, "g", "a", TTL)
     return machine
 
 
@@ -40,7 +41,7 @@ def test_packing_changes_nothing_but_the_form(seed: int) -> None:
     random = Random(seed)
     machine = with_backlog(random)
     if seed % 2:
-        machine.do(groups.join, "g", "b", TTL)  # half of the partitions are now releasing
+        machine.do(membership.join, "g", "b", TTL)  # half of the partitions are now releasing
     outcomes, packed = [], 0
     for batches in (None, SplitBatches()):
         consumption, items = Consumption("g", "a"), []
