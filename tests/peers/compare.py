@@ -134,7 +134,7 @@ def ours(cluster: RealCluster, arguments: tuple[str, ...], seconds: float) -> di
             "--seconds", str(seconds), "--warm-up", str(WARM_UP_S),
             "--keys", str(KEYS), "--in-turn",
         ],
-        env={**os.environ, **cluster.cli_environment()},
+        env={**os.environ, **cluster.cli_environment(), **cluster.environment},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )  # fmt: skip
