@@ -191,10 +191,14 @@ class ClusterPort(Protocol):
     def jobs(self, queue: str, slots: int) -> JobStream:
         """Lease jobs from a queue, up to `slots` at a time."""
 
-    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each tick that applied entries, and when the leader changes.
+    def watch_applied(
+        self, callback: Callable[[], None], needs_events: Callable[[], bool] | None = None
+    ) -> Callable[[], None]:
+        """Call `callback` after entries were applied or the leader has changed, until the returned
+        function is called.
 
-        Return a function that unregisters it.
+        Mere writes of keys and events count only with `needs_events`: while it returns true, or
+        while they may wake a group.
         """
 
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import LogEntry
-from cluster.core.raft.stock import Message
+from cluster.core.raft.messages import Message
 from simulation.true_time import TrueTime
 from simulation.violation import Violation
 

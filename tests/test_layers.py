@@ -101,7 +101,7 @@ NOT_USED_BY_APPLY = {
 # All that the Raft package may import from the rest: no state machine, server or node.
 RAFT_DEPENDENCIES = (
     "tremula.errors",
-    "cluster.core.net.network",
+    "cluster.core.net",
     "tremula.net.dialer",
     "tremula.net.byte_session",
     "tremula.net.tls",
@@ -333,22 +333,22 @@ def test_everything_that_apply_imports_is_pure() -> None:
 
 
 def test_only_one_module_uses_pysyncobj() -> None:
-    """Only consensus.py imports it or uses its private names."""
+    """Only election.py imports it or uses its private names."""
     users = [
         _name(path)
         for path in _sources(*PACKAGES)
         if "_SyncObj__" in path.read_text()
         or "pysyncobj" in {module.partition(".")[0] for module in _imports(path)}
     ]
-    assert users == ["cluster/core/raft/consensus.py"]
+    assert users == ["cluster/core/raft/election.py"]
 
 
-def test_only_one_module_uses_private_names_of_trio() -> None:
-    """They may change with any release of trio. One file of the simulator uses some, and
-    tests/simulation/test_canary.py checks that they still work."""
+def test_only_two_modules_use_private_names_of_trio() -> None:
+    """They may change with any release of trio. tests/simulation/test_canary.py and
+    tests/cluster/net/test_socket_callbacks.py check that they still work."""
     pattern = re.compile(r"\btrio(\.\w+)*\._\w")
     users = [_name(p) for p in _sources(*PACKAGES) if pattern.search(p.read_text())]
-    assert users == ["simulation/node/determinism.py"]
+    assert users == ["cluster/core/net/socket_callbacks.py", "simulation/node/determinism.py"]
 
 
 def test_outgoing_requests_use_one_send_path() -> None:

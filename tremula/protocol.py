@@ -137,6 +137,8 @@ class Reader:
         try:
             if self._untaken is None:
                 taken = list(islice(self._values, values_max))
+            elif not self._untaken:
+                return []
             else:
                 taken = self._take_uncounted(values_max, self._untaken)
         except (ValueError, TypeError, msgpack.UnpackException) as error:

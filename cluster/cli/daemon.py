@@ -15,7 +15,7 @@ import trio
 
 from cluster.cli.deployment.systemd import ServiceManager
 from cluster.core.config import NodeConfig
-from cluster.core.net import descriptors
+from cluster.core.net import descriptors, socket_callbacks
 from cluster.core.net.network import Network, TcpNetwork
 from cluster.core.node import process, shutdown
 from cluster.core.node.children import ProcessSpawner
@@ -69,6 +69,7 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
     """
     files_max = descriptors.limit()
     refused = process.settle(config.node.scheduling)
+    socket_callbacks.install()
     async with trio.open_nursery() as nursery:
         ports = RealPorts(nursery)
         log = NodeLog(

@@ -212,9 +212,7 @@ class HookService:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until stopped or cancelled."""
-        # A service without handlers can ignore applied entries.
-        is_concerned = self.handlers or self.webhooks.is_enabled
-        unwatch = self.port.watch_applied(self._on_applied) if is_concerned else lambda: None
+        unwatch = self.port.watch_applied(self._on_applied, lambda: bool(self._lanes.by_name))
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

@@ -13,7 +13,7 @@ from pubsub.log import Columns
 from tremula.events.event import Identifier, Meta, expand_meta, topic_name
 
 # Writing a thousand events as a run takes one to two milliseconds, so the node's event loop can do
-# it between two ticks.
+# it between two Raft steps.
 RUN_EVENTS: Final = 1_024
 
 _KINDS: Final = 5

@@ -48,13 +48,13 @@ class SimulatedLog(LogStore):
         self._on_truncate = on_cut  # receives the entries that a truncation removes
         self._unsynced: list[Callable[[DurableLog], None]] = []
 
-    @property
-    def dirty(self) -> bool:
-        return bool(self._unsynced)
+    def _change(self, change: Callable[[DurableLog], None]) -> None:
+        self._unsynced.append(change)
+        self.dirty = True
 
     def append(self, entry: LogEntry) -> None:
         self._add(entry)
-        self._unsynced.append(lambda platter: platter.entries.append(entry))
+        self._change(lambda platter: platter.entries.append(entry))
 
     def truncate(self, index: int) -> None:
         self._cut_from(index)
@@ -64,7 +64,7 @@ class SimulatedLog(LogStore):
             self._on_truncate(platter.entries[position:])
             del platter.entries[position:]
 
-        self._unsynced.append(cut)
+        self._change(cut)
 
     def compact(self, index: int) -> None:
         self._cut_to(index)
@@ -72,7 +72,7 @@ class SimulatedLog(LogStore):
         def cut(platter: DurableLog) -> None:
             del platter.entries[: index - platter.entries[0].index]
 
-        self._unsynced.append(cut)
+        self._change(cut)
 
     def reset(self, base: LogEntry) -> None:
         self._restart_at(base)
@@ -81,7 +81,7 @@ class SimulatedLog(LogStore):
             self._on_truncate([entry for entry in platter.entries if entry.index > base.index])
             platter.entries[:] = [base]
 
-        self._unsynced.append(restart)
+        self._change(restart)
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         self.term, self.voted_for, self.term_dirty = term, voted_for, True
@@ -89,13 +89,13 @@ class SimulatedLog(LogStore):
         def vote(platter: DurableLog) -> None:
             platter.term, platter.voted_for = term, voted_for
 
-        self._unsynced.append(vote)
+        self._change(vote)
 
     def set_meta(self, name: str, value: str | int | None) -> None:
         def keep(platter: DurableLog) -> None:
             platter.notes[name] = value
 
-        self._unsynced.append(keep)
+        self._change(keep)
 
     def get_meta(self, name: str) -> str | int | None:
         return self._durable.notes.get(name)
@@ -105,7 +105,7 @@ class SimulatedLog(LogStore):
         if self._unsynced and self._on_commit():
             for change in self._unsynced:
                 change(self._durable)
-            self._unsynced = []
+            self._unsynced, self.dirty = [], False
         self.term_dirty = False
         self.persisted_index = self.last.index
 

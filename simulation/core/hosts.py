@@ -10,8 +10,8 @@ from typing import Any
 from cluster.core.machine import operations
 from cluster.core.raft import peers
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import Timing
-from cluster.core.raft.core import CLOCK_NOTE, Core
+from cluster.core.raft.consensus import CLOCK_NOTE, Timing
+from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.membership import Member, Membership
 from simulation.core.checkers import Checker

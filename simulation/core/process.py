@@ -14,11 +14,11 @@ from typing import Protocol
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.consensus import Timing
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import BATCH_S_MAX, Driver
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello
 from cluster.core.raft.snapshot import SnapshotSink
-from cluster.core.raft.stock import Message
 from simulation.core.checkers import Checker
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.network import Network
@@ -27,6 +27,7 @@ from simulation.faults import Faults
 from simulation.invariants import Invariants
 from simulation.options import Options
 from simulation.true_time import EPOCH_MS, TrueTime
+from simulation.violation import Violation
 
 
 class ProcessEnvironment(Protocol):
@@ -193,13 +194,10 @@ class Process:
             return
         world = self.world
         waiting_since = max(self._deadline, self.busy_until)
-        on_time = world.now <= waiting_since
         stalled = self.step_cost + max(world.now - waiting_since, 0.0)
         self.step_cost = 0.0
         self.stepping = True
         try:
-            while self.inbox and on_time and driver.receive_without_tick(world.now, *self.inbox[0]):
-                self.inbox.popleft()
             arrived = list(self.inbox)
             self.inbox.clear()
             more = driver.step(world.now, arrived, stalled)
@@ -210,7 +208,12 @@ class Process:
         finally:
             self.stepping = False
         self.busy_until = world.now + self.step_cost
-        self._deadline = self.busy_until if more else core.deadline()
+        self._deadline = self.busy_until if more else driver.deadline
+        if (
+            core.applied_index < core.commit_index
+            and self._deadline > self.busy_until + BATCH_S_MAX
+        ):
+            raise Violation(f"{self.name} sleeps although it has committed entries to apply")
         if more or self.inbox:
             self.wake(0.0001)
         else:

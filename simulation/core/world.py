@@ -83,7 +83,7 @@ class World(Hosts):
 
         def live() -> bool:
             served = all(c.completed >= g for c, g in zip(clients, goal, strict=True))
-            return served and self._is_caught_up() and not unanswered()
+            return served and self._is_caught_up(50) and not unanswered()
 
         def unanswered() -> list[str]:
             return [
@@ -99,18 +99,21 @@ class World(Hosts):
             raise Violation(f"not live {LIVENESS_S} s after all faults were healed{never}")
         for client in clients:
             client.stopped = True
+        self.run_until(self.now + LIVENESS_S, lambda: self._is_caught_up(0))
+        if not self._is_caught_up(0):
+            raise Violation("a member never applies the last entries")
         verdict = linearizability.check(self.history)
         if not isinstance(verdict, Linearizable):
             raise Violation(str(verdict))
 
-    def _is_caught_up(self) -> bool:
+    def _is_caught_up(self, lag_max: int) -> bool:
         """Return whether every member is within 50 entries of the newest applied entry."""
         newest = max(self.checker.log, default=1)
         leader = self.leader()
         if leader is None or leader.core is None:
             return False
         return all(
-            self.processes[m.name].state.rows.index >= newest - 50
+            self.processes[m.name].state.rows.index >= newest - lag_max
             for m in leader.core.members.members
             if self.processes[m.name].uid == m.uid
         )

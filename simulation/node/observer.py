@@ -20,8 +20,8 @@ import trio
 from cluster.core.node.node import Node
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import LogEntry
+from cluster.core.raft.messages import Message
 from cluster.core.raft.sqlite_log import SqliteLog
-from cluster.core.raft.stock import Message
 from pubsub.log import Batch
 from simulation.invariants import Invariants
 from simulation.node import apply_cost

@@ -44,6 +44,7 @@ class FakeNode:
         self.leader: str | None = name
         self.machine = machine or Machine(open_state(":memory:"))
         self.gate = WriteGate()
+        self.on_metadata: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[], None]] = []
         self.on_flush: list[Callable[[], None]] = []
         self.tail = Tail()
@@ -104,7 +105,10 @@ class FakeNode:
         self._reads.append(done)
         self._work.set()
 
-    def tick_if_ready(self, is_alone: bool) -> None:
+    def begin_requests(self) -> None:
+        """Do nothing, like `start_requests`."""
+
+    def start_requests(self, is_alone: bool) -> None:
         """Do nothing, because tests control when work is done."""
 
     def has_caught_up(self) -> bool:
@@ -199,8 +203,11 @@ class FakeNode:
         for read in reads:
             read(None)
         if submitted:
+            for call in self.on_metadata if self.machine.changed_metadata else ():
+                call()
             for call in self.on_applied:
                 call()
+            self.machine.changed_metadata = False
         for call in self.on_flush:
             call()
 

@@ -234,7 +234,9 @@ class FakePort:
         sizes = [len(value) for each in found for _, value in each]
         return None if len(sizes) > keys_max or sum(sizes) > bytes_max else found
 
-    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def watch_applied(
+        self, callback: Callable[[], None], needs_events: object = None
+    ) -> Callable[[], None]:
         self.cluster.watchers.append(callback)
         return lambda: self.cluster.watchers.remove(callback)
 

@@ -60,9 +60,10 @@ class _MovesBack(Progress):
 class _ResendsAndTruncates(NoTrimming):
     """A core without either of the rules that prevent defect A."""
 
-    def _track_peer(self, name: str, next_index: int) -> None:
-        connected = self._connected.get(name, False)
-        self._progress[name] = _MovesBack(next_index, connected)
+    def _track_peers(self, next_index: int) -> None:
+        super()._track_peers(next_index)
+        for progress in self._progress.values():
+            progress.__class__ = _MovesBack
 
 
 def test_a_without_its_rules_writes_are_lost() -> None:

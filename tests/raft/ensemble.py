@@ -20,8 +20,8 @@ from cluster.core.raft.consensus import Timing
 from cluster.core.raft.core import Bounds, Core
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.membership import Member, Membership
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import GROUP
-from cluster.core.raft.stock import Message
 from simulation.core.disk import DurableLog, SimulatedLog
 from simulation.core.toy import ToyState
 
@@ -73,6 +73,7 @@ class Ensemble:
         self.states = {name: ToyState(self.initial_members) for name in self.names}
         self.drivers: dict[str, Driver] = {}
         self.traffic: list[Sent] = []
+        self.with_waiters: set[str] = set()  # the nodes that have subscribers or the like
         self.held: set[tuple[str, str]] = set()
         self.alter: Callable[[Sent], Message | None] = lambda sent: sent.message
         self._links: dict[tuple[str, str], deque[bytes]] = {}
@@ -110,6 +111,7 @@ class Ensemble:
             self.states[name],
             lambda peer, message: self._post(name, peer, message),
             lambda: self.now,
+            has_waiters=lambda: name in self.with_waiters,
         )
 
     def crash(self, name: str) -> None:

@@ -75,12 +75,9 @@ def test_unsuccessful_waits_back_off() -> None:
 def test_a_batch_is_complete_at_the_in_flight_count() -> None:
     """A batch is complete once it has as many proposals as were last in flight."""
     delay = BatchDelay()
-    assert not delay.is_complete(0)
-    assert delay.is_complete(1)
+    assert delay.expected == 1
     delay.appended(0.0, 2, 5)
-    assert [delay.is_complete(waiting) for waiting in (1, 4, 5, 6)] == [
-        False, False, True, True,
-    ]  # fmt: skip
+    assert delay.expected == 5
 
 
 def test_a_single_caller_never_waits() -> None:

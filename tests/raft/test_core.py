@@ -104,7 +104,7 @@ def test_callers_that_come_back_together_share_an_entry() -> None:
     propose("x")
     assert core.deadline() == pytest.approx(nodes.now + MIN_DELAY_S)
     propose("y")
-    assert (core.log.last.index, core.has_work()) == (last, False)
+    assert (core.log.last.index, core.has_work(nodes.now)) == (last, False)
     propose("z")
     assert core.log.last.index == last + 1
     nodes.settle()
@@ -172,19 +172,18 @@ def test_entries_leave_before_the_fsync_and_acknowledgements_after() -> None:
     nodes = ensemble_with_leader()
     core = nodes.core("a")
     core.proposals.add(operations.pack(0, 0, "set", ["x", "v"]), lambda result: None)
-    core.tick(nodes.now)
-    early = core.take_before_fsync()
+    core.start_requests(nodes.now)
+    early = core.before_fsync
     assert [message["type"] for _, message in early] == ["append_entries"] * 2
     assert core.log.persisted_index < core.log.last.index
 
     target, message = early[0]
     follower = nodes.core(target)
     follower.receive(nodes.now, "a", message)
-    follower.tick(nodes.now)
-    assert follower.take_before_fsync() == []
+    assert follower.before_fsync == []
     assert follower.log.dirty
     follower.log.commit()
-    ((_, reply),) = follower.take_messages()
+    ((_, reply),) = follower.after_fsync
     assert reply["match"] == core.log.last.index
 
     commit = core.commit_index
@@ -192,7 +191,7 @@ def test_entries_leave_before_the_fsync_and_acknowledgements_after() -> None:
     core.tick(nodes.now)
     assert core.commit_index == commit, "one durable copy of three is no quorum"
     core.log.commit()
-    core.tick(nodes.now)
+    core.persisted(0.0)
     assert core.commit_index == core.log.last.index
 
 
@@ -226,8 +225,8 @@ def test_a_term_is_on_disk_before_its_entries_leave() -> None:
     core.tick(nodes.now)
     assert core.is_leader
     assert core.log.term_dirty
-    assert core.take_before_fsync() == []
-    assert [message["type"] for _, message in core.take_messages()] == ["append_entries"]
+    assert core.before_fsync == []
+    assert [message["type"] for _, message in core.after_fsync] == ["append_entries"]
 
 
 # --- losing and keeping leadership ---

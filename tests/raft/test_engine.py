@@ -12,8 +12,8 @@ from trio.testing import MockClock
 
 from cluster.core.raft.engine import MARK_EVERY_S, Engine
 from cluster.core.raft.log import StorageFailed
+from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Proposals
-from cluster.core.raft.stock import Message
 
 HEARTBEAT_S = 0.05
 
@@ -33,6 +33,7 @@ class _Core:
         self.due = float("inf")
         self.all_proposed = False
         self.proposals = Proposals()
+        self.new_reads = []
 
     def delays_append(self, now: float) -> bool:
         return False
@@ -52,10 +53,12 @@ class FakeDriver:
         self.noted: list[tuple[float, list[tuple[str, Message]], float]] = []
         self.takes_s = 0.0
         self.more = 0
+        self.apply_at = float("inf")
         self._clock = clock
 
-    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
-        return bool(message["type"] == "echo")
+    @property
+    def deadline(self) -> float:
+        return self.core.due
 
     def step(self, now: float, arrived: Iterable[tuple[str, Message]], stalled: float) -> bool:
         self.noted.append((now, list(arrived), stalled))
@@ -70,7 +73,7 @@ async def running(
     steps: FakeDriver, mark: Callable[[int, int], None] = lambda term, index: None
 ) -> Any:
     driver: Any = steps
-    engine = Engine(driver, after_step=lambda applied: None, mark=mark)
+    engine = Engine(driver, after_step=lambda: None, mark=mark)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(engine.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -94,43 +97,40 @@ async def test_messages_are_processed_immediately(mock_clock: MockClock) -> None
 @pytest.mark.parametrize(
     ("is_alone", "all_proposed"), [(False, False), (True, False), (False, True)]
 )
-async def test_hasten_steps_immediately_if_no_more_is_expected(
+async def test_requests_start_immediately_if_no_more_is_expected(
     is_alone: bool, all_proposed: bool, mock_clock: MockClock
 ) -> None:
-    """`hasten` steps immediately only if no other proposal is expected to share the step."""
+    """`start_requests` steps at once only if no other proposal is expected to share the step."""
     steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         steps.core.all_proposed = all_proposed
-        engine.tick_if_ready(is_alone)
+        engine.start_requests(is_alone)
         assert steps.noted == [], "nothing was proposed"
+        engine.begin_requests()
         engine.propose(b"", lambda result: None)
-        engine.tick_if_ready(is_alone)
+        engine.start_requests(is_alone)
         assert len(steps.noted) == int(is_alone or all_proposed)
         await trio.testing.wait_all_tasks_blocked()
         assert len(steps.noted) == 1
 
 
-async def test_an_echo_needs_a_step_only_after_a_stall(mock_clock: MockClock) -> None:
-    """A message that needs no tick causes a step only after a stall, which the step must
-    discount."""
+async def test_a_message_after_a_stall_reports_it(mock_clock: MockClock) -> None:
+    """A stall is reported by the first step after it, also if a message causes that step."""
     steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
-        engine.received("c", [{"type": "echo"}])
-        assert len(steps.noted) == 1
         mock_clock.jump(HEARTBEAT_S + 1.0)
-        engine.received("c", [{"type": "echo"}])
-        assert len(steps.noted) == 2
-        assert steps.noted[1][2] == pytest.approx(1.0)
+        engine.received("c", [{"type": "two"}])
+    assert [stalled for _, _, stalled in steps.noted] == pytest.approx([0.0, 1.0])
 
 
 async def test_an_idle_follower_updates_its_log_mark(mock_clock: MockClock) -> None:
-    """Heartbeats need no tick, but the mark must still reach the last entry."""
+    """Its timer never fires, but the mark must still reach the last entry."""
     steps, marks = FakeDriver(mock_clock), []
     async with running(steps, lambda *mark: marks.append(mark)) as engine:
         mock_clock.jump(MARK_EVERY_S)
         engine.received("b", [{"type": "echo"}])
-    assert (steps.noted, marks) == ([], [(3, 7)])
+    assert marks == [(3, 7)]
 
 
 async def test_an_earlier_deadline_after_a_message_is_kept(autojump_clock: MockClock) -> None:
@@ -177,7 +177,7 @@ async def test_a_step_that_fails_for_a_message_stops_the_engine(mock_clock: Mock
 async def test_messages_are_queued_until_the_engine_runs(mock_clock: MockClock) -> None:
     """Messages received before the engine runs are queued, because peers do not resend them."""
     steps: Any = FakeDriver(mock_clock)
-    engine = Engine(steps, after_step=lambda applied: None, mark=lambda term, index: None)
+    engine = Engine(steps, after_step=lambda: None, mark=lambda term, index: None)
     engine.received("b", [{"type": "one"}])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(engine.run)

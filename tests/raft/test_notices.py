@@ -22,8 +22,7 @@ def test_the_next_entries_bring_the_commit() -> None:
     assert "x" not in nodes.values("b")
     nodes.propose("a", "y")
     nodes.settle()
-    assert "x" in nodes.values("b")
-    assert "y" not in nodes.values("b")
+    assert nodes.core("b").commit_index == nodes.values("a")["x"][0]
     assert notified_followers(nodes) == []
 
 
@@ -71,6 +70,20 @@ def test_a_follower_with_a_caller_is_notified_immediately() -> None:
     assert results == [(nodes.values("a")["x"][0], 0)]
     assert set(notified_followers(nodes)) == {"b"}
     assert "x" not in nodes.values("c")
+
+
+def test_a_notice_covers_only_acknowledged_entries() -> None:
+    """A follower is told of a commit once the leader knows that it has the entry."""
+    nodes = ensemble_with_leader()
+    nodes.held.add(("c", "a"))
+    nodes.propose("a", "x")
+    nodes.settle()
+    nodes.advance(COMMIT_NOTICE_S)
+    assert notified_followers(nodes) == ["b"]
+    nodes.held.clear()
+    nodes.settle()
+    nodes.advance(COMMIT_NOTICE_S)
+    assert notified_followers(nodes) == ["b", "c"]
 
 
 def test_a_sole_voter_commits_without_waiting_for_a_timer() -> None:

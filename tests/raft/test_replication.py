@@ -61,26 +61,3 @@ def test_a_restart_is_a_new_flight() -> None:
     assert (progress.flight, progress.next, progress.probing) == (1, 6, True)
     assert (progress.in_flight_bytes, progress.sent_commit) == (0, 0)
     assert progress.can_send(5)
-
-
-def test_lacks_commit_covers_only_matched_entries() -> None:
-    """A connected peer needs a commit notice only for entries that it has and was not notified
-    of."""
-    progress = matched(5)
-    assert progress.lacks_commit(7)
-    progress.sent_commit = 5
-    assert not progress.lacks_commit(7)
-    progress.acknowledged(7)
-    assert progress.lacks_commit(7)
-    progress.connected = False
-    assert not progress.lacks_commit(7)
-
-
-def test_a_commit_is_awaited_when_a_caller_at_the_peer_waits_for_it() -> None:
-    """A peer awaits a commit from when its caller's entry is committed until it is notified."""
-    progress = matched(9)
-    progress.sent_commit, progress.awaited = 5, 7
-    assert not progress.is_awaiting(6)
-    assert progress.is_awaiting(7)
-    progress.sent_commit = 7
-    assert not progress.is_awaiting(9)

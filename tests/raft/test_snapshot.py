@@ -8,8 +8,8 @@ import pytest
 
 from cluster.core.raft.core import Bounds
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import RESEND_S, Snapshots, SnapshotSink, SnapshotSource
-from cluster.core.raft.stock import Message
 from tests.raft.ensemble import Ensemble, Sent
 
 KEYS = 12
@@ -241,7 +241,7 @@ def sending(nodes: Ensemble) -> tuple[Snapshots, FakeSnapshotStore]:
     nodes.alter = lambda sent: None if sent.message["type"] == "snapshot_chunk" else sent.message
     nodes.until(lambda: bool(nodes.core("a").snapshots_due()))
     copies = FakeSnapshotStore()
-    snapshots = Snapshots(nodes.core("a"), copies, lambda peer, message: None)
+    snapshots = Snapshots(nodes.core("a"), copies, lambda: None)
     snapshots.drive(nodes.now)
     assert len(copies.pending) == 1
     return snapshots, copies

@@ -14,8 +14,8 @@ from trio.testing import MockClock
 from cluster.core.raft import peers
 from cluster.core.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import GROUP, Hello, Refusal
-from cluster.core.raft.stock import Message
 from cluster.core.raft.transport import GREETING_TIMEOUT_S, HELD_MAX, Transport
 from tests.raft.memory_network import MemoryNetwork, MemorySession
 from tests.waiting import until

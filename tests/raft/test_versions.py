@@ -7,7 +7,7 @@ import msgpack
 from cluster.core.machine import operations
 from cluster.core.machine.operations import VERSION, VERSION_MIN
 from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP
-from cluster.core.raft.stock import Message
+from cluster.core.raft.messages import Message
 from cluster.core.raft.versions import EntryVersions, Support
 from tests.raft.ensemble import Ensemble, Sent
 

@@ -7,9 +7,10 @@ from typing import Any
 
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.core import Core
+from cluster.core.raft.driver import Driver
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Proposals
-from cluster.core.raft.stock import Message
 from simulation.core.disk import SimulatedLog
 from simulation.core.process import Process
 from simulation.core.world import World
@@ -37,24 +38,28 @@ class NoTrimming(Core):
         if previous >= self.commit_index and self.log.get(previous + 1) is not None:
             mine = self.log.get(previous)
             if mine is not None and mine.term == message["prevLogTerm"]:
-                self.truncating(previous + 1)
-                self.log.truncate(previous + 1)
+                self._truncate(previous + 1)
         super()._append(sender, message)
 
 
 class OwnCopyAtOnce(Core):
     """The leader counts its own copy before its fsync, as in stock PySyncObj."""
 
-    def _SyncObj__getCurrentLogIndex(self) -> int:
-        return self.log.last.index
+    def start_requests(self, now: float) -> None:
+        super().start_requests(now)
+        index = min(self._replicated_index, self.log.last.index)
+        if self.is_leader and index >= self._term_started_at:
+            self.commit_index = max(self.commit_index, index)
 
 
 class OverlappingChanges(Core):
     """Membership changes do not wait for each other (defect D)."""
 
     def _refusal(self, change: Any, name: str) -> Exception | None:
-        self._membership_index = 0
-        return super()._refusal(change, name)
+        index, self.members_index = self.members_index, 0
+        refusal = super()._refusal(change, name)
+        self.members_index = index
+        return refusal
 
     def _promotion_refusal(self, name: str) -> Exception | None:
         return None
@@ -68,7 +73,7 @@ class AnybodysVote(Core):
 
     def _receive_request_vote(self, now: float, sender: str, message: Message) -> None:
         self.log.voted_for = None  # type: ignore[misc]
-        self._SyncObj__votedForNodeId = None
+        self._election._SyncObj__votedForNodeId = None
         super()._receive_request_vote(now, sender, message)
 
 
@@ -93,7 +98,7 @@ class CommitsUnverified(Core):
     def _append(self, sender: str, message: Message) -> None:
         super()._append(sender, message)
         last = self.log.last.index
-        self._SyncObj__raftCommitIndex = max(self.commit_index, min(message["commit_index"], last))
+        self.commit_index = max(self.commit_index, min(message["commit_index"], last))
 
     def _receive_append_entries(self, now: float, sender: str, message: Message) -> None:
         leader_commit = message["commit_index"]
@@ -101,9 +106,7 @@ class CommitsUnverified(Core):
             message = {**message, "commit_index": min(leader_commit, self.log.last.index)}
         super()._receive_append_entries(now, sender, message)
         if message["term"] == self.term:
-            self._SyncObj__raftCommitIndex = max(
-                self.commit_index, min(leader_commit, self.log.last.index)
-            )
+            self.commit_index = max(self.commit_index, min(leader_commit, self.log.last.index))
 
     def _heartbeat_message(self, progress: Any) -> Message:
         return {**super()._heartbeat_message(progress), "commit_index": self.commit_index}
@@ -112,22 +115,26 @@ class CommitsUnverified(Core):
 class AnswersBeforeSync(Core):
     """Votes and acknowledgements are sent before their fsync."""
 
-    def take_before_fsync(self) -> list[tuple[str, Message]]:
-        return super().take_before_fsync() + super().take_messages()
+    def send(self, to: str, message: Message) -> None:
+        self.before_fsync.append((to, message))
+
+
+class AcknowledgesBeforeSync(Core):
+    """Only the acknowledgement of entries that continue the log is sent before their fsync."""
+
+    def _append(self, sender: str, message: Message) -> None:
+        continues = message["prevLogIdx"] == self.log.last.index and not self.log.dirty
+        super()._append(sender, message)
+        if continues:
+            self.before_fsync.append(self.after_fsync.pop())
 
 
 class CommitsOldTerms(Core):
     """A leader counts copies of older terms' entries (Fig. 8 of the paper)."""
 
-    def _run_stock(self, now: float) -> None:
-        super()._run_stock(now)
-        if self.is_leader:
-            copies = sorted(
-                self.log.persisted_index if voter == self.name else self._progress[voter].match
-                for voter in self.members.voters
-            )
-            common = copies[len(copies) - self.members.quorum]
-            self._SyncObj__raftCommitIndex = max(self.commit_index, common)
+    def _advance_commit(self) -> None:
+        index = min(self._replicated_index, self.log.persisted_index)
+        self.commit_index = max(self.commit_index, index)
 
 
 class ServesBeforeItsTerm(Core):
@@ -135,7 +142,11 @@ class ServesBeforeItsTerm(Core):
 
     def _on_elected(self, now: float) -> None:
         super()._on_elected(now)
-        self._term_started_at = 0
+        self._first_index, self._term_started_at = self._term_started_at, 0
+
+    def _advance_commit(self) -> None:
+        if min(self._replicated_index, self.log.persisted_index) >= self._first_index:
+            super()._advance_commit()
 
 
 class ReadsBeforeApplied(Core):
@@ -152,6 +163,23 @@ class IdsStartAnew(Core):
         super().__init__(**arguments)
         self._read_request_id = 0
         self.proposals = Proposals()
+
+
+class NeverAppliesItsLastEntry(Driver):
+    """A follower waits for a second entry to complete its batch."""
+
+    def _may_batch(self, now: float) -> bool:
+        core, self._applied_at = self.core, now
+        return core.commit_index == core.applied_index + 1 and not core.has_waiters()
+
+
+class BatchesWithoutTimer(Driver):
+    """A follower leaves its batch until the next message, which may never come."""
+
+    def step(self, *arguments: Any) -> bool:
+        has_work = super().step(*arguments)
+        self.deadline = self.core.deadline()
+        return has_work
 
 
 class _OwnClock(ClusterClock):
@@ -185,9 +213,11 @@ CORES: list[type[Core]] = [
     AnybodysVote,
     CommitsUnverified,
     AnswersBeforeSync,
+    AcknowledgesBeforeSync,
     CommitsOldTerms,
     ServesBeforeItsTerm,
     ReadsBeforeApplied,
     IdsStartAnew,
 ]
+DRIVERS: list[type[Driver]] = [NeverAppliesItsLastEntry, BatchesWithoutTimer]
 WORLDS: list[type[World]] = [ForgottenVotes, BelievesItsClock, AnybodyOfThatName]

@@ -25,7 +25,7 @@ async def seconds_to_first_write(world: World) -> float:
             if machine.is_up and machine.has_core and machine.node is not None:
                 with world.site.scheduler.on_host(machine.name):
                     machine.node.submit(put, done)
-                    machine.node.tick_if_ready(True)
+                    machine.node.start_requests(True)
         with trio.move_on_after(RETRY_INTERVAL_S):
             await written.wait()
     return trio.current_time() - began

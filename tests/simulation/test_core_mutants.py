@@ -17,6 +17,7 @@ NODES = (3, 5)
 WORLDS: dict[str, Callable[..., World]] = {
     # The core without one rule of the hardening.
     **{core.__name__: partial(World, core_class=core) for core in mutants.CORES},
+    **{driver.__name__: partial(World, driver_class=driver) for driver in mutants.DRIVERS},
     # Without persistent votes, compared clocks, or the identity of a data directory.
     **{world.__name__: world for world in mutants.WORLDS},
     # An fsync that reports success without writing.

@@ -169,7 +169,7 @@ class RaftSection:
         "Raise both timeouts if disks or the network pause for longer. Failover slows accordingly.",
     )
     entry_operations_max: int = setting(
-        integer(1, 100_000), 1000, "Operations in one log entry. Small entries keep ticks short."
+        integer(1, 100_000), 1000, "Operations in one log entry. Small entries keep steps short."
     )
     entry_bytes_max: int = setting(
         integer(4 << 10, 64 << 20),

@@ -61,7 +61,8 @@ from tremula.values.rejection import Rejection
 DIGEST_BYTES: Final = 32
 UNCOMMITTED_ENTRIES_MAX: Final = 64
 UNCOMMITTED_BYTES_MAX: Final = 128 << 10
-"""The limits of one transaction, which is committed between two ticks."""
+"""The limits of one transaction, which is committed between two steps."""
+_DATA_OPERATIONS: Final = frozenset({"put", "delete", "publish", "publish_batch"})
 
 
 class Machine:
@@ -82,6 +83,9 @@ class Machine:
         self.fingerprints = Fingerprints(connection)  # replaced after each change of access rights
         self.digests = {self.applied_index: self.digest}  # of the most recent entries, by index
         self.duplicates = 0  # requests answered from the retry window, since start
+        # Whether an entry did more than write keys and events, unchecked. Its reader resets it.
+        self.changed_metadata = True
+        self._series_calls = 0  # in the current entry, beyond the first of each series
         self._leader = meta.leader
         self._leader_term = meta.leader_term
         self._failed = False
@@ -129,6 +133,11 @@ class Machine:
     def expired_until_ms(self) -> int:
         """The time up to which keys have expired, and are hidden from reads."""
         return kv.over_ms(self.steady_ms, self.entry_version)
+
+    @property
+    def has_sleeping_groups(self) -> bool:
+        """Whether an event may wake a consumer group that has no members."""
+        return bool(self._apply.sleeper_patterns)
 
     @property
     def is_published(self) -> Callable[[str], bool] | None:
@@ -233,7 +242,7 @@ class Machine:
 
     def _apply_entry(self, index: int, term: int, command: bytes) -> Applied:
         apply = self._apply
-        apply.term = term
+        apply.term, self._series_calls = term, 0
         results = self._interpret(index, term, command)
         if apply.history is not None:
             apply.history.flush()
@@ -257,21 +266,18 @@ class Machine:
         self.elapsed_ms = apply.elapsed_ms
         self._sessions.flush(index, self.elapsed_ms)
         self._update_digest(command, results, apply.packed_events)
+        terms, operations = apply.shared_terms, len(results) + self._series_calls
         return Applied(
-            index, term, results, batch, apply.shared_terms, apply.wall_ms, apply.trimmed_to
+            index, term, results, batch, terms, apply.wall_ms, apply.trimmed_to, operations
         )
 
     def _update_digest(
         self, command: bytes, results: list[Any], packed_events: list[bytes]
     ) -> None:
-        digest = blake2b(self.digest, digest_size=DIGEST_BYTES)
         headers = (self.applied_index, self.applied_term, self.revision, self._apply.next_client_id)
-        digest.update(self._pack(headers))
-        digest.update(command)
-        # a release may reword its error messages
-        digest.update(self._pack(without_messages(results)))
-        for packed in packed_events:
-            digest.update(packed)
+        packed_results = self._pack(without_messages(results))  # a release may reword messages
+        parts = self.digest, self._pack(headers), command, packed_results, *packed_events
+        digest = blake2b(b"".join(parts), digest_size=DIGEST_BYTES)
         self.digest = self.digests[self.applied_index] = digest.digest()
         if len(self.digests) > DIGESTS_MAX:
             del self.digests[next(iter(self.digests))]
@@ -293,6 +299,8 @@ class Machine:
         elapsed_ms = max(self.elapsed_ms, items[2])
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
         version = apply.version = self._sessions.version = items[0]
+        if kind != REGULAR or version > self.entry_version or apply.gate is not None:
+            self.changed_metadata = True
         if version > self.entry_version:
             for hook in plugins().on_upgrade:
                 hook(apply, self.entry_version)
@@ -370,6 +378,7 @@ class Machine:
         if problem is not None:
             return malformed(f"{EACH}: {problem}")
         name, calls = args
+        self._series_calls += len(calls) - 1
         sessions, actor = self._sessions, self._apply.actor
         if sessions.is_next_seq(client_id, first_seq, actor):
             revisions = publish_each(self._apply, calls) if name == "publish" else None
@@ -400,6 +409,8 @@ class Machine:
                 detail += " until all members of the cluster are upgraded"
             return Rejection("unknown_operation", detail)
         function, least, most, _, revocable, _, audited_as, changes_access = operation
+        if name not in _DATA_OPERATIONS:
+            self.changed_metadata = True
         written = self.connection.total_changes() if audited_as else 0
         if not least <= len(args) <= most:
             result: Any = malformed(f"{name}: expected {least} to {most} arguments")

@@ -178,7 +178,9 @@ def unseal(body: bytes) -> list[Any] | None:
     if items.__class__ is not list or len(items) < 3:
         return None
     version, wall_ms, elapsed_ms = items[:3]
-    if not (is_count(version, 1) and _is_clock(wall_ms) and _is_clock(elapsed_ms)):
+    if not (is_count(version, 1) and wall_ms.__class__ is elapsed_ms.__class__ is int):
+        return None
+    if not (0 <= wall_ms <= CLOCK_MS_MAX and 0 <= elapsed_ms <= CLOCK_MS_MAX):
         return None
     if version > VERSION:
         raise UnsupportedEntry("version", version, VERSION)
@@ -210,10 +212,6 @@ def _expand(actor: Any, meta: Any) -> Meta | None:
     ):
         return compress_meta(actor, correlation_id, causation_id, hops or 0, traceparent) or []
     return None
-
-
-def _is_clock(value: object) -> bool:
-    return is_count(value) and value <= CLOCK_MS_MAX  # type: ignore[operator]
 
 
 def _is_identifier(value: object) -> bool:

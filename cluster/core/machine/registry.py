@@ -53,7 +53,7 @@ def each_problem(
         return "expected an operation that can be an effect"
     if not 0 < len(calls) <= min(SERIES_CALLS_MAX, INTEGER_MAX - first_seq):
         return f"expected 1 to {SERIES_CALLS_MAX} requests"
-    if any(call.__class__ is not list for call in calls):
+    if set(map(type, calls)) != {list}:
         return "the arguments of each request must be a list"
     return None
 

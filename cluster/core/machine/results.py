@@ -10,7 +10,7 @@ from pubsub.apply import Terms
 from tremula.values.rejection import Rejection
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # a frozen one takes three times as long to create
 class Applied:
     """The outcome of one entry: the results for its callers, and the events for readers."""
 
@@ -21,6 +21,7 @@ class Applied:
     shared_terms: Terms | None  # the search terms of the events, if they all have the same
     wall_ms: int  # the cluster's clock at this entry
     trimmed_to: int  # the newest event that this entry deleted or rewrote, or 0
+    operations: int = 0  # each request of a series counts as one
 
 
 class Each(list[Any]):

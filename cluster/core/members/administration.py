@@ -12,8 +12,8 @@ from typing import Any, Literal
 from cluster.core.machine.operations import VERSION, pack
 from cluster.core.members import health
 from cluster.core.raft.core import Core
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello
-from cluster.core.raft.stock import Message
 from tremula.errors import LeaderChanged, NotLeader, Rejected, TremulaError, from_wire
 from tremula.net.address import parse_address
 from tremula.tasks.callback_result import Done

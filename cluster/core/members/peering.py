@@ -25,8 +25,8 @@ from cluster.core.raft import peers
 from cluster.core.raft.core import Core
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello, Refusal
-from cluster.core.raft.stock import Message
 from cluster.core.raft.transport import Transport
 from cluster.core.storage.datadir import DataDir, DataDirError
 from cluster.core.system.findings import Finding
@@ -180,7 +180,7 @@ class Peering:
         return member is not None and member.address == own
 
     def sync_members(self) -> None:
-        """Dial the members if the configuration has changed. Hot path: called after every tick."""
+        """Dial the members if the configuration has changed."""
         core = self.core
         if core is None or core.members is self._dialled:
             return
@@ -347,12 +347,14 @@ class Peering:
             return
         rest: list[Message] = []
         for message in messages:
-            if message["type"] == "digest":
+            if message["type"] in self.engine.core.handlers:
+                rest.append(message)
+            elif message["type"] == "digest":
                 self._on_digest(sender, message["index"], message["digest"])
             elif message["type"] == "room":
                 self._on_disk_report(sender, message["short"])
-            elif not self.administration.receive(sender, message):
-                rest.append(message)
+            else:
+                self.administration.receive(sender, message)
         if rest:
             self.engine.received(sender, rest)
 

@@ -245,12 +245,12 @@ class NodeMetrics:
         self.registry = CollectorRegistry(auto_describe=False)
         self._sampler = _Sampler()
         self.registry.register(self._sampler)
-        # Bound once, here: `labels(...)` is a lock and a dictionary, too slow for once per tick.
+        # Bound once, here: `labels(...)` is a lock and a dictionary, too slow for once per step.
         self.raft_fsync_seconds = self._histogram(
             "tremula_raft_fsync_seconds", "One commit of the Raft log, with its fsync."
         )
         self.raft_tick_seconds = self._histogram(
-            "tremula_raft_tick_seconds", "One tick of the engine, from receiving to responding."
+            "tremula_raft_tick_seconds", "One step of the engine, from receiving to responding."
         )
         self.apply_seconds = self._histogram(
             "tremula_apply_seconds",
@@ -320,7 +320,7 @@ class Distribution(Collector):
     """A histogram for a single thread.
 
     The library's own takes a lock for each bucket and for the sum, which cost a twentieth of a
-    node's time at three observations per tick.
+    node's time at three observations per step.
     """
 
     def __init__(self, name: str, text: str, bounds: tuple[float, ...]) -> None:

@@ -46,7 +46,7 @@ class CertificateWatcher:
         """Poll the files until cancelled."""
         if self._files is None:
             return
-        self._replica.on_applied.append(self._review_revocations)
+        self._replica.on_metadata.append(self._review_revocations)
         while True:
             await trio.sleep(POLL_INTERVAL_S)
             await self.reload()

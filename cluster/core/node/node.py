@@ -45,8 +45,8 @@ from cluster.core.node.shutdown import shut_down
 from cluster.core.node.timers import LeaderTimers
 from cluster.core.node.token_findings import check_tokens
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import Timing
-from cluster.core.raft.core import CLOCK_NOTE, Bounds, Core
+from cluster.core.raft.consensus import CLOCK_NOTE, Timing
+from cluster.core.raft.core import Bounds, Core
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.sqlite_log import SqliteLog
@@ -100,6 +100,8 @@ class Node:
     timers: LeaderTimers
     gate: WriteGate
     components: Components
+    begin_requests: Callable[[], None]
+    start_requests: Callable[[bool], None]
 
     def __init__(
         self, config: NodeConfig, ports: Ports, log: NodeLog, directory: DataDir | None = None
@@ -131,6 +133,7 @@ class Node:
             config, self.directory, self.disk_space, ports.blocking, log, self.metrics
         )
         self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
+        self.on_metadata = replica.on_metadata
         self.open_reader, self.open_index = replica.open_reader, replica.open_index
         self.read_events, self.submit = replica.read_events, replica.propose
         self.server: Server | None = None
@@ -227,7 +230,7 @@ class Node:
         if self.cluster_id is None:
             await self.peering.find_cluster()
         raft_log, storage, engine = self.replica.open(self.transport, self._make_core)
-        self.replica.on_tick.append(self.peering.sync_members)
+        self.replica.on_members = self.peering.sync_members
         self.peering.engine = engine
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
         self.peering.administration = administration = Administration(
@@ -295,6 +298,8 @@ class Node:
     ) -> None:
         """Create the remaining components that plugins use, and install the plugins."""
         self.raft_log, self.gate, self.components = raft_log, server.gate, server.components
+        self.begin_requests, self.start_requests = engine.begin_requests, engine.start_requests
+        self.replica.waiters.append(server.callers.has_waiters)
         self.housekeeping = self._make_housekeeping(storage, raft_log, engine)
         self.clocks = Clocks(engine.core, lambda: self.machine, self.log)
         self.timers = self._make_leader_timers(self.clocks)
@@ -463,13 +468,7 @@ class Node:
         call."""
         engine = self.replica.engine
         assert engine is not None, "only a node that belongs to a cluster is served"
-        engine.core.read(done)  # type: ignore[arg-type]
-        engine.wake()
-
-    def tick_if_ready(self, is_alone: bool) -> None:
-        """See `ServedNode`."""
-        if (engine := self.replica.engine) is not None:
-            engine.tick_if_ready(is_alone)
+        engine.read(done)  # type: ignore[arg-type]
 
     def has_caught_up(self) -> bool:
         """See `ServedNode`."""

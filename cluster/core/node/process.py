@@ -42,7 +42,7 @@ def settle(scheduling: Scheduling) -> dict[str, str]:
     gc.freeze()
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
     _keep_free_memory()
-    _use_huge_pages()
+    use_huge_pages()
     settings = {"open_files": descriptors.raise_limit}
     if scheduling == "batch" and hasattr(os, "SCHED_BATCH"):
         settings["batch_scheduling"] = _schedule_as_batch
@@ -110,7 +110,7 @@ def _keep_free_memory() -> None:
         pass  # the C library is not glibc
 
 
-def _use_huge_pages() -> None:
+def use_huge_pages() -> None:
     """Move the interpreter's memory into huge pages.
 
     Each turn of the event loop touches much of it, and looking up thousands of small pages costs a

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from operator import call
 
 import apsw
 import trio
@@ -14,11 +15,12 @@ import trio
 from cluster.core.config import NodeConfig
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION, VERSION_MIN
-from cluster.core.machine.results import Applied, Each
+from cluster.core.machine.results import Applied
 from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.engine import Engine
+from cluster.core.raft.membership import Membership
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.raft.transport import Transport
 from cluster.core.storage.datadir import DataDir
@@ -33,6 +35,7 @@ from tremula.errors import Stopping
 from tremula.events.event import Event
 from tremula.tasks.callback_result import Done
 
+SHARED_TERMS_EVENTS_MIN = 8
 _NOT_OPEN = "the node does not belong to a cluster yet"
 
 
@@ -58,9 +61,13 @@ class Replica:
         self.leader_changes = 0
         self.is_stopping = False
         self.on_leader: list[Callable[[], None]] = []  # the leader has changed, or there is none
-        self.on_tick: list[Callable[[], None]] = []  # after each tick, before the first flush
-        self.on_applied: list[Callable[[], None]] = []  # after a tick that applied entries
+        self.on_members: Callable[[], None] = lambda: None  # a configuration may have changed
+        # After entries were applied; `on_metadata` only if `Machine.changed_metadata`, and first.
+        self.on_metadata: list[Callable[[], None]] = []
+        self.on_applied: list[Callable[[], None]] = []
         self.on_flush: list[Callable[[], None]] = []  # responses are ready to be sent
+        # Each tells whether something waits for the state. If none does, a follower batches.
+        self.waiters: list[Callable[[], bool]] = []
         self._disk_space = disk_space
         self._blocking = blocking
         self._log = log
@@ -70,7 +77,8 @@ class Replica:
         self._founding_version = min(max(held, VERSION_MIN), VERSION) if held else VERSION
         self._write_marker: Callable[[int, int], None]  # set by `open`
         self._last_leader: str | None = None
-        self._persisted_index = 0  # of the Raft log, at the end of the last tick
+        self._last_members: Membership | None = None
+        self._position = (0, 0)  # the applied and the persisted index after the last step
 
     def open(
         self, transport: Transport, make_core: Callable[[SqliteLog, Machine], Core]
@@ -87,6 +95,7 @@ class Replica:
             has_space_for,
             self._founding_version,
         )
+        self._disk_space.has_alarm = bool(self.storage.machine.alarms)
         marker = self.directory.marker()
         raft_log.on_truncate = marker.lower
         self._write_marker = marker.write
@@ -95,17 +104,18 @@ class Replica:
             core,
             self.storage,
             transport.send,
-            trio.current_time,
+            trio.lowlevel.current_clock().current_time,
             self._metrics.raft_fsync_seconds.observe,
             self._metrics.apply_seconds.observe,
-            self._flush,
+            partial(self._after_apply, self.storage),
             self.storage.continue_entry,
+            lambda: any(map(call, self.waiters)),
         )
         self.engine = Engine(
             driver,
-            after_step=partial(self._after_tick, core, self.storage, transport),
+            after_step=partial(self._after_step, core, self.storage, transport),
             mark=marker.write,
-            observe_tick=self._metrics.raft_tick_seconds.observe,
+            observe_step=self._metrics.raft_tick_seconds.observe,
         )
         return raft_log, self.storage, self.engine
 
@@ -169,40 +179,44 @@ class Replica:
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
 
     def _applied(self, applied: Applied) -> None:
-        # Each request of a series counts as an operation.
-        count = sum(len(one) if isinstance(one, Each) else 1 for one in applied.results)
-        self._metrics.entry_operations.observe(count)
-        batch = applied.batch
-        if batch is not None and applied.shared_terms is not None and self.index is not None:
-            self.index.record_shared_terms(batch.first_revision, batch.count, applied.shared_terms)
+        self._metrics.entry_operations.observe(applied.operations)
+        batch, terms = applied.batch, applied.shared_terms
+        # The index reads small entries faster, many at a time, than it follows each.
+        if batch is not None and batch.count >= SHARED_TERMS_EVENTS_MIN and terms and self.index:
+            self.index.record_shared_terms(batch.first_revision, batch.count, terms)
 
-    def _after_tick(
-        self, core: Core, storage: Storage, transport: Transport, applied: bool
-    ) -> None:
-        """Send responses first, then notify `on_applied`, and write the state last."""
-        self._disk_space.has_alarm = bool(storage.machine.alarms)
+    def _after_apply(self, storage: Storage) -> None:
+        """Notify the components that the applied entries concern. Hot path."""
+        machine = storage.machine
+        if machine.changed_metadata:
+            self._disk_space.has_alarm = bool(machine.alarms)
+            self._last_members = None
+            for callback in self.on_metadata:
+                callback()
+        for callback in self.on_applied:
+            callback()
+        machine.changed_metadata = False
+
+    def _after_step(self, core: Core, storage: Storage, transport: Transport) -> None:
+        """Send the remaining responses, and write the state last. Hot path."""
         if core.leader != self._last_leader:
             self._leader_changed(core)
-        for callback in self.on_tick:
+        if core.members is not self._last_members:
+            self._last_members = core.members
+            self.on_members()
+        for callback in self.on_flush:
             callback()
-        self._flush()
-        if applied:
-            for callback in self.on_applied:
-                callback()
-            self._flush()
-        persisted, self._persisted_index = self._persisted_index, core.log.persisted_index
-        # A client that just got its response may send the next request soon. So a leader writes
-        # the state while its followers write new entries, just after it has written them itself.
-        if not (applied and core.is_leader and core.log.persisted_index == persisted):
-            storage.commit_if_due()
-            self._compare_digests(core, transport)
         if storage.machine.deferred.by_revision:
             assert self.engine is not None, _NOT_OPEN
             self.engine.wake()
-
-    def _flush(self) -> None:
-        for callback in self.on_flush:
-            callback()
+        # A client that just got its response may send the next request soon. So a leader writes
+        # the state while its followers write new entries, just after it has written them itself.
+        before, self._position = self._position, (core.applied_index, core.log.persisted_index)
+        has_responded = before[0] != core.applied_index and before[1] == core.log.persisted_index
+        if not (has_responded and core.is_leader):
+            storage.commit_if_due()
+            if core.applied_index >= self.divergence.next_index:
+                self._compare_digests(core, transport)
 
     def _compare_digests(self, core: Core, transport: Transport) -> None:
         digests = self.machine.digests
@@ -222,6 +236,6 @@ class Replica:
             self._log.info("leader", leader=core.leader, term=core.term)
         else:
             self._log.info("no leader", last=self._last_leader)
-        self._last_leader = core.leader
+        self._last_leader, self._last_members = core.leader, None
         for callback in self.on_leader:
             callback()

@@ -1,5 +1,5 @@
-"""Raft: PySyncObj's election and commit logic, and the rest of the protocol around it.
+"""Raft: PySyncObj's elections, and the rest of the protocol around them.
 
-`consensus.py` is the only module that uses PySyncObj's private names. The rest of the node uses the
-small interface of `Core`: receive, propose, read, tick, take_committed, deadline.
+`election.py` is the only module that uses PySyncObj. The rest of the node submits requests through
+`Engine`, and reads the attributes of `Core`.
 """

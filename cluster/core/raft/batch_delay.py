@@ -27,25 +27,21 @@ class BatchDelay:
     """Decides whether a leader waits for more proposals. `deadline` is when the wait ends."""
 
     __slots__ = (
-        "_appended_at", "_began_with", "_delay_s", "_expected", "_skips", "_skips_next", "deadline",
+        "_appended_at", "_began_with", "_delay_s", "_skips", "_skips_next", "deadline", "expected",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.deadline = inf
         self._appended_at = -inf
         self._delay_s = MIN_DELAY_S
-        self._expected = 1
+        self.expected = 1  # operations for the next entry
         self._began_with = 0
         self._skips = 0
         self._skips_next = 1
 
-    def is_complete(self, waiting: int) -> bool:
-        """Return whether all expected operations are pending."""
-        return waiting >= self._expected
-
     def should_wait(self, now: float, waiting: int) -> bool:
         """Return whether the pending operations should wait for more. Hot path."""
-        if self.is_complete(waiting) or self._skips:
+        if waiting >= self.expected or self._skips:
             return False
         if self.deadline == inf:
             self.deadline = now + self._delay_s
@@ -56,7 +52,7 @@ class BatchDelay:
         """Record an entry of `taken` operations; `in_flight` counts them and all others
         unanswered."""
         if self.deadline < inf:
-            arrived, missing = taken - self._began_with, self._expected - self._began_with
+            arrived, missing = taken - self._began_with, self.expected - self._began_with
             if 2 * arrived >= missing:
                 self._skips_next = 1
             else:
@@ -67,4 +63,4 @@ class BatchDelay:
             self._skips -= 1
         round_trip_s = (now - self._appended_at) * in_flight / taken  # Little's law
         self._delay_s = min(max(round_trip_s / 2, MIN_DELAY_S), MAX_DELAY_S)
-        self._appended_at, self._expected = now, in_flight
+        self._appended_at, self.expected = now, in_flight

@@ -194,16 +194,15 @@ class ClusterClock:
         """Return `(steady_ms, elapsed_ms)` for a new entry. Neither ever decreases."""
         self.tick(now)
         if self.is_settled(now, voters):
-            target = self._target(now, voters)
             passed_ms = self._advance(now)
+            before, self._steady = self._steady, self._steady + passed_ms
             slew_max = SLEW_MAX if self.offset_ms is None else DRIFT_MAX
-            if target is None:
-                self._steady += passed_ms  # no target: run at real speed
-            elif target < self._steady + passed_ms:
-                self._steady = max(target, self._steady + passed_ms / slew_max)
+            target = self._target(now, voters)
+            if target < self._steady:
+                self._steady = max(target, before + passed_ms / slew_max)
             else:
-                self._steady = min(target, self._steady + passed_ms * slew_max)
-        self._followed = self._steady - self._local_ms(now)
+                self._steady = min(target, before + passed_ms * slew_max)
+        self._followed = self._steady - self._stamped_at
         return int(self._steady), int(self._elapsed)
 
     def new_offset(self, now: float, voters: Sequence[str]) -> int | None:
@@ -228,14 +227,14 @@ class ClusterClock:
         reading = {voter: self._voters_wall(voter, now) for voter in voters}
         return {voter: wall_ms for voter, wall_ms in reading.items() if wall_ms is not None}
 
-    def _target(self, now: float, voters: Sequence[str]) -> float | None:
-        """Return the time that the steady clock is slewed towards."""
+    def _target(self, now: float, voters: Sequence[str]) -> float:
+        """Return the time that the steady clock is slewed towards, or else its own."""
         if self.offset_ms is None:
-            return self._median(now, voters, self._voters_wall)
+            return self._median(now, voters, self._voters_wall) or self._steady
         if now >= self._compared_at + COMPARE_EVERY_S:
             self._compared_at, self._off_ms = now, self.wall_error_ms(now, voters)
         off_ms = self._off_ms
-        return None if off_ms is None or abs(off_ms) > OFF_MS_MAX else self.steady_now(now) + off_ms
+        return self._steady if off_ms is None or abs(off_ms) > OFF_MS_MAX else self._steady + off_ms
 
     def agreed_ms(self, now: float, voters: Sequence[str]) -> float | None:
         """Return the wall clock time that a majority of voters agrees on, if there is one."""

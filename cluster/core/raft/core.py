@@ -1,10 +1,9 @@
 """One node's Raft: consensus plus the work within a term. Sans-IO and synchronous.
 
-It batches proposals into entries (group commit), replicates them (one message per follower and
-tick), confirms reads (ReadIndex), and changes members and leadership. A tick runs in this order:
-`compensate_stall`, `receive` each message, `tick`, send `take_before_fsync`, persist the log,
-`persisted`, send `take_messages`, apply `take_committed`, report each entry with `applied`,
-`serve_reads`.
+It batches proposals into entries (group commit), confirms reads (ReadIndex), and changes members
+and leadership. Each kind of event has one entry point: `receive` for a peer's message,
+`start_requests` for proposals and reads, and `tick` for timers. `driver.py` then sends, persists
+and applies what they have produced.
 """
 
 from __future__ import annotations
@@ -14,14 +13,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from cluster.core.raft.batch_delay import BatchDelay
-from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
+from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR
 from cluster.core.raft.entry_format import seal
 from cluster.core.raft.leader import Replicator
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
+from cluster.core.raft.messages import STALL_MAX_S, Message
 from cluster.core.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
-from cluster.core.raft.reads import ReadRounds
-from cluster.core.raft.stock import Message
 from cluster.core.raft.versions import EntryVersions, Support
 from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 
@@ -32,20 +30,16 @@ CATCH_UP_ENTRIES_MAX = 256
 """A learner is promoted only if it lags by at most this many entries (thesis §4.2.1)."""
 UNAPPLIED_ENTRIES_MAX = 512
 """With this many unapplied entries the leader stops appending, and proposals accumulate."""
-TICK_BYTES_MAX = 4 << 20
-"""The leader appends at most this much per tick, since one fsync must write it all."""
-STORE_CLOCK_EVERY_S = 0.1
-"""How often a node checks whether its wall clock has moved against the steady clock."""
+STEP_BYTES_MAX = 4 << 20
+"""The leader appends at most this much per step, since one fsync must write it all."""
 CORRECTED_SINCE = 4
 """The first entry version that can correct the wall clock."""
-CLOCK_NOTE = "clock_ms"
-"""The key under which the log stores the clock difference for the next start (clock.py)."""
 STALL_REMEMBERED_S = 10.0
 """How long a slow fsync keeps extending the peers' timeouts."""
 
 
 class Bounds(NamedTuple):
-    """Size limits for an entry and a message, so that a tick is much shorter than a heartbeat."""
+    """Size limits for an entry and a message, so that a step is much shorter than a heartbeat."""
 
     entry_operations_max: int = 1000
     entry_bytes_max: int = 64 << 10
@@ -64,20 +58,16 @@ class Core(Replicator):
         self.proposals = Proposals(arguments["random"].getrandbits(48), weigh)
         self._leaderless_since = now
         self._batch_delay = BatchDelay()
-        self._new_reads: list[ReadDone] = []
+        self.new_reads: list[ReadDone] = []
         self._forwarded_reads: dict[int, tuple[str, list[ReadDone]]] = {}
         # Ids start at a random value: a peer may still respond to those of the last process.
         self._read_request_id: int = arguments["random"].getrandbits(48)
-        self._ready_reads: list[tuple[int, ReadDone]] = []
+        self.confirmed_reads: list[tuple[int, ReadDone]] = []
         self._postponed_reads: list[ReadDone] = []  # sent to a node that no longer leads
         self._transfer: tuple[str, float, Done] | None = None
         self._transfer_sent = False
-        self._term_started_at = 0
-        self._membership_index = 0
-        self._stall_until = now
-        self._clock_stored_at = now
         self.versions = EntryVersions(held_version)
-        self._handlers = {
+        self.handlers = {
             "append_entries": self._receive_append_entries,
             "append_reply": self._receive_append_reply,
             "request_vote": self._receive_request_vote,
@@ -132,7 +122,7 @@ class Core(Replicator):
             return due if self._transfer is None else min(due, self._transfer[1])
         watching = self.leader is not None or self._can_campaign()
         due = self._election_deadline if watching else float("inf")
-        reads = self._new_reads or self._ready_reads or self._postponed_reads
+        reads = self.new_reads or self.confirmed_reads or self._postponed_reads
         waiting = self.proposals.pending or reads
         if waiting and not self._reachable_leader():
             due = min(due, self._leaderless_since + self.timing.election_max)
@@ -140,33 +130,21 @@ class Core(Replicator):
 
     def receive(self, now: float, sender: str, message: Message) -> None:
         """Handle a peer's message. Unknown types come from newer releases and are ignored."""
-        handler = self._handlers.get(message["type"])
+        handler = self.handlers.get(message["type"])
         if handler is not None:
-            self._enter(now)
+            self._now = now
             handler(now, sender, message)
-
-    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
-        """Handle a message that needs no tick, or else do nothing and return False. Hot path."""
-        if message["type"] == "append_reply":
-            idle = self.is_leader and self._transfer is None
-            changes_nothing = idle and self._changes_nothing(sender, message)
-        else:
-            reads = self._new_reads or self._postponed_reads
-            idle = not (self.proposals.pending or reads or self.log.dirty)
-            changes_nothing = idle and self._is_plain_heartbeat(sender, message)
-        if changes_nothing:
-            self.receive(now, sender, message)
-        return changes_nothing
 
     def peer_connected(self, now: float, name: str) -> None:
         """Start over with a new session to `name`; messages in flight on the old one are lost."""
         self._connected[name] = True
-        self._send(name, self.versions.own.encode())
+        self.send(name, self.versions.own.encode())
         progress = self._progress.get(name)
         if progress is not None:
             progress.connected = True
             progress.snapshotting = False
             progress.restart(progress.match + 1 if progress.match else progress.next)
+            self._on_peers_changed()
 
     def peer_disconnected(self, now: float, name: str) -> None:
         """Fail or postpone the requests that were sent to `name`, whose session broke."""
@@ -174,6 +152,7 @@ class Core(Replicator):
         self.versions.forget(name)
         if name in self._progress:
             self._progress[name].connected = False
+            self._on_peers_changed()
         if name == self.leader:
             self._leaderless_since = now
             self.proposals.lost_leader(name)
@@ -184,31 +163,24 @@ class Core(Replicator):
         proposals, bounds = self.proposals, self.bounds
         return (
             self.is_leader
-            and len(proposals.pending) < bounds.entry_operations_max
+            and (count := len(proposals.pending)) < self._batch_delay.expected
+            and count < bounds.entry_operations_max
             and proposals.pending_bytes < bounds.entry_bytes_max
-            and self._batch_delay.should_wait(now, len(proposals.pending))
+            and self._batch_delay.should_wait(now, count)
         )
 
     def has_all_proposals(self) -> bool:
         """Return whether all expected proposals are pending."""
-        return self.is_leader and self._batch_delay.is_complete(len(self.proposals.pending))
+        return self.is_leader and len(self.proposals.pending) >= self._batch_delay.expected
 
     def read(self, done: ReadDone) -> None:
         """Request a linearizable read: call `done(None)` once the local state is fresh enough."""
-        self._new_reads.append(done)
-
-    def take_before_fsync(self) -> list[tuple[str, Message]]:
-        """Return the leader's entries, which may be sent before the fsync (thesis §10.2.1)."""
-        early, self._before_fsync = self._before_fsync, []
-        return early
-
-    def take_messages(self) -> list[tuple[str, Message]]:
-        """Return the messages to send after the fsync: votes, acknowledgements and the rest."""
-        late, self._after_fsync = self._after_fsync, []
-        return late
+        self.new_reads.append(done)
 
     def persisted(self, seconds: float) -> None:
-        """Record the duration of an fsync, which peers add to their timeouts."""
+        """Record an fsync, and its duration, which peers add to their timeouts."""
+        if self.is_leader and self._replicated_index > self.commit_index:
+            self._advance_commit()
         if seconds >= self._stall or self._now > self._stall_until:
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = self._now + STALL_REMEMBERED_S
@@ -221,29 +193,31 @@ class Core(Replicator):
 
     def applied(self, entry: LogEntry, results: Sequence[object]) -> None:
         """Record that `entry` is applied, and pass the results to its waiting callers."""
-        self._mark_applied(entry.index)
+        if entry.index != self.applied_index + 1:
+            raise AssertionError(f"applied {entry.index} after {self.applied_index}")
+        self.applied_index = entry.index
         self.proposals.applied(entry.index, entry.term, results)
 
     def serve_reads(self) -> None:
-        """Release the reads whose index is applied. Call it after a batch of `applied`."""
-        if self._ready_reads:
-            ready = [done for index, done in self._ready_reads if index <= self.applied_index]
-            self._ready_reads = [r for r in self._ready_reads if r[0] > self.applied_index]
-            for done in ready:
+        """Release the confirmed reads whose index is applied."""
+        reads, applied = self.confirmed_reads, self.applied_index
+        self.confirmed_reads = [read for read in reads if read[0] > applied]
+        for index, done in reads:
+            if index <= applied:
                 done(None)
 
-    def has_work(self) -> bool:
-        """Return whether the next tick has work that needs neither a peer nor a timer."""
-        if self.commit_index > self.applied_index or self._after_fsync:
+    def has_waiters(self) -> bool:
+        """Return whether a proposal or a read of this node waits for entries to be applied."""
+        return bool(self.confirmed_reads or self._forwarded_reads or self.proposals.in_flight)
+
+    def has_work(self, now: float) -> bool:
+        """Return whether the next step has work that needs neither a peer nor a timer."""
+        if self.needs_tick or self.after_fsync:
             return True
-        if self.commit_index < self.log.persisted_index and self.members.voters == (self.name,):
-            return self.is_leader  # a sole voter gets no reply that would cause the committing tick
-        if not (self._new_reads or self.proposals.pending):
+        if not (self.new_reads or self.proposals.pending):
             return False
         if self.is_leader:
-            return bool(self._new_reads) or (
-                self._may_append() and not self.delays_append(self._now)
-            )
+            return bool(self.new_reads) or (not self.delays_append(now) and self._may_append(now))
         return self._reachable_leader() is not None
 
     def follow_state(
@@ -256,64 +230,72 @@ class Core(Replicator):
 
     def installed(self, now: float, index: int, term: int, members: Membership) -> None:
         """Record an installed snapshot (Fig. 13). The entries it skips have unknown outcomes."""
-        self._enter(now)
+        self._now = now
         self._jump_to(index, term, members)
         self.proposals.skipped(index)
 
-    def compensate_stall(self, now: float, stalled: float) -> None:
-        """Extend the timeouts, because this process could not receive for `stalled` seconds.
-
-        Call it before receiving the delayed messages, so that they count as received now.
-        """
-        self._enter(now)
-        self._extend_timeouts(now, stalled)
-
     def tick(self, now: float) -> None:
-        """Run elections, the commit rule, group commit and replication."""
-        self._enter(now)
-        if now > self._stall_until:
-            self._stall = 0.0
-        if now > self._clock_stored_at + STORE_CLOCK_EVERY_S:
-            self._clock_stored_at = now
-            offset_ms = self.clock.offset_to_store(now)
-            if offset_ms is not None:
-                self.log.set_meta(CLOCK_NOTE, offset_ms)
-        if self.is_leader:
-            self.clock.tick(now)
-        elif self._election_deadline <= now:
+        """Run the timers that are due."""
+        self._now = now
+        self._run_periodic(now)
+        if not self.is_leader and self._election_deadline <= now:
             self._set_leader(None, now)
             if self._can_campaign():
                 self._start_pre_vote(now)
-        self._run_stock(now)
         if self.is_leader:
-            self._append_proposals()
-            self._open_read_round()
-            self._drive_transfer(now)
-            self._replicate(now)
+            self._tick_leader(now)
         else:
-            self._forward_proposals(now)
-            self._forward_reads(now)
+            self._fail_without_leader(now)
+        self.needs_tick = False
+
+    def start_requests(self, now: float) -> None:
+        """Start the requests that are queued, or forward them to the leader. Hot path."""
+        self._now = now
+        if not self.is_leader:
+            if self.proposals.pending or self.new_reads:
+                self._forward_requests(now)
+            return
+        has_entries = self.proposals.pending and self._append_proposals(now)
+        has_round = bool(self.new_reads or self._rounds.waiting) and self._open_read_round()
+        if has_entries or has_round:
+            self._replicate(now, has_round)
+        if self._transfer is not None:
+            self._drive_transfer(now, *self._transfer)
 
     # --- proposals ---
 
-    def _append_proposals(self) -> None:
-        pending = self.proposals.pending
-        if not pending or self.delays_append(self._now):
-            return
-        enough = self.proposals.pending_bytes - TICK_BYTES_MAX
-        while pending and self._may_append():
-            self._append_entry(self._take_proposals())
-            if self.proposals.pending_bytes <= enough:
-                break
+    def _append_proposals(self, now: float) -> bool:
+        """Append the pending proposals, unless they must wait. Return whether any were."""
+        if self.delays_append(now):
+            return False
+        proposals, last = self.proposals, self.log.last
+        enough = proposals.pending_bytes - STEP_BYTES_MAX
+        while proposals.pending and proposals.pending_bytes > enough and self._may_append(now):
+            self._append_entry(now, self._take_proposals())
+        return self.log.last is not last
 
-    def _forward_proposals(self, now: float) -> None:
-        pending = self.proposals.pending
-        if pending and (leader := self._reachable_leader()):
-            while pending:
-                request_id, payloads = self.proposals.forward(leader, self._take_proposals())
-                self._send(leader, {"type": "forward", "id": request_id, "payloads": payloads})
-        elif pending and now >= self._leaderless_since + self.timing.election_max:
+    def _forward_requests(self, now: float) -> None:
+        leader = self._reachable_leader()
+        if leader is None:
+            self._fail_without_leader(now)
+            return
+        while self.proposals.pending:
+            request_id, payloads = self.proposals.forward(leader, self._take_proposals())
+            self.send(leader, {"type": "forward", "id": request_id, "payloads": payloads})
+        if self.new_reads:
+            self._read_request_id += 1
+            self._forwarded_reads[self._read_request_id] = (leader, self.new_reads)
+            self.new_reads = []
+            self.send(leader, {"type": "read_index", "id": self._read_request_id})
+
+    def _fail_without_leader(self, now: float) -> None:
+        """Fail the queued requests once no leader has been reachable for an election timeout."""
+        if (
+            now >= self._leaderless_since + self.timing.election_max
+            and not self._reachable_leader()
+        ):
             self.proposals.fail_pending(self.no_leader())
+            self._fail_reads()
 
     def _take_proposals(self) -> list[Proposal]:
         return self.proposals.take(self.bounds.entry_operations_max, self.bounds.entry_bytes_max)
@@ -322,33 +304,31 @@ class Core(Replicator):
         """Return the leader if this node has a session with it."""
         return self.leader if self.leader is not None and self._connected.get(self.leader) else None
 
-    def _may_append(self) -> bool:
+    def _may_append(self, now: float) -> bool:
         return (
             self._transfer is None
             and self.log.last.index - self.applied_index < UNAPPLIED_ENTRIES_MAX
-            and self.clock.is_settled(self._now, self.members.voters)
+            and self.clock.is_settled(now, self.members.voters)
         )
 
-    def _append_entry(self, proposals: list[Proposal]) -> None:
-        wall, elapsed = self.clock.stamp(self._now, self.members.voters)
+    def _append_entry(self, now: float, proposals: list[Proposal]) -> None:
+        wall, elapsed = self.clock.stamp(now, self.members.voters)
         version = self.versions.newest(self._progress)
         payloads, callers, origins = zip(*proposals, strict=True)
-        command = REGULAR + seal(payloads, wall, elapsed, version)
-        index = self.log.last.index + 1
-        self._append_own(command, index)
+        index = self._add_entry(REGULAR + seal(payloads, wall, elapsed, version), self.term)
         self.proposals.wait(index, self.term, 0, callers)
-        self._batch_delay.appended(self._now, len(proposals), self.proposals.in_flight)
-        self._record_append(self._now, len(proposals))
+        self._batch_delay.appended(now, len(proposals), self.proposals.in_flight)
         responded: Forwarded | None = None
         for position, origin in enumerate(origins):
             if origin is not None and origin is not responded:
                 responded = origin
-                if origin.peer in self._progress:
-                    self._progress[origin.peer].awaited = index
+                if progress := self._progress.get(origin.peer):
+                    progress.awaited, progress.is_deferred = index, False
                 placement = {"index": index, "term": self.term, "offset": position}
-                self._send(
+                self.send(
                     origin.peer, {"type": "forward_reply", "id": origin.bundle_id, **placement}
                 )
+        self._record_append(now, len(proposals))
 
     def _receive_release(self, now: float, sender: str, message: Message) -> None:
         self.versions.record(sender, Support.decode(message))
@@ -366,7 +346,7 @@ class Core(Replicator):
 
     def _refuse(self, peer: str, request_id: int, *, overloaded: bool = False) -> None:
         why = {"leader": self.leader, "overloaded": overloaded}
-        self._send(peer, {"type": "forward_reply", "id": request_id, **why})
+        self.send(peer, {"type": "forward_reply", "id": request_id, **why})
 
     def _receive_forward_reply(self, now: float, sender: str, message: Message) -> None:
         if "index" in message:
@@ -379,33 +359,25 @@ class Core(Replicator):
 
     # --- reads ---
 
-    def _open_read_round(self) -> None:
-        for done in self._new_reads:
+    def _open_read_round(self) -> bool:
+        """Start a round for the new reads, or return False until this term has a commit."""
+        for done in self.new_reads:
             self._rounds.add(partial(self._read_confirmed, done))
-        self._new_reads = []
-        if self._rounds.waiting and self.commit_index >= self._term_started_at:
-            self._rounds.open_round(self.commit_index)
-            self._confirm_reads()
-
-    def _forward_reads(self, now: float) -> None:
-        leader = self._reachable_leader()
-        if leader is None:
-            if now >= self._leaderless_since + self.timing.election_max:
-                self._fail_reads()
-        elif self._new_reads:
-            self._read_request_id += 1
-            self._forwarded_reads[self._read_request_id] = (leader, self._new_reads)
-            self._new_reads = []
-            self._send(leader, {"type": "read_index", "id": self._read_request_id})
+        self.new_reads = []
+        if self.commit_index < self._term_started_at:
+            return False
+        self._rounds.open_round(self.commit_index)
+        self._confirm_reads()
+        return True
 
     def _fail_reads(self) -> None:
         """Fail all waiting reads, which are safe to retry, because there is no leader.
 
         Even a confirmed read may wait forever: a removed node gets no more entries.
         """
-        waiting = self._new_reads + self._postponed_reads
-        waiting += [done for _, done in self._ready_reads]
-        self._new_reads, self._postponed_reads, self._ready_reads = [], [], []
+        waiting = self.new_reads + self._postponed_reads
+        waiting += [done for _, done in self.confirmed_reads]
+        self.new_reads, self._postponed_reads, self.confirmed_reads = [], [], []
         for done in waiting:
             done(self.no_leader())
 
@@ -413,24 +385,23 @@ class Core(Replicator):
         if index is None:
             self._postponed_reads.append(done)
         else:
-            self._ready_reads.append((index, done))
+            self.confirmed_reads.append((index, done))
 
     def _retry_reads(self) -> None:
         """Retry the postponed reads now that there is a leader."""
-        self._new_reads += self._postponed_reads
+        self.new_reads += self._postponed_reads
         self._postponed_reads = []
 
-    def _receive_append_entries(self, now: float, sender: str, message: Message) -> None:
-        super()._receive_append_entries(now, sender, message)
-        if self._postponed_reads:
-            self._retry_reads()
+    def _follow(self, now: float, leader: str, message: Message) -> None:
+        super()._follow(now, leader, message)
+        self._retry_reads()
 
     def _receive_read_index(self, now: float, sender: str, message: Message) -> None:
         reply = {"type": "read_index_reply", "id": message["id"]}
         if not self.is_leader:
-            self._send(sender, {**reply, "index": None})
+            self.send(sender, {**reply, "index": None})
             return
-        self._rounds.add(lambda index: self._send(sender, {**reply, "index": index}))
+        self._rounds.add(lambda index: self.send(sender, {**reply, "index": index}))
 
     def _receive_read_index_reply(self, now: float, sender: str, message: Message) -> None:
         _, waiting = self._forwarded_reads.pop(message["id"], ("", []))
@@ -467,15 +438,13 @@ class Core(Replicator):
         version = agreed if agreed >= CHANGES_SINCE else HEADER_VERSION
         fields = change, name, address, members.encode()
         command = MEMBERSHIP + self._stamped(*fields, version=version)
-        index = self.log.last.index + 1
-        self._append_own(command, index)
-        self.proposals.wait(index, self.term, 0, [done])
+        self.proposals.wait(self._add_entry(command, self.term), self.term, 0, [done])
 
     def _refusal(self, change: Change, name: str) -> Exception | None:
         member = self.members.get(name)
         if not self.is_leader:
             return NotLeader(self.leader)
-        if not self.ready_to_lead or self._membership_index > self.applied_index:
+        if not self.ready_to_lead or self.members_index > self.applied_index:
             return Rejected("membership_change_pending", "another change is not yet committed")
         if change == "added_learner" and member is not None:
             return Rejected("member_exists", f"{name} is already a {member.role}")
@@ -518,18 +487,6 @@ class Core(Replicator):
             return Rejected("member_lags", f"{name} lacks {lag} entries, wait and try again")
         return None
 
-    def _configuration_changed(self) -> None:
-        super()._configuration_changed()
-        self._membership_index = self._configurations[-1][0]
-        if self.is_leader:
-            for name in [n for n in self._progress if self.members.get(n) is None]:
-                del self._progress[name]
-            for member in self.members.members:
-                if member.name not in self._progress and member.name != self.name:
-                    self._track_peer(member.name, self.log.last.index + 1)
-                elif member.name in self.members.voters and member.name != self.name:
-                    self._record_match(member.name, self._progress[member.name].match)
-
     # --- leadership ---
 
     def transfer_leadership(self, now: float, target: str | None, done: Done) -> None:
@@ -552,37 +509,26 @@ class Core(Replicator):
             self._transfer = (chosen, now + self.timing.election_max + allowance, done)
             self._transfer_sent = False
 
-    def _drive_transfer(self, now: float) -> None:
-        if self._transfer is None:
-            return
-        target, until, done = self._transfer
+    def _drive_transfer(self, now: float, target: str, until: float, done: Done) -> None:
         if now >= until or target not in self._progress:
             self._transfer = None
             done(Rejected("transfer_failed", f"{target} did not take over in time"))
         elif not self._transfer_sent and self._progress[target].match == self.log.last.index:
             self._transfer_sent = True
-            self._send(target, {"type": "timeout_now", "term": self.term})
+            self.send(target, {"type": "timeout_now", "term": self.term})
 
     def _receive_timeout_now(self, now: float, sender: str, message: Message) -> None:
         if message["term"] == self.term and sender == self.leader and self._can_campaign():
-            self._campaign(transfer=True)
+            self._campaign(now, transfer=True)
 
     # --- callbacks from consensus.py ---
 
     def _on_elected(self, now: float) -> None:
-        self._progress = {}
-        for member in self.members.members:
-            if member.name != self.name:
-                self._track_peer(member.name, self.log.last.index)
-        self._term_started_at = self.log.last.index
-        self._heartbeat_at = now
-        self._notice_at = float("inf")
-        self._rounds = ReadRounds()
+        super()._on_elected(now)
         self._retry_reads()
 
     def _on_deposed(self, now: float) -> None:
-        self._progress = {}
-        self._rounds.fail()
+        super()._on_deposed(now)
         self.proposals.lost_leadership()
         for bundle in self.proposals.drop_forwarded():
             self._refuse(bundle.peer, bundle.bundle_id)

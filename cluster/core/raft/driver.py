@@ -1,23 +1,29 @@
-"""One Raft tick, in the only safe order. The engine and the simulator both run this code.
+"""One Raft step, in the only safe order. The engine and the simulator both run this code.
 
-Receive, tick, send the leader's entries, persist (one commit, one fsync), send everything else,
-apply a bounded amount, respond. A leader applies and responds before it persists: what it applies
-was persisted in an earlier tick, so its clients need not wait for a later entry's fsync.
+A step handles its event, sends the leader's entries, persists (one commit, one fsync), sends
+everything else, and applies a bounded amount. Each part runs only if the event gave it work. A
+leader applies before it persists: its clients need not wait for a later entry's fsync.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from math import inf
 from typing import Protocol
 
 from cluster.core.raft.core import Core
+from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import Snapshots, SnapshotStore
-from cluster.core.raft.stock import Message
 
 APPLY_ENTRIES_MAX = 64
 APPLY_BYTES_MAX = 128 << 10
 APPLY_S_MAX = 0.005
-"""Limits on what one tick applies, so that it ends well within a heartbeat."""
+"""Limits on what one step applies, so that it ends well within a heartbeat."""
+BATCH_S, BATCH_S_MAX = 0.004, 0.006
+"""While nothing on a follower waits for its state, it applies at most once in BATCH_S, because
+entries in a row cost half as much. If no further message arrives, a timer ends the wait."""
+BATCHED_ENTRY_BYTES_MAX = 2048
+"""A larger entry is a batch already, and several would delay the next acknowledgement."""
 
 
 class StateMachine(SnapshotStore, Protocol):
@@ -40,90 +46,111 @@ class Driver:
         monotonic: Callable[[], float],
         observe_fsync: Callable[[float], None] = lambda seconds: None,
         observe_apply: Callable[[float], None] = lambda seconds: None,
-        on_responses: Callable[[], None] = lambda: None,
+        on_applied: Callable[[], None] = lambda: None,
         continue_entry: Callable[[], bool] = lambda: False,
+        has_waiters: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`on_responses` is called after responses were produced and before the fsync that
-        follows. `continue_entry` does a part of the work that applied entries have left, and
-        returns whether there was any. The next entry waits for that work."""
+        """`on_applied` is called after entries or a snapshot have changed the state.
+        `continue_entry` does a part of the work that applied entries have left, and returns whether
+        there was any. The next entry waits for that work. `has_waiters` returns whether anything
+        outside of Raft waits for changes of the state."""
         self.core = core
-        self._on_responses = on_responses
+        self.snapshots = Snapshots(core, state, self._follow_state)
+        core.handlers["snapshot_chunk"] = self.snapshots.receive_chunk
+        core.handlers["snapshot_reply"] = self.snapshots.receive_reply
+        self.deadline = core.deadline()  # of the next step
+        self.apply_at = inf  # when a follower applies its batch, if it has one
+        self._on_applied = on_applied
         self._continue_entry = continue_entry
+        self._has_waiters = has_waiters
         self._observe_fsync = observe_fsync
         self._observe_apply = observe_apply
-        self.snapshots = Snapshots(core, state, self._reply_later)
         self._state = state
         self._send = send
         self._monotonic = monotonic
-        self._replies: list[tuple[str, Message]] = []
+        self._applied_at = -inf
+        self._reported_index = core.applied_index
         self._follow_state()
-
-    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
-        """Handle a message that changes nothing; return False if it needs a step. Hot path."""
-        if not self.core.receive_without_tick(now, sender, message):
-            return False
-        for peer, reply in self.core.take_messages():
-            self._send(peer, reply)
-        return True
 
     def step(
         self, now: float, arrived: Iterable[tuple[str, Message]], stalled: float = 0.0
     ) -> bool:
-        """Run one tick. Return True if there is more work that needs no waiting."""
+        """Handle messages, due timers and queued requests. Hot path.
+
+        Return True if there is more work that needs no waiting.
+        """
         core = self.core
-        core.compensate_stall(now, stalled)
+        if stalled > core.timing.heartbeat:
+            core.compensate_stall(now, stalled)
         for sender, message in arrived:
-            if not self.snapshots.receive(now, sender, message):
-                core.receive(now, sender, message)
-            elif message["type"] == "snapshot_chunk":  # a snapshot may have been installed
-                self._follow_state()
-        core.tick(now)
-        self.snapshots.drive(now)
-        for peer, message in core.take_before_fsync():
+            core.receive(now, sender, message)
+        if now >= self.deadline or core.needs_tick:
+            core.tick(now)
+            self.snapshots.drive(now)
+        core.start_requests(now)
+        if core.before_fsync:
+            self._send_all(core.before_fsync)
+        applies_first = core.is_leader and core.log.dirty and core.commit_index > core.applied_index
+        if applies_first:
+            self._advance_state(now)
+        if core.log.dirty:
+            self._persist()
+        if core.after_fsync:
+            self._send_all(core.after_fsync)
+        if not applies_first:
+            self._advance_state(now)
+        has_work = core.has_work(now)  # it may start the batch delay
+        self.deadline = min(core.deadline(), self.apply_at)
+        return has_work or (core.commit_index > core.applied_index and self.apply_at == inf)
+
+    def _send_all(self, queue: list[tuple[str, Message]]) -> None:
+        for peer, message in queue:
             self._send(peer, message)
-        responds_first = core.is_leader and core.log.dirty
-        if responds_first:
-            self._apply()
-            core.serve_reads()
-            self._on_responses()
-        self._persist()
-        for peer, message in core.take_messages():
-            self._send(peer, message)
-        replies, self._replies = self._replies, []
-        for peer, message in replies:
-            self._send(peer, message)
-        if not responds_first:
-            self._apply()
-            core.serve_reads()
-        return core.has_work()
+        queue.clear()
 
     def _persist(self) -> None:
-        log = self.core.log
-        if log.dirty:
-            began = self._monotonic()
-            log.commit()
-            seconds = self._monotonic() - began
-            self.core.persisted(seconds)
-            self._observe_fsync(seconds)
+        began = self._monotonic()
+        self.core.log.commit()
+        seconds = self._monotonic() - began
+        self.core.persisted(seconds)
+        self._observe_fsync(seconds)
 
-    def _apply(self) -> None:
-        if self._continue_entry():
-            return
-        entries = self.core.take_committed(APPLY_ENTRIES_MAX, APPLY_BYTES_MAX)
-        if entries:
-            began = now = self._monotonic()
-            for entry in entries:
-                results = self._state.apply(entry.index, entry.term, entry.command)
-                self.core.applied(entry, results)
-                before, now = now, self._monotonic()
-                self._observe_apply(now - before)
-                if now > began + APPLY_S_MAX:
-                    break
-            self._follow_state()
+    def _advance_state(self, now: float) -> None:
+        """Apply what is due, and serve the reads and listeners that waited for it."""
+        core = self.core
+        self.apply_at = inf
+        if not self._continue_entry() and core.commit_index > core.applied_index:
+            if core.is_leader or not self._may_batch(now):
+                self._apply(now)
+            else:
+                self.apply_at = self._applied_at + BATCH_S_MAX
+        if core.confirmed_reads:
+            core.serve_reads()
+        if core.applied_index != self._reported_index:
+            self._reported_index = core.applied_index
+            self._on_applied()
+
+    def _may_batch(self, now: float) -> bool:
+        """Return whether a follower may leave committed entries for a later step."""
+        core = self.core
+        return (
+            now < self._applied_at + BATCH_S
+            and core.commit_index < core.log.last.index  # so more commits will follow
+            and core.commit_index - core.applied_index < APPLY_ENTRIES_MAX
+            and len(core.log.last.command) <= BATCHED_ENTRY_BYTES_MAX
+            and not (core.has_waiters() or self._has_waiters())
+        )
+
+    def _apply(self, now: float) -> None:
+        self._applied_at = now
+        began = ended = self._monotonic()
+        for entry in self.core.take_committed(APPLY_ENTRIES_MAX, APPLY_BYTES_MAX):
+            self.core.applied(entry, self._state.apply(entry.index, entry.term, entry.command))
+            before, ended = ended, self._monotonic()
+            self._observe_apply(ended - before)
+            if ended > began + APPLY_S_MAX:
+                break
+        self._follow_state()
 
     def _follow_state(self) -> None:
         self.core.follow_state(*self._state.stamps())
-
-    def _reply_later(self, peer: str, message: Message) -> None:
-        # Snapshot replies describe the log, so they are sent after the fsync.
-        self._replies.append((peer, message))

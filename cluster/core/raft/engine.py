@@ -11,20 +11,21 @@ messages, proposals and reads synchronously and gets callbacks, so no request ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from itertools import repeat
+from math import inf
 
 import trio
 
-from cluster.core.raft.core import Core
+from cluster.core.raft.core import Core, ReadDone
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.log import ForgottenEntries
+from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Done
 from cluster.core.raft.snapshot import Snapshots
-from cluster.core.raft.stock import Message
 
 MARK_EVERY_S = 0.5
-SOON_S = 0.01
+SOON_S = 0.002
 """A timer that would fire this soon with nothing to do is rescheduled."""
 PAUSE_S = 0.25
 """A step that begins this late means that the process was paused."""
@@ -33,7 +34,7 @@ PAUSE_S = 0.25
 class Engine:
     """Runs the driver.
 
-    `after_step(applied)` is called once per tick, after the responses. `mark(term, index)` records
+    `after_step` is called at the end of each step. `mark(term, index)` records
     how much of the log is on disk.
     """
 
@@ -41,24 +42,26 @@ class Engine:
         self,
         driver: Driver,
         *,
-        after_step: Callable[[bool], None],
+        after_step: Callable[[], None],
         mark: Callable[[int, int], None],
-        observe_tick: Callable[[float], None] = lambda seconds: None,
+        observe_step: Callable[[float], None] = lambda seconds: None,
     ) -> None:
         self.core: Core = driver.core
         self._driver = driver
-        self._observe_tick = observe_tick
+        self._observe_step = observe_step
         self._after_step = after_step
         self._mark = mark
-        self._inbox: list[tuple[str, Message]] = []
-        self._due = False  # there is new input, or work left from the last step
+        self._inbox: list[tuple[str, Message]] = []  # received before `run`
+        self._now = trio.lowlevel.current_clock().current_time
+        self._due = False  # the task must run a step
+        self._is_collecting = False  # between `begin_requests` and `start_requests`
         self._wake = trio.Event()
         self._sleep = trio.CancelScope()
         self._next_at = 0.0  # the deadline for the next step; any later is a stall
         self._busy_s = 0.0  # the duration of the last step
-        self._stepped_at = 0.0  # when the last step ended
+        self._timer_at = inf  # when the task wakes up
         self._backlog_until = 0.0  # requests that are read before then may be from before a pause
-        self._marked_at = trio.current_time()
+        self._marked_at = self._now()
         self._is_running = False
         self._has_ended = False
         self._failure: Exception | None = None
@@ -67,7 +70,7 @@ class Engine:
     @property
     def was_paused(self) -> bool:
         """Whether the process has just resumed, so that its sockets may hold old requests."""
-        now = trio.current_time()
+        now = self._now()
         return self._is_running and (now - self._next_at > PAUSE_S or now < self._backlog_until)
 
     @property
@@ -75,107 +78,89 @@ class Engine:
         return self._driver.snapshots
 
     def wake(self) -> None:
-        """Schedule a tick."""
+        """Schedule a step."""
         if not self._due:
             self._due = True
             self._wake.set()
 
     def propose(self, payload: bytes, done: Done) -> None:
         """See `Proposals.add`. Hot path."""
-        core = self.core
-        core.proposals.add(payload, done)
-        if not self._due:
-            if core.delays_append(trio.current_time()):
-                self._next_at = min(self._next_at, core.deadline())
-                self._reschedule()
+        self.core.proposals.add(payload, done)
+        if not (self._is_collecting or self._due or self._waits_for_batch()):
+            self.wake()
+
+    def read(self, done: ReadDone) -> None:
+        """See `Core.read`. Hot path."""
+        self.core.read(done)
+        if not self._is_collecting:
+            self.wake()
+
+    def begin_requests(self) -> None:
+        """Only queue proposals and reads until `start_requests`, which must follow without a
+        checkpoint. A follower first applies its batch, if its `has_waiters` is true now."""
+        if self._driver.apply_at < inf and self._is_running:
+            self._step(())
+        self._is_collecting = True
+
+    def start_requests(self, is_alone: bool) -> None:
+        """Start the queued requests, at once if no more are expected that could share the step.
+
+        That is so if the caller says it (`is_alone`), or if the leader has all that it expects.
+        """
+        core, self._is_collecting = self.core, False
+        if core.new_reads or (core.proposals.pending and not self._waits_for_batch()):
+            if self._is_running and (is_alone or core.has_all_proposals()):
+                self._step(())
             else:
                 self.wake()
 
     def received(self, sender: str, messages: Sequence[Message]) -> None:
         """Handle a batch of messages from one peer. Hot path."""
         if self._is_running:
-            self._guard(self._receive, sender, messages)
+            self._step(zip(repeat(sender), messages))
         elif not self._has_ended:
-            self._inbox += [(sender, message) for message in messages]
-            self.wake()
+            self._inbox += zip(repeat(sender), messages)
 
-    def tick_if_ready(self, is_alone: bool) -> None:
-        """Tick now if no more proposals are expected that could share the entry.
-
-        That is so if the caller says it (`is_alone`), or if the leader has all that it expects.
-        """
-        if self._is_running and self._due and (is_alone or self.core.has_all_proposals()):
-            self._guard(self._tick, trio.current_time())
-
-    def _receive(self, sender: str, messages: Sequence[Message]) -> None:
-        now = trio.current_time()
-        is_late = now > self._next_at
-        for message in messages:
-            if (
-                is_late
-                or self._inbox
-                or not self._driver.receive_without_tick(now, sender, message)
-            ):
-                self._inbox.append((sender, message))
-        if self._inbox:
-            self._tick(now)
-        else:
-            self._next_at = min(self._next_at, self.core.deadline())
-            self._mark_if_due(now)  # an idle follower gets only heartbeats and never ticks
-
-    def _guard(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Run `work` in the caller's task, but raise its exceptions in the engine's task."""
-        try:
-            work(*arguments)
-        except Exception as failure:
-            self._failure = failure
-            self._end()
-            self._wake.set()
-            return
-        if self._due:
-            self._wake.set()
-        else:
-            self._reschedule()
-
-    def _reschedule(self) -> None:
-        """Move the task's timer to the next deadline, unless it is earlier and not imminent.
-
-        Every message postpones a follower's deadline, and a needless wake-up costs less than moving
-        the timer each time.
-        """
-        wakes_at = self._sleep.deadline
-        if self._next_at < wakes_at or wakes_at < min(self._next_at, self._stepped_at + SOON_S):
-            self._sleep.deadline = self._next_at
+    def _waits_for_batch(self) -> bool:
+        """Return whether the pending proposals wait for more, and if so set the timer."""
+        if not self.core.delays_append(self._now()):
+            return False
+        deadline = self._driver.deadline = self.core.deadline()
+        self._next_at = min(self._next_at, deadline)
+        if self._next_at < self._timer_at:
+            self._timer_at = self._sleep.deadline = self._next_at
+        return True
 
     def _end(self) -> None:
         self._is_running = False
         self._has_ended = True
 
     def link_up(self, name: str) -> None:
-        self.core.peer_connected(trio.current_time(), name)
+        self.core.peer_connected(self._now(), name)
         self.wake()
 
     def link_down(self, name: str) -> None:
-        self.core.peer_disconnected(trio.current_time(), name)
+        self.core.peer_disconnected(self._now(), name)
         self.wake()
 
     async def run(self) -> None:
         """Run until cancelled. An exception from a step (a disk error, a bug) stops the node."""
         self._is_running = True
-        self._next_at = max(self.core.deadline(), trio.current_time())
+        self._next_at = max(self.core.deadline(), self._now())
         try:
-            while True:
+            if self._inbox:
+                self._step(self._inbox)
+                self._inbox.clear()
+            while self._failure is None:
                 if self._due:
                     await trio.lowlevel.checkpoint()
                 else:
-                    self._wake = trio.Event()
-                    with trio.CancelScope(deadline=self._next_at) as self._sleep:
+                    self._wake, self._timer_at = trio.Event(), self._next_at
+                    with trio.CancelScope(deadline=self._timer_at) as self._sleep:
                         await self._wake.wait()
-                if self._failure is not None:
-                    raise self._failure
-                now = trio.current_time()
-                if self._due or now >= self._next_at:
-                    self._tick(now)
+                if self._is_running and (self._due or self._now() >= self._next_at):
+                    self._step(())
+            raise self._failure
         except ForgottenEntries as forgotten:
             # Lets the next start detect the loss without a leader, and not vote.
             self._mark(self.core.term, forgotten.acknowledged)
@@ -183,26 +168,38 @@ class Engine:
         finally:
             self._end()
 
-    def _tick(self, now: float) -> None:
-        core = self.core
+    def _step(self, arrived: Iterable[tuple[str, Message]]) -> None:
+        """Run a step in the caller's task. Its exception is raised in the engine's. Hot path."""
+        now = self._now()
         # Nothing could be received during the last step, or while the timer was late.
-        stalled = self._busy_s + max(now - self._next_at, 0.0)
-        self.stalled_s = max(self.stalled_s, stalled)
-        if now - self._next_at > PAUSE_S:
-            self._backlog_until = now + PAUSE_S
-        arrived, self._inbox = self._inbox, []
-        before = core.applied_index
+        stalled, late = self._busy_s, now - self._next_at
+        if late > 0:
+            stalled += late
+            if late > PAUSE_S:
+                self._backlog_until = now + PAUSE_S
+        if stalled > self.stalled_s:
+            self.stalled_s = stalled
         self._due = False
-        if self._driver.step(now, arrived, stalled):
-            self._due = True
-        self._after_step(core.applied_index != before)
-        ended = self._stepped_at = trio.current_time()
+        try:
+            if self._driver.step(now, arrived, stalled):
+                self.wake()
+            self._after_step()
+            if now - self._marked_at >= MARK_EVERY_S:
+                self._marked_at = now
+                self._mark(self.core.term, self.core.log.persisted_index)
+        except Exception as failure:
+            self._failure = failure
+            self._end()
+            self._wake.set()
+            return
+        ended = self._now()
         self._busy_s = ended - now
-        self._next_at = ended if self._due else max(core.deadline(), ended)
-        self._observe_tick(self._busy_s)
-        self._mark_if_due(now)
-
-    def _mark_if_due(self, now: float) -> None:
-        if now - self._marked_at >= MARK_EVERY_S:
-            self._marked_at = now
-            self._mark(self.core.term, self.core.log.persisted_index)
+        self._observe_step(self._busy_s)
+        if self._due:
+            self._next_at = ended
+            return
+        next_at = self._next_at = max(self._driver.deadline, ended)
+        # Most steps postpone the deadline. A needless wake-up now and then costs less than moving
+        # the timer each time.
+        if next_at < self._timer_at or next_at > self._timer_at < ended + SOON_S:
+            self._timer_at = self._sleep.deadline = next_at

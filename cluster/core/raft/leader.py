@@ -1,17 +1,19 @@
 """The leader's side of replication: entries, heartbeats, commits, read rounds and snapshots.
 
-Each follower gets at most one message per tick. Its response advances its progress, the commit
-index and the rounds of linearizable reads. Pure code; `core.py` builds on it.
+New entries go to `_replicate`, a response to `_receive_append_reply`, and the timers to
+`_tick_leader`. Pure code; `core.py` builds on it.
 """
 
 from __future__ import annotations
 
+from math import inf
+from operator import attrgetter
 from typing import Any
 
-from cluster.core.raft.consensus import Consensus
+from cluster.core.raft.consensus import REFRESH_SHARE, Consensus
+from cluster.core.raft.messages import NUMBER_MAX, Message
 from cluster.core.raft.reads import ReadRounds
 from cluster.core.raft.replication import BATCH_BYTES, BATCH_ENTRIES, Progress
-from cluster.core.raft.stock import Message
 
 COMMIT_NOTICE_S = 0.001
 """How long a commit notice may be delayed if no client of that follower waits for it.
@@ -29,8 +31,10 @@ That saves those peers most messages and fsyncs, and the leader most replies."""
 DEFER_INTERVALS = 4
 """Or for this many intervals between entries, if that is longer."""
 DEFERRED_ENTRIES_MAX = 32
-"""A peer that lacks more entries is catching up, and never waits."""
+"""Or until they lack this many entries. A peer that is catching up never waits."""
 
+
+_command_of, _match_of = attrgetter("command"), attrgetter("match")
 
 _Position = tuple[int, int, bool]
 """A peer's position: its next index, its flight, and whether it is being probed."""
@@ -47,88 +51,152 @@ class Replicator(Consensus):
         self._rounds = ReadRounds()
         self._progress: dict[str, Progress] = {}
         self._connected: dict[str, bool] = {}
-        self._before_fsync: list[tuple[str, Message]] = []
+        self.before_fsync: list[tuple[str, Message]] = []  # the caller sends and clears them
+        self.needs_tick = False  # the next step must run `tick`, although no timer is due
+        self._voters: list[Progress] = []  # of the other voters
+        self._replicated_index = 0  # the other voters' part of a majority has the log up to here
+        self._term_started_at = 0
         self._heartbeat_at: float = arguments["now"]
-        self._notice_at = float("inf")
-        self._deferred_until = float("inf")
-        self._appended_at = float("-inf")
+        self._notice_at = inf
+        self._deferred_until = inf
+        self._deferred_from = 0  # the index at which the deferral began
+        self._appended_at = -inf
         self._stream_interval = 0.0  # between the last two client entries, or 0 outside a stream
         super().__init__(**arguments)
 
     def progress(self) -> dict[str, Progress]:
         """Return the replication progress of each peer; empty unless this node leads."""
-        return self._progress if self.is_leader else {}
+        return self._progress
 
-    def _track_peer(self, name: str, next_index: int) -> None:
-        connected = self._connected.get(name, False)
-        self._progress[name] = Progress(next_index, connected)
+    def compensate_stall(self, now: float, stalled: float) -> None:
+        super().compensate_stall(now, stalled)
+        for progress in self._progress.values():
+            progress.active_at += stalled
 
-    def _replicate(self, now: float) -> None:
-        heartbeat = now >= self._heartbeat_at or self._rounds.sent < self._rounds.number
-        if now >= self._heartbeat_at:
+    def _on_elected(self, now: float) -> None:
+        self._term_started_at = self.log.last.index
+        self._track_peers(self.log.last.index)
+        self._heartbeat_at = now
+        self._rounds = ReadRounds()
+
+    def _on_deposed(self, now: float) -> None:
+        self._progress = {}
+        self.before_fsync.clear()
+        self._rounds.fail()
+        self.needs_tick = True  # to cancel snapshot transfers
+
+    def _configuration_changed(self) -> None:
+        super()._configuration_changed()
+        if self.is_leader:
+            self._track_peers(self.log.last.index + 1)
+
+    def _track_peers(self, next_index: int) -> None:
+        """Keep the progress of exactly the other members."""
+        known, self._progress = self._progress, {}
+        for name in (member.name for member in self.members.members if member.name != self.name):
+            if name not in known:
+                known[name] = Progress(next_index, self._connected.get(name, False))
+                known[name].active_at = self._now
+            self._progress[name] = known[name]
+        self._voters = [self._progress[name] for name in self.members.voters if name != self.name]
+        self._count_copies()
+        self._on_peers_changed()
+
+    def _on_peers_changed(self) -> None:
+        """Serve every peer in the next step, because the majority may need other ones now."""
+        self._end_deferral()
+        self.needs_tick = True
+
+    # --- timers ---
+
+    def _tick_leader(self, now: float) -> None:
+        """Check the quorum (thesis §6.2), and send heartbeats and whatever was held back."""
+        active = sum(peer.active_at > now - self.timing.election_max for peer in self._voters)
+        if active + 1 < self.members.quorum:
+            self._step_down(now)
+            return
+        is_heartbeat = now >= self._heartbeat_at
+        if is_heartbeat:
             self._heartbeat_at = now + self.timing.heartbeat
-        self._rounds.sent = self._rounds.number
+        if now >= self._deferred_until:
+            self._end_deferral()
+        notice_at = self._notice_at
+        self._replicate(now, is_heartbeat)
+        self._announce_commit(now, notice_at)
+
+    # --- sending ---
+
+    def _replicate(self, now: float, is_heartbeat: bool) -> None:
+        """Send each peer its next entries, or else a heartbeat if one is due. Hot path."""
+        if is_heartbeat:
+            self.clock.tick(now)
+            self._end_deferral()
         # Entries may be sent before the fsync (thesis §10.2.1), but not after a new term or vote.
-        queue = self._after_fsync if self.log.term_dirty else self._before_fsync
-        commit, notice_at, uninformed = self.commit_index, self._notice_at, False
+        queue = self.after_fsync if self.log.term_dirty else self.before_fsync
         last_index = self.log.last.index
         batches: dict[_Position, _Batch | None] = {}
-        deferred = self._defer_peers(now, heartbeat)
         for name, progress in self._progress.items():
-            if name in deferred:
-                continue
             if progress.can_send(last_index):
                 queue.append((name, self._append_message(progress, batches)))
-            elif heartbeat and progress.connected:
+            elif is_heartbeat and progress.connected:
                 queue.append((name, self._heartbeat_message(progress)))
-            elif progress.lacks_commit(commit):
-                if now >= notice_at or progress.is_awaiting(commit):
-                    queue.append((name, {**self._heartbeat_message(progress), "quiet": True}))
-                else:
-                    uninformed = True
-        if not uninformed:
-            self._notice_at = float("inf")
-        elif notice_at == float("inf"):
-            self._notice_at = self._notice_due(now)
+        self._notice_at = inf  # these messages have the commit index
 
-    def _defer_peers(self, now: float, heartbeat: bool) -> list[str]:
-        """Return the peers whose new entries can wait. Hot path.
+    def _announce_commit(self, now: float, due: float) -> None:
+        """Send the commit index to the peers that lack it: at `due`, or now if a client of theirs
+        waits for it. Hot path."""
+        commit, self._notice_at = self.commit_index, inf
+        if due == inf:
+            due = max(now + COMMIT_NOTICE_S, self._appended_at + 2 * self._stream_interval)
+        for name, peer in self._progress.items():
+            known = peer.sent_commit
+            if peer.is_deferred or known >= commit or known >= peer.match or not peer.connected:
+                continue
+            if now >= due or known < peer.awaited <= commit:
+                self.before_fsync.append((name, {**self._heartbeat_message(peer), "quiet": True}))
+            else:
+                self._notice_at = due
+
+    def _record_append(self, now: float, operations: int) -> None:
+        """Record a client entry, and begin or end a deferral. Hot path.
+
+        The entries of one step are full, so they do not count as a stream.
+        """
+        interval, self._appended_at = now - self._appended_at, now
+        is_stream = 0 < interval <= operations * STREAM_S and interval <= STREAM_ENTRY_S
+        self._stream_interval = interval if is_stream else 0.0
+        if self._deferred_until == inf:
+            if is_stream:
+                self._defer_peers(now + max(DEFER_S, DEFER_INTERVALS * interval))
+        elif (
+            not is_stream
+            or now + interval >= self._deferred_until
+            or self.log.last.index - self._deferred_from >= DEFERRED_ENTRIES_MAX
+        ):
+            self._end_deferral()
+
+    def _defer_peers(self, until: float) -> None:
+        """Hold back the new entries of the peers that the majority does not need.
 
         The voters that are furthest ahead form the majority. When the wait ends, all peers get the
         newest entry together, so a faster one takes the place of a slow or failed one.
         """
-        until, interval = self._deferred_until, self._stream_interval
-        self._deferred_until = float("inf")
-        if heartbeat or not interval or now >= until:
-            return []
-        if until == float("inf"):
-            until = now + max(DEFER_S, DEFER_INTERVALS * interval)
-        if now == self._appended_at and now + interval >= until:
-            return []
-        voters, last_index = self.members.voters, self.log.last.index
+        voters, self._deferred_from = self.members.voters, self.log.last.index
         ranked = sorted(
             (name in voters, max(peer.match, peer.awaited), name)
             for name, peer in self._progress.items()
             if peer.connected and not peer.probing
         )
-        deferred = [
-            name
-            for _, _, name in ranked[: max(0, len(ranked) - self.members.quorum + 1)]
-            if (peer := self._progress[name]).awaited <= peer.sent_commit
-            and 0 <= last_index - peer.next < DEFERRED_ENTRIES_MAX
-        ]
-        if deferred:
-            self._deferred_until = until
-        return deferred
+        for _, _, name in ranked[: max(0, len(ranked) - self.members.quorum + 1)]:
+            peer = self._progress[name]
+            if peer.awaited <= peer.sent_commit and peer.next == self._deferred_from:
+                peer.is_deferred = True
+                self._deferred_until = until
 
-    def _record_append(self, now: float, operations: int) -> None:
-        """Record a client entry. Those of one tick are full, so they do not count as a stream."""
-        interval, self._appended_at = now - self._appended_at, now
-        is_stream = interval <= min(operations * STREAM_S, STREAM_ENTRY_S)
-        self._stream_interval = interval if is_stream else 0.0
-
-    def _notice_due(self, now: float) -> float:
-        return max(now + COMMIT_NOTICE_S, self._appended_at + 2 * self._stream_interval)
+    def _end_deferral(self) -> None:
+        self._deferred_until = inf
+        for progress in self._progress.values():
+            progress.is_deferred = False
 
     def _heartbeat_message(self, progress: Progress) -> Message:
         """Return a message without entries that commits what the peer is known to have."""
@@ -157,7 +225,7 @@ class Replicator(Consensus):
         batch = batches[position]
         if batch is None:
             # The peer's next entry was compacted, so it needs a snapshot (§7).
-            progress.snapshotting = True
+            progress.snapshotting = self.needs_tick = True
             progress.snapshot_from = self.applied_index
             return self._heartbeat_message(progress)
         message, last_index, size = batch
@@ -177,55 +245,59 @@ class Replicator(Consensus):
         message["entries"] = entries
         message["prevLogIdx"] = previous.index
         message["prevLogTerm"] = previous.term
-        size = sum(len(entry.command) for entry in entries)
+        size = sum(map(len, map(_command_of, entries)))
         return message, previous.index + len(entries), size
 
+    # --- responses ---
+
     def _receive_append_reply(self, now: float, sender: str, message: Message) -> None:
+        """Advance a peer's progress, the commit index and the rounds of reads. Hot path."""
         if message["term"] > self.term:
             self._adopt_term(now, message["term"])
             return
         progress = self._progress.get(sender)
-        if not self.is_leader or message["term"] < self.term or progress is None:
+        if progress is None or message["term"] < self.term:
             return  # ignore replies from an old term or a removed node
-        self._on_peer_response(now, sender, progress, message["match"])
+        match = message["match"]
+        self._on_peer_response(now, progress, match)
         self._peer_stall = max(message["stall"], self._peer_stall * 0.9)
-        self.clock.observe(sender, message["wall"], now)
+        if now >= progress.clock_read_at + self.timing.heartbeat * REFRESH_SHARE:
+            progress.clock_read_at = now
+            self.clock.observe(sender, message["wall"], now)
         if message["round"] > progress.round:
             progress.round = message["round"]
             self._confirm_reads()
-        if message["match"] is not None:
-            if progress.lacks_commit(self.commit_index):
-                self._notice_at = min(self._notice_at, self._notice_due(now))
-        elif message["reset_to"] is not None and message["flight"] == progress.flight:
+        if message["reset_to"] is not None and message["flight"] == progress.flight:
             progress.restart(message["reset_to"])
+            self._on_peers_changed()
+        elif match is not None:
+            if progress.can_send(self.log.last.index):  # it is catching up
+                self.before_fsync.append((sender, self._append_message(progress, {})))
+            self._announce_commit(now, self._notice_at)
 
-    def _changes_nothing(self, sender: str, message: Message) -> bool:
-        """Return whether a reply commits nothing, confirms no read and triggers no send.
-
-        This is typical for the second follower's reply. Hot path.
-        """
-        progress = self._progress.get(sender)
-        return (
-            progress is not None
-            and not progress.probing
-            and message["term"] == self.term
-            and message["reset_to"] is None
-            and (message["match"] or 0) <= self.commit_index
-            and message["round"] <= self._rounds.confirmed
-            and progress.next > self.log.last.index
-        )
-
-    def _on_peer_response(
-        self, now: float, name: str, progress: Progress, match: int | None
-    ) -> None:
+    def _on_peer_response(self, now: float, progress: Progress, match: int | None) -> None:
         """Record a peer's response, and its match index if it sent one."""
         progress.heard_at = now
+        progress.active_at = now + max(self._stall, self._peer_stall)
         if match is not None:
             progress.acknowledged(match)
-        if name in self.members.voters:
-            self._record_response(name, now)
-            if match is not None:
-                self._record_match(name, match)
+            if match > self._replicated_index:
+                self._count_copies()
+                self._advance_commit()
+
+    def _count_copies(self) -> None:
+        needed = self.members.quorum - 1
+        matches = sorted(map(_match_of, self._voters))
+        self._replicated_index = matches[-needed] if needed else NUMBER_MAX
+
+    def _advance_commit(self) -> None:
+        """Apply the commit rule: a majority has persisted an entry of this term (§5.4.2).
+
+        The leader's own copy counts only after its fsync (thesis §10.2.1).
+        """
+        index = min(self._replicated_index, self.log.persisted_index)
+        if index > self.commit_index and index >= self._term_started_at:
+            self.commit_index = index
 
     # --- snapshots: raft/snapshot.py moves the bytes ---
 
@@ -247,10 +319,11 @@ class Replicator(Consensus):
         progress = self.progress().get(name)
         if progress is None:
             return
-        self._on_peer_response(now, name, progress, installed_index)
+        self._on_peer_response(now, progress, installed_index)
         if installed_index is not None:
             progress.snapshotting = False
             progress.restart(installed_index + 1)
+            self._on_peers_changed()
 
     def snapshot_abandoned(self, name: str) -> None:
         """Probe the peer again after a failed snapshot transfer."""

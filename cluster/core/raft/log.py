@@ -59,6 +59,7 @@ class MemoryTail:
 
     def __init__(self, entries: list[LogEntry], term: int, voted_for: str | None) -> None:
         self._entries = entries
+        self.last = entries[-1]
         self.term = term
         self.voted_for = voted_for
         self.persisted_index = entries[-1].index
@@ -67,10 +68,6 @@ class MemoryTail:
     @property
     def first(self) -> LogEntry:
         return self._entries[0]
-
-    @property
-    def last(self) -> LogEntry:
-        return self._entries[-1]
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -104,9 +101,10 @@ class MemoryTail:
         return self._entries[0].index
 
     def _add(self, entry: LogEntry) -> None:
-        if entry.index != self._entries[-1].index + 1:
-            raise AssertionError(f"gap: entry {entry.index} after {self._entries[-1].index}")
+        if entry.index != self.last.index + 1:
+            raise AssertionError(f"gap: entry {entry.index} after {self.last.index}")
         self._entries.append(entry)
+        self.last = entry
         self.kept_bytes += len(entry.command)
 
     def _cut_from(self, index: int) -> None:
@@ -115,6 +113,7 @@ class MemoryTail:
             raise AssertionError(f"truncation at {index} reaches the base of the log")
         self.kept_bytes -= sum(len(entry.command) for entry in self._entries[position:])
         del self._entries[position:]
+        self.last = self._entries[-1]
         self.persisted_index = min(self.persisted_index, index - 1)
 
     def _cut_to(self, index: int) -> None:
@@ -126,6 +125,7 @@ class MemoryTail:
 
     def _restart_at(self, base: LogEntry) -> None:
         self._entries[:] = [base]
+        self.last = base
         self.kept_bytes = len(base.command)
         self.persisted_index = base.index
 
@@ -137,11 +137,9 @@ class LogStore(MemoryTail, ABC):
     with the next `commit`.
     """
 
+    dirty = False  # there is something to commit
     term_dirty = False
 
-    @property
-    @abstractmethod
-    def dirty(self) -> bool: ...
     @abstractmethod
     def append(self, entry: LogEntry) -> None: ...
     @abstractmethod

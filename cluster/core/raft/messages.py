@@ -10,10 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from cluster.core.raft.consensus import STALL_MAX_S
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.peers import GROUP
-from cluster.core.raft.stock import Message
+
+Message = dict[str, Any]
+"""A message between nodes: a map with a `type`."""
+
+STALL_MAX_S = 2.0
+"""The maximum that a slow disk adds to the election timeout."""
 
 FRAME_BYTES_MAX = 96 << 20
 """More than a window of entries, one oversized entry and their framing."""
@@ -26,7 +30,6 @@ _INT_OR_NONE = (int, type(None))
 _NUMBER = (int, float)
 _Keys = dict[str, tuple[type, ...]]
 _POSITION: _Keys = {"term": _INT, "last_log_index": _INT, "last_log_term": _INT}
-_ABSENT = object()
 _KEYS: dict[str, _Keys] = {
     "append_entries": {
         "term": _INT, "commit_index": _INT, "flight": _INT, "round": _INT, "stall": _NUMBER,
@@ -72,9 +75,11 @@ def check(frame: Any) -> Message | None:
     keys = _KEYS.get(kind)
     if keys is None:
         return message
-    for key, types in keys.items():
-        if not isinstance(message.get(key, _ABSENT), types):
+    try:
+        if not all(map(isinstance, map(message.__getitem__, keys), keys.values())):
             return None
+    except KeyError:
+        return None
     if "term" in keys and not 0 <= message["term"] < NUMBER_MAX:
         return None
     more = _EXTRA_CHECKS.get(kind)

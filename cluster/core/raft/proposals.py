@@ -1,6 +1,6 @@
 """Operations waiting to be appended, and callers waiting for an entry's results.
 
-Group commit: the operations pending at a tick become one entry. A follower forwards its operations
+Group commit: the operations pending at a step become one entry. A follower forwards its operations
 to the leader in one message, a *bundle*. The leader replies where it has *placed* them in the log,
 and the follower responds to its callers once it has applied that entry itself. An operation that
 never left the queue fails definitely; any other fails with an unknown outcome.
@@ -113,7 +113,7 @@ class Proposals:
         return taken
 
     def wait(self, index: int, term: int, offset: int, done: Sequence[Done | None]) -> None:
-        self._waiting.setdefault(index, []).append(Waiters(term, offset, done))
+        self._waiting.setdefault(index, []).append(_new(Waiters, (term, offset, done)))
         self._in_entries += len(done)
 
     def forward(self, peer: str, proposals: list[Proposal]) -> tuple[int, list[bytes]]:

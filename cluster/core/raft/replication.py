@@ -1,6 +1,6 @@
 """The leader's replication progress for one follower.
 
-Replaces PySyncObj's sending of append_entries. There is one message per follower and tick, and a
+Entries are sent in batches, without waiting for the earlier ones to be acknowledged, within a
 window of bytes in flight. A *flight* is the run of messages since the last rewind or reconnect; it
 is rewound at most once, and a success never lowers `next`. Peer sessions are FIFO and break instead
 of losing messages, so a flight ends with its session.
@@ -22,11 +22,14 @@ class Progress:
 
     __slots__ = (
         "_sizes",
+        "active_at",
         "awaited",
+        "clock_read_at",
         "connected",
         "flight",
         "heard_at",
         "in_flight_bytes",
+        "is_deferred",
         "match",
         "next",
         "probing",
@@ -44,7 +47,10 @@ class Progress:
         self.flight = 0
         self.round = 0
         self.heard_at = float("-inf")  # never in this term
+        self.active_at = float("-inf")  # for check-quorum: `heard_at`, plus stalls and slow fsyncs
+        self.clock_read_at = float("-inf")
         self.connected = connected
+        self.is_deferred = False  # its new entries wait, because the majority does not need it
         self.snapshotting = False
         self.snapshot_from = 0  # the snapshot being sent has at least this index
         self.snapshot_percent: int | None = None  # how much of it was sent, once it exists
@@ -56,17 +62,9 @@ class Progress:
         self.awaited = 0  # the newest entry that the peer's own clients wait for
         self._sizes: deque[tuple[int, int]] = deque()
 
-    def lacks_commit(self, commit_index: int) -> bool:
-        """Return whether the peer has committed entries that it does not know to be committed."""
-        return self.connected and min(commit_index, self.match) > self.sent_commit
-
-    def is_awaiting(self, commit_index: int) -> bool:
-        """Return whether a client of the peer waits for a commit that the peer does not know of."""
-        return self.sent_commit < self.awaited <= commit_index
-
     def can_send(self, last_index: int) -> bool:
         """Return whether an append_entries with entries (or a probe) is due."""
-        if not self.connected or self.snapshotting:
+        if not self.connected or self.snapshotting or self.is_deferred:
             return False
         if self.probing:
             return not self.sent_probe
@@ -86,8 +84,10 @@ class Progress:
     def acknowledged(self, match: int) -> None:
         """Record that the follower has persisted our entries up to `match`."""
         self.probing = False
-        self.match = max(self.match, match)
-        self.next = max(self.next, match + 1)
+        if match > self.match:
+            self.match = match
+        if match >= self.next:
+            self.next = match + 1
         while self._sizes and self._sizes[0][0] <= match:
             self.in_flight_bytes -= self._sizes.popleft()[1]
 

@@ -17,7 +17,7 @@ from typing import Protocol
 
 from cluster.core.raft.core import Core
 from cluster.core.raft.membership import Membership
-from cluster.core.raft.stock import Message
+from cluster.core.raft.messages import Message
 
 RESEND_S = 2.0
 """A chunk is sent again after this long without a reply, as when the receiver restarts."""
@@ -74,14 +74,12 @@ class _Receiving:
 
 
 class Snapshots:
-    """Sends and receives one node's snapshots. Synchronous; `send` must not block."""
+    """Sends and receives one node's snapshots. Synchronous."""
 
-    def __init__(
-        self, core: Core, store: SnapshotStore, send: Callable[[str, Message], None]
-    ) -> None:
+    def __init__(self, core: Core, store: SnapshotStore, on_installed: Callable[[], None]) -> None:
         self._core = core
         self._store = store
-        self._send = send
+        self._on_installed = on_installed
         self._sending: dict[str, _Sending] = {}
         self._receiving: _Receiving | None = None
         self.sent = 0  # snapshots that peers installed since the start
@@ -103,16 +101,6 @@ class Snapshots:
                 self._begin(name)
             elif sending.source is not None and now - sending.sent_at > RESEND_S:
                 self._send_chunk(now, name, sending)
-
-    def receive(self, now: float, sender: str, message: Message) -> bool:
-        """Handle a snapshot message; return False for any other type."""
-        if message["type"] == "snapshot_chunk":
-            self._receive_chunk(now, sender, message)
-        elif message["type"] == "snapshot_reply":
-            self._receive_reply(now, sender, message)
-        else:
-            return False
-        return True
 
     def close(self) -> None:
         self.stop_sending()
@@ -158,7 +146,7 @@ class Snapshots:
             sending.digested = end
         sending.sent_at = now
         self._core.progress()[name].snapshot_percent = 100 * sending.offset // source.size
-        self._send(
+        self._core.send(
             name,
             {
                 "type": "snapshot_chunk",
@@ -173,7 +161,7 @@ class Snapshots:
             },
         )
 
-    def _receive_reply(self, now: float, sender: str, message: Message) -> None:
+    def receive_reply(self, now: float, sender: str, message: Message) -> None:
         sending = self._sending.get(sender)
         if sending is None or sending.source is None or message["id"] != sending.transfer_id:
             return
@@ -196,7 +184,7 @@ class Snapshots:
 
     # --- receiving ---
 
-    def _receive_chunk(self, now: float, sender: str, message: Message) -> None:
+    def receive_chunk(self, now: float, sender: str, message: Message) -> None:
         if message["term"] != self._core.term or sender != self._core.leader:
             return  # from an old leader, or ahead of the new term's heartbeat and then resent
         index = message["index"]
@@ -240,6 +228,7 @@ class Snapshots:
         # Persist this before the next snapshot can reuse the file that the note refers to.
         self._core.log.set_meta("installing", None)
         self._core.log.commit()
+        self._on_installed()
         self._reply(sender, message, receiving.offset, index)
 
     def _stop_receiving(self) -> None:
@@ -249,4 +238,4 @@ class Snapshots:
 
     def _reply(self, to: str, message: Message, offset: int, installed: int | None) -> None:
         reply = {"type": "snapshot_reply", "term": self._core.term, "id": message["id"]}
-        self._send(to, {**reply, "offset": offset, "installed": installed})
+        self._core.send(to, {**reply, "offset": offset, "installed": installed})

@@ -68,10 +68,6 @@ class SqliteLog(LogStore):
         self._unwritten: list[tuple[int, int, bytes, int]] = []
         self._meta_dirty = False
 
-    @property
-    def dirty(self) -> bool:
-        return self._open or bool(self._unwritten)
-
     @classmethod
     def create(cls, path: Path) -> None:
         """Create a log with the common first entry (index 1, term 0) and no vote.
@@ -123,6 +119,7 @@ class SqliteLog(LogStore):
 
     def append(self, entry: LogEntry) -> None:
         self._add(entry)
+        self.dirty = True
         self._chain = _chain(self._chain, entry.index, entry.term, entry.command)
         self._unwritten.append((entry.index, entry.term, entry.command, self._chain))
 
@@ -180,10 +177,7 @@ class SqliteLog(LogStore):
         self._begin()
         self._write("DELETE FROM entries", ())
         self._chain = _chain(0, base.index, base.term, base.command)
-        self._write(
-            "INSERT INTO entries VALUES(?, ?, ?, ?)",
-            (base.index, base.term, base.command, self._chain),
-        )
+        self._write(_INSERT, (base.index, base.term, base.command, self._chain))
         self._set("chain_before", 0)
         self._set("base", base.index)
 
@@ -199,13 +193,14 @@ class SqliteLog(LogStore):
         """Commit with one fsync. Raises StorageFailed, after which nothing may be sent."""
         if not self.dirty:
             return
-        self._begin()
-        if self._meta_dirty:
-            self._write(_SET_META, ("check", _meta_checksum(self._meta)))
-            self._meta_dirty = False
-        self._write("COMMIT", ())
-        self._open = False
-        self.term_dirty = False
+        if not self._open and len(self._unwritten) == 1:
+            self._write(_INSERT, self._unwritten.pop())  # a statement is its own transaction
+        else:
+            self._begin()
+            if self._meta_dirty:
+                self._write(_SET_META, ("check", _meta_checksum(self._meta)))
+            self._write("COMMIT", ())
+        self._open = self.dirty = self.term_dirty = self._meta_dirty = False
         self.persisted_term = self.term
         self.persisted_index = self.last.index
 
@@ -233,10 +228,10 @@ class SqliteLog(LogStore):
         """Open a transaction and write the appended entries, before any other write."""
         if not self._open:
             self._write("BEGIN IMMEDIATE", ())
-            self._open = True
+            self._open = self.dirty = True
         unwritten, self._unwritten = self._unwritten, []
         for row in unwritten:
-            self._write("INSERT INTO entries VALUES(?, ?, ?, ?)", row)
+            self._write(_INSERT, row)
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         try:
@@ -245,6 +240,7 @@ class SqliteLog(LogStore):
             raise StorageFailed(self._path, str(error)) from error
 
 
+_INSERT = "INSERT INTO entries VALUES(?, ?, ?, ?)"
 _SET_META = "INSERT OR REPLACE INTO meta VALUES(?, ?)"
 
 
@@ -293,8 +289,7 @@ def _initialize(connection: apsw.Connection) -> None:
             "INSERT INTO meta VALUES(?, ?)", [*meta.items(), ("check", _meta_checksum(meta))]
         )
         connection.execute(
-            "INSERT INTO entries VALUES(?, ?, ?, ?)",
-            (first.index, first.term, first.command, _chain(0, 1, 0, first.command)),
+            _INSERT, (first.index, first.term, first.command, _chain(0, 1, 0, first.command))
         )
 
 

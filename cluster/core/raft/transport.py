@@ -22,10 +22,11 @@ import msgpack
 import trio
 
 from cluster.core.net.network import Listener, Network
+from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.raft import dialer, messages, peers
 from cluster.core.raft.dialer import PeerDialer
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello, Refusal
-from cluster.core.raft.stock import Message
 from tremula.net.dialer import Session
 from tremula.net.keepalive import POLL_INTERVAL_S
 from tremula.net.tls import Subject
@@ -217,32 +218,37 @@ class Transport:
 
     async def _receive_all(self, session: Session, unpacker: Any, other: Hello) -> None:
         sender, is_used = other.name, False
-        while True:
+
+        def feed(chunk: bytes) -> bool:
+            """Pass on the messages that a chunk completes. Hot path."""
+            nonlocal is_used
+            if is_used and self._inbound.get(sender) is not session:
+                return False
+            unpacker.feed(chunk)
             arrived: list[Message] = []
-            try:
-                for frame in unpacker:
-                    if not is_used:
-                        is_used = True
-                        self._register(self._inbound, other, session)
-                    message = messages.check(frame)
-                    if message is None:
-                        self._host.on_unauthenticated("peer", f"malformed frame from {sender}")
-                        return
-                    if message["type"] == "whereabouts":  # may contain the address to dial back
-                        self._host.received_addresses(session.peer.address, message)
-                    else:
-                        arrived.append(message)
-                if self._up.get(sender):
-                    self._host.received(sender, arrived)
+            for frame in unpacker:
+                if not is_used:
+                    is_used = True
+                    self._register(self._inbound, other, session)
+                message = messages.check(frame)
+                if message is None:
+                    self._host.on_unauthenticated("peer", f"malformed frame from {sender}")
+                    return False
+                if message["type"] == "whereabouts":  # may contain the address to dial back
+                    self._host.received_addresses(session.peer.address, message)
                 else:
-                    self._hold(sender, session, arrived)
-                data = await session.receive()
-                if not data or (is_used and self._inbound.get(sender) is not session):
-                    return
-                unpacker.feed(data)
-            except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
-                self._host.on_unauthenticated("peer", f"bytes from {sender} that are not msgpack")
-                return
+                    arrived.append(message)
+            if self._up.get(sender):
+                self._host.received(sender, arrived)
+            else:
+                self._hold(sender, session, arrived)
+            return True
+
+        try:
+            if feed(b""):  # what arrived together with the handshake
+                await receive_while(session, feed)
+        except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
+            self._host.on_unauthenticated("peer", f"bytes from {sender} that are not msgpack")
 
     def _hold(self, sender: str, session: Session, arrived: list[Message]) -> None:
         """Hold messages that arrive before our side of the link is up.

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from cluster.core.raft.entry_format import VERSION, VERSION_MIN
-from cluster.core.raft.stock import Message
+from cluster.core.raft.messages import Message
 
 
 class Support(NamedTuple):

@@ -1,6 +1,6 @@
 """The client port's state for each client: pending requests, deadlines and unsent responses.
 
-Responses are collected and sent in one write per client: after a tick of the Raft engine or, for
+Responses are collected and sent in one write per client: after a step of the Raft engine or, for
 requests that are served immediately, after the received chunk. This module is on the hot path.
 """
 
@@ -27,6 +27,7 @@ from tremula.requests import REQUESTS, Kind
 from tremula.values.rejection import Rejection
 
 LARGE_MESSAGE_BYTES: Final = 4_096
+ACTIVE_S: Final = 0.05  # for this long after a request, another one is expected
 ROWS_PER_STEP: Final = 100  # of a long list: a few milliseconds
 
 pack = msgpack.Packer(autoreset=True).pack
@@ -97,6 +98,7 @@ class Caller:
 
     def close(self) -> None:
         """Release everything after the connection has ended. Later results are discarded."""
+        self._callers.active.pop(self, None)
         self.pending.clear()
         for request_id in list(self._held):
             self._release(request_id, None)
@@ -261,17 +263,25 @@ class Caller:
             and self.pending_bytes < limits.pipelined_bytes_max
         )
 
-    async def wait_capacity(self) -> int:
-        """Wait until more requests may be started, and return how many."""
-        if not self.has_capacity() or self.is_slow:
-            self._callers.counters.add("stalls")
+    def capacity(self) -> int:
+        """Return how many requests may be started now."""
+        limits, session = self._callers.limits, self.session
+        room = limits.pipelined_requests_max - len(self.pending)
+        if room < 0 or self.pending_bytes >= limits.pipelined_bytes_max:
+            return 0
+        return (
+            0 if session.buffered_bytes > limits.unsent_bytes_max and not session.closed else room
+        )
+
+    async def wait_capacity(self) -> None:
+        """Wait until more requests may be started."""
+        self._callers.counters.add("stalls")
         while self.is_slow and not self.session.closed:
             await self.session.drain()
         while not self.has_capacity():
             self._capacity = trio.Event()
             await self._capacity.wait()
             self._capacity = None
-        return self._callers.limits.pipelined_requests_max - len(self.pending)
 
     def _signal_capacity(self) -> None:
         if self._capacity is not None and self.has_capacity():
@@ -293,6 +303,7 @@ class Callers:
         self.counters = counters
         self.contain_fault = contain
         self.connected: dict[Caller, None] = {}
+        self.active: dict[Caller, float] = {}  # all that may wait, and when each last sent requests
         self.unflushed: list[Caller] = []
         self.inflight_bytes = 0
         self._next_deadline = inf
@@ -307,6 +318,15 @@ class Callers:
             self.unflushed.clear()
         if self._idle is not None and not any(caller.pending for caller in self.connected):
             self._idle.set()
+
+    def has_waiters(self) -> bool:
+        """Return whether a client has a request or a stream open, or is likely to send one."""
+        while self.active:
+            caller, sent_at = self.active.popitem()
+            if caller.pending or caller.streams or trio.current_time() < sent_at + ACTIVE_S:
+                self.active[caller] = sent_at
+                return True
+        return False
 
     async def wait_idle(self) -> None:
         """Wait until no request is pending."""

@@ -15,6 +15,7 @@ import trio
 from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.core.machine.idempotency import KEYS_SINCE, Key, recall
 from cluster.core.machine.sessions import NEW
+from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.server.arguments import SCALARS, check_structure, is_linearizable
 from cluster.core.server.caller import Caller, Callers, pack
 from cluster.core.server.cost import check_counts
@@ -64,6 +65,7 @@ class Connection:
         self._proposer = proposer
         self._scheduler = scheduler
         self._last_id = 0
+        self._left: list[Any] = []  # decoded, and waiting for capacity
         # The requests of the current chunk that share one read barrier:
         self._reads: list[Read] = []
         self._gets: list[tuple[int, str]] = []  # (request id, key), to save an object for each
@@ -104,22 +106,28 @@ class Connection:
         """Serve requests, beginning with `chunk`, which arrived together with the greeting."""
         caller, limits = self._caller, self._callers.limits
         bounds = limits.request_bytes_max, protocol.REQUEST_ITEMS_MAX, limits.request_values_max
-        reader = Reader(*bounds)
-        while chunk or (chunk := await caller.session.receive()):
-            reader.feed(chunk)
+        feed = partial(self._feed, Reader(*bounds))
+        while not feed(chunk) or await receive_while(caller.session, feed):
             chunk = b""
-            left: list[Any] = []
-            while True:
-                capacity = await caller.wait_capacity()
-                requests = left or reader.take(capacity)
-                if not requests:
-                    break
-                try:
-                    left = self._start(requests, trio.current_time())
-                finally:
-                    self._request_barrier()
-                self._node.tick_if_ready(caller.is_alone)
-                self._callers.flush()
+            await caller.wait_capacity()
+
+    def _feed(self, reader: Reader, chunk: bytes) -> bool:
+        """Start the requests that are complete. Return False if the capacity is used up."""
+        caller, callers, node = self._caller, self._callers, self._node
+        reader.feed(chunk)
+        while capacity := caller.capacity():
+            requests = self._left or reader.take(capacity)
+            if not requests:
+                return True
+            now = callers.active[caller] = trio.current_time()
+            node.begin_requests()
+            try:
+                self._left = self._start(requests, now)
+            finally:
+                self._request_barrier()
+                node.start_requests(caller.is_alone)
+            callers.flush()
+        return False
 
     def _start(self, requests: list[Any], now: float) -> list[Any]:
         """Start requests. Return those that have to wait because series used up the capacity."""

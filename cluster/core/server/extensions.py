@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from typing import NamedTuple, TypeVar, cast
+from typing import TypeVar, cast
 
 import apsw
 
@@ -30,13 +30,6 @@ class Components:
 
     def __getitem__(self, cls: type[T]) -> T:
         return cast(T, self._by_class[cls])
-
-
-class FlushStep(NamedTuple):
-    """Responses that leave with those of a tick's writes."""
-
-    is_due: Callable[[], bool]  # hot path
-    respond: Callable[[], None]  # called after clients that lost their rights were dismissed
 
 
 class WriteGate:

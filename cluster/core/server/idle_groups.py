@@ -23,7 +23,7 @@ from tremula.limits.events import ADVANCED_GROUPS_MAX, READ_BYTES_MAX
 
 ADVANCE_INTERVAL_S: Final = 5.0
 CHECKED_EVENTS_MAX: Final = 16_384
-"""How many new events one tick checks. Above that, all readers are woken to read the log."""
+"""How many new events one step checks. Above that, all readers are woken to read the log."""
 
 Wake = Callable[[], None]
 """Wakes a reader, which must then call `IdleGroups.remove`. It also identifies the reader."""

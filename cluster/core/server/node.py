@@ -28,8 +28,11 @@ class ServedNode(Protocol):
     name: str
     blocking: Blocking
     gate: WriteGate  # that of its client port
-    on_applied: list[Callable[[], None]]  # called once per tick that applied something
-    on_flush: list[Callable[[], None]]  # called in each tick, after responses were queued
+    on_metadata: list[Callable[[], None]]  # see `Machine.changed_metadata`; before `on_applied`
+    on_applied: list[Callable[[], None]]  # called once per step that applied something
+    on_flush: list[Callable[[], None]]  # called in each step, after responses were queued
+    begin_requests: Callable[[], None]  # see `Engine` for these two
+    start_requests: Callable[[bool], None]
 
     def wall_ms(self) -> int:
         """Return the time of this machine's wall clock."""
@@ -67,10 +70,6 @@ class ServedNode(Protocol):
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
         """Call `done(None)` once the applied state includes all that was committed before this
         call."""
-
-    def tick_if_ready(self, is_alone: bool) -> None:
-        """Start on submitted operations and reads now, unless waiting could batch them with others.
-        `is_alone` says that no other request is pending on this node."""
 
     def has_caught_up(self) -> bool:
         """Check whether a read barrier has passed since the node started or was cut off."""

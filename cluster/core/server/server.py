@@ -18,7 +18,7 @@ from cluster.core.server.connection import Connection
 from cluster.core.server.context import ReadContext
 from cluster.core.server.counters import Counters
 from cluster.core.server.dispatch import Dispatcher
-from cluster.core.server.extensions import Components, FlushStep, WriteGate
+from cluster.core.server.extensions import Components, WriteGate
 from cluster.core.server.faults import is_storage_failure
 from cluster.core.server.fetching import Fetches
 from cluster.core.server.handshake import Handshake
@@ -73,15 +73,16 @@ class Server:
             start_task=start_task,
         )
         self.dispatcher.waiters["reply.wait"] = self.replies
+        # These run first, so that a revoked token gets no more events.
+        self.on_metadata: list[Callable[[], None]] = [self._review_rights]
         self.on_applied: list[Callable[[], None]] = [
-            self._review_rights,  # first, so that a revoked token gets no more events
+            flush,
             self.streams.idle_groups.applied,  # it wakes streams and fetches
             self.streams.applied,
             self.fetches.applied,
             self.replies.applied,
         ]
         self.on_start: list[Callable[[], None]] = []  # before the port opens
-        self.flush_steps: list[FlushStep] = []
         self.gate = WriteGate()
         self.components = Components()
         for plugin in load_plugins("node_plugin"):
@@ -101,8 +102,9 @@ class Server:
     ) -> None:
         """Serve until cancelled. Fail at once if the address cannot be bound."""
         node = self.node
-        node.on_flush.append(self._send_responses)
-        node.on_applied.extend(self.on_applied)
+        node.on_flush.append(self.callers.flush)
+        node.on_metadata += self.on_metadata
+        node.on_applied[:0] = self.on_applied  # clients go before background work
         for start in self.on_start:
             start()
         try:
@@ -128,7 +130,9 @@ class Server:
                     nursery.start_soon(self._provider.run)
                 task_status.started(self._listener)
         finally:
-            node.on_flush.remove(self._send_responses)
+            node.on_flush.remove(self.callers.flush)
+            for callback in self.on_metadata:
+                node.on_metadata.remove(callback)
             for callback in self.on_applied:
                 node.on_applied.remove(callback)
 
@@ -183,15 +187,6 @@ class Server:
         else:
             reason = Overloaded("the node's table of open files", descriptors.limit())
         await self._handshake.refuse(session, reason)
-
-    def _send_responses(self) -> None:
-        """Send a tick's responses. Those of `flush_steps` are among them, so they do not wait for
-        the fsync of the next entry, as `on_applied` does."""
-        for is_due, respond in self.flush_steps:
-            if is_due():
-                self._review_rights()
-                respond()
-        self.callers.flush()
 
     def _review_rights(self) -> None:
         """Disconnect the clients whose rights were changed by the entries just applied."""

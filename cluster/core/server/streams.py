@@ -202,7 +202,7 @@ class SubscriptionStream(Stream):
             self.is_silent = False
         if pumped.compacted is not None:
             self.finish(Compacted(pumped.compacted.first_revision))
-        return pumped.more
+        return pumped.more and self.subscription.next_revision <= node.machine.revision
 
 
 class Streams:

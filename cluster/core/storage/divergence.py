@@ -36,7 +36,7 @@ class Divergence:
 
     def __init__(self) -> None:
         self._reports: dict[int, dict[str, bytes]] = {}
-        self._sent_index = 0
+        self.next_index = EVERY_ENTRIES  # no digest is due before it
         self.mismatches_with: Counter[str] = Counter()
 
     @property
@@ -47,9 +47,9 @@ class Divergence:
     def due(self, applied_index: int, digests: Mapping[int, bytes]) -> tuple[int, bytes] | None:
         """Return the `(index, digest)` to send to the peers, if a new one is due."""
         index = applied_index - applied_index % EVERY_ENTRIES
-        if index <= self._sent_index or index not in digests:
+        if index < self.next_index or index not in digests:
             return None
-        self._sent_index = index
+        self.next_index = index + EVERY_ENTRIES
         return index, digests[index]
 
     def report(self, peer: str, index: int, digest: bytes) -> None:

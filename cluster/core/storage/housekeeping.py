@@ -2,7 +2,7 @@
 
 The log is never cut beyond an index that a completed checkpoint has made durable. A short tail is
 always kept for lagging peers, and for a while also the entries that a connected peer still needs.
-Entries are deleted in slices, between ticks.
+Entries are deleted in slices, between Raft steps.
 """
 
 from __future__ import annotations

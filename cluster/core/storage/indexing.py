@@ -10,7 +10,7 @@ The file is derived data, so no problem with it stops a node. It is rebuilt if i
 corrupt, or belongs to another cluster, format or log. After a disk error the task retries later.
 Commits are not synced: each transaction also stores the position of the index.
 
-The index must never delay a tick, and no result may depend on it.
+The index must never delay a Raft step, and no result may depend on it.
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ class Storage:
 
     def continue_entry(self) -> bool:
         """See `Driver`."""
-        return _write_deferred(self.machine)
+        return bool(self.machine.deferred.by_revision) and _write_deferred(self.machine)
 
     async def checkpoint(self) -> int | None:
         """Make the applied state durable, and return the index up to which the log may be cut.

@@ -17,7 +17,7 @@ def _install(node: Node) -> None:
         await node.components[Defragmenter].run()
 
     purger = Purger(node.replica, node.housekeeping, node.client, rewrite, node.hooks.note_erasure)
-    node.on_applied.insert(0, purger.applied)  # before the hook service starts attempts
+    node.on_metadata.append(purger.applied)  # before the hook service starts attempts
     node.tasks[Stage.RAFT].append(purger.run)
     node.checks.append(purger.findings)
 

@@ -10,7 +10,6 @@ from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import Timer
 from cluster.core.server import Server
-from cluster.core.server.extensions import FlushStep
 from cluster.features.etcd import operations as etcd_operations
 from cluster.features.etcd.declaration import declare_port
 from cluster.features.etcd.permissions import RULES
@@ -28,7 +27,7 @@ def _extend_server(server: Server) -> None:
     watches = server.components.add(ServedWatches(server.streams))
     server.dispatcher.waiters["etcd.watches"] = watches
     server.streams.exempt.append(watches.held)
-    server.flush_steps.append(FlushStep(watches.has_changes, server.streams.applied))
+    server.on_applied.insert(0, watches.applied)
 
 
 def _install(node: Node) -> None:

@@ -33,9 +33,10 @@ class ServedWatches(Watches):
         super().__init__()
         self.streams = streams
 
-    def has_changes(self) -> bool:
-        """Wake the watches that new changes may concern, and return whether any do. Hot path."""
-        return bool(self.held) and self.scan(self.streams.node.machine)
+    def applied(self) -> None:
+        """Serve the watches that new changes concern, together with their writers. Hot path."""
+        if self.held and self.scan(self.streams.node.machine):
+            self.streams.applied()
 
 
 @dataclass(eq=False, slots=True)

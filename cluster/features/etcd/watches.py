@@ -25,7 +25,7 @@ ETCD_WATCHES_MAX: Final = 24_576
 accepts from an address. Closing the connection removes them all in one step."""
 ETCD_NODE_WATCHES_MAX: Final = 48_000
 CHECKED_KEYS_MAX: Final = 10_000
-"""How many changes of one tick are checked against idle watches. Above that, all are woken."""
+"""How many changes of one step are checked against idle watches. Above that, all are woken."""
 _NO_END: Final = b"\xff" * (KEY_BYTES_MAX + 2)
 
 

@@ -1,4 +1,4 @@
-"""Serve `lock.wait`: respond to a contender in the tick that changes its state.
+"""Serve `lock.wait`: respond to a contender in the step that changes its state.
 
 Apply lists the contenders that it changed, so a handover wakes only those, and other entries cost
 the waiters nothing.
@@ -52,13 +52,10 @@ class LockWaiters:
         self._waits.setdefault(wait.token, {})[wait] = scope
         self._start_task(self._time_out, wait, scope)
 
-    def has_changes(self) -> bool:
-        """Whether entries or a snapshot have changed contenders since `wake`. Hot path."""
-        changed = self._node.machine.states[LockChanges].contenders
-        return bool(changed) or changed is not self._changed
-
-    def wake(self) -> None:
-        """Respond to the contenders that have changed, ahead of all other clients."""
+    def applied(self) -> None:
+        """Respond to the contenders that have changed, ahead of all other clients. Hot path."""
+        if not self._waits:
+            return
         changed = self._node.machine.states[LockChanges].contenders
         is_complete = changed is self._changed and len(changed) != changed.maxlen
         tokens = list(changed if is_complete else self._waits)

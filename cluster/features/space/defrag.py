@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S: Final = 0.05
 """How often the copy is synced, so that the Raft log never waits behind gigabytes of it."""
-SLICE_S: Final = 0.003  # for applying entries to the copy, between two ticks
+SLICE_S: Final = 0.003  # for applying entries to the copy, between two Raft steps
 
 
 class Defragmenter:

@@ -2,7 +2,7 @@
 
 A thread reads the rows in pages, each in its own transaction, so that a scan never holds back
 checkpoints. The event loop adds them up in short slices: Python code in a thread would compete for
-the interpreter lock at each statement of a tick.
+the interpreter lock at each statement of a Raft step.
 """
 
 from __future__ import annotations

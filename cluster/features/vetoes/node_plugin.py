@@ -47,7 +47,7 @@ def _extend_server(server: Server) -> None:
     gate = VetoGate(server.node, server.start_task, server.callers.flush, server.contain_fault)
     server.gate = server.components.add(gate)
     server.on_start.append(gate.refresh)
-    server.on_applied.append(gate.refresh)
+    server.on_metadata.append(gate.refresh)
 
 
 def _install(node: Node) -> None:

@@ -11,8 +11,8 @@ from cluster.core.members.administration import Administration
 from cluster.core.members.health import check_stop
 from cluster.core.raft import messages
 from cluster.core.raft.consensus import Timing
+from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import GROUP, Hello
-from cluster.core.raft.stock import Message
 from tests.raft.ensemble import Ensemble
 from tremula.errors import DefiniteError, LeaderChanged, NoLeader, NotLeader, Rejected
 

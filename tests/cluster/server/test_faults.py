@@ -108,7 +108,7 @@ async def test_a_bug_between_requests_closes_only_that_connection(
     """Other connections are unaffected, and the client can reconnect."""
     async with served() as port:
         client, other = await port.open(), await port.open()
-        monkeypatch.setattr(port.node, "tick_if_ready", broken)
+        monkeypatch.setattr(port.node, "start_requests", broken)
         client.send([1, "put", ["k", b""], None])
         while await client.receive() is not None:
             pass

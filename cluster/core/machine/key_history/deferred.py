@@ -15,7 +15,7 @@ from typing import Final
 import apsw
 
 SLICE_BYTES: Final = 2 << 20
-"""What an entry copies at once, and what each later tick writes: about 10 ms."""
+"""What an entry copies at once, and what each later step writes: about 10 ms."""
 
 _DEFERRED: Final = "iif(old_mod IS NULL, NULL, deferred_value(revision))"
 OLD_VALUE: Final = f"coalesce(old_value, {_DEFERRED})"

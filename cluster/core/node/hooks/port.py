@@ -294,13 +294,30 @@ class HookPort:
         assert self._nursery is not None, "it runs"
         return self.open_jobs(queue, places, self._nursery)
 
-    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        self._replica.on_applied.append(callback)
-        self._replica.on_leader.append(callback)
+    def watch_applied(
+        self, callback: Callable[[], None], needs_events: Callable[[], bool] | None = None
+    ) -> Callable[[], None]:
+        replica = self._replica
+
+        def is_waiting() -> bool:
+            assert needs_events is not None, "only then is it registered"
+            return needs_events() or replica.machine.has_sleeping_groups
+
+        def applied() -> None:
+            if replica.machine.changed_metadata or is_waiting():
+                callback()
+
+        places: list[tuple[list[Any], object]] = [(replica.on_leader, callback)]
+        if needs_events is None:
+            places.append((replica.on_metadata, callback))
+        else:
+            places += (replica.on_applied, applied), (replica.waiters, is_waiting)
+        for listeners, listener in places:
+            listeners.append(listener)
 
         def unwatch() -> None:
-            self._replica.on_applied.remove(callback)
-            self._replica.on_leader.remove(callback)
+            for listeners, listener in places:
+                listeners.remove(listener)
 
         return unwatch
 

@@ -1,0 +1,131 @@
+"""Handle received bytes where trio waits for sockets, without waking a task (ADR 0062).
+
+Each hop of a write would otherwise cost a system call and a pass of trio's scheduler. This uses
+private names of trio, whose minor version is pinned. Without `install`, as in the simulator, the
+same callbacks run in their tasks.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable
+from typing import Any
+
+import trio
+from trio._core._run import GLOBAL_RUN_CONTEXT
+
+from tremula.net.byte_session import TcpSession, TlsSession
+from tremula.net.dialer import Session
+
+WAIT_S_MAX = 3600.0  # there may be no deadline, but epoll needs a finite number
+
+Feed = Callable[[bytes], bool]
+"""Handles a chunk, and returns whether it accepts more."""
+
+_poller: trio.lowlevel.RunVar[_Poller | None] = trio.lowlevel.RunVar("poller", None)
+
+
+def install() -> None:
+    """Serve `receive_while` by callbacks for the rest of this `trio.run`."""
+    if hasattr(select, "epoll"):
+        runner: Any = GLOBAL_RUN_CONTEXT.runner
+        runner.io_manager = _Poller(runner)
+        _poller.set(runner.io_manager)
+
+
+async def receive_while(session: Session, feed: Feed) -> bool:
+    """Pass each chunk to `feed`. Return True once it declines more, or False at the session's end.
+
+    Raises what `feed` raises.
+    """
+    if (poller := _poller.get()) is None or session.closed:
+        while chunk := await session.receive():
+            if not feed(chunk):
+                return True
+        return False
+    assert isinstance(session, TcpSession | TlsSession), "only real nodes install the poller"
+    return await _Reader(poller, session, feed).run()
+
+
+class _Reader:
+    """One call of `receive_while`, whose task sleeps meanwhile."""
+
+    def __init__(self, poller: _Poller, session: TcpSession | TlsSession, feed: Feed) -> None:
+        self._poller, self._session, self._feed = poller, session, feed
+        self._tcp = session.tcp if isinstance(session, TlsSession) else session
+        self._task = trio.lowlevel.current_task()
+        self._result: bool | Exception = False
+
+    async def run(self) -> bool:
+        try:
+            self._poller.epoll.register(self._tcp.fileno(), select.EPOLLIN)
+        except OSError as error:
+            self._tcp.close(f"receive failed: {error}")
+            return False
+        self._poller.readers[self._tcp.fileno()] = self
+        self._tcp.on_close = self._finish
+        await trio.lowlevel.wait_task_rescheduled(self._unregister)
+        try:
+            if isinstance(self._result, Exception):
+                raise self._result
+            return self._result
+        finally:
+            self._result = False  # an error would form a cycle with its traceback
+
+    def on_readable(self) -> None:
+        """Hot path."""
+        GLOBAL_RUN_CONTEXT.task = self._task
+        try:
+            chunk = self._session.receive_nowait()
+            if not chunk or self._task.context.run(self._feed, chunk):
+                return
+            self._result = True
+        except Exception as error:
+            self._result = error
+        finally:
+            del GLOBAL_RUN_CONTEXT.task
+        self._finish()
+
+    def _finish(self) -> None:
+        if self._tcp.on_close is not None:  # otherwise it has ended already
+            self._unregister()
+            trio.lowlevel.reschedule(self._task)
+
+    def _unregister(self, raise_cancel: object = None) -> trio.lowlevel.Abort:
+        self._tcp.on_close = None
+        self._poller.epoll.unregister(self._tcp.fileno())
+        del self._poller.readers[self._tcp.fileno()]
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
+class _Poller:
+    """Wraps trio's I/O manager, and waits for it and for the readers' sockets together."""
+
+    def __init__(self, runner: Any) -> None:
+        self._runner, self._manager = runner, runner.io_manager
+        self._manager_descriptor = self._manager._epoll.fileno()
+        self.process_events = self._manager.process_events
+        self.readers: dict[int, _Reader] = {}
+        self.epoll = select.epoll()
+        self.epoll.register(self._manager_descriptor, select.EPOLLIN)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._manager, name)
+
+    def get_events(self, timeout: float) -> Any:
+        """Serve the readers until trio has a socket, a task or a deadline to attend to."""
+        runner, readers = self._runner, self.readers
+        while events := self.epoll.poll(timeout, len(readers) + 1):
+            is_manager_ready = False
+            for descriptor, _ in events:
+                if (reader := readers.get(descriptor)) is not None:
+                    reader.on_readable()
+                elif descriptor == self._manager_descriptor:
+                    is_manager_ready = True
+            if is_manager_ready:
+                return self._manager.get_events(0)
+            left_s = runner.deadlines.next_deadline() - runner.clock.current_time()
+            timeout = min(left_s, WAIT_S_MAX)
+            if runner.runq or timeout <= 0:
+                break
+        return []
