@@ -30,6 +30,7 @@ import trio
 from cluster.core.config.etcd import EtcdSettings, missing_packages
 from cluster.core.config.gateway import Incoming, Settings
 from cluster.core.config.gateway_limits import GatewayLimits
+from cluster.core.node.process import use_huge_pages
 from cluster.core.system.findings import Finding
 from cluster.features.etcd.view import ClusterView, Report
 from cluster.features.tracing.export import exporting
@@ -68,6 +69,7 @@ async def _run(config: dict[str, Any]) -> None:
         else:
             from cluster.gateway.etcd.server import serve
 
+            use_huge_pages()
             await serve(settings, nodes, view, started, stop, _report_alive, node_files)
         nursery.cancel_scope.cancel()
 

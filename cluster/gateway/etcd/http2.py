@@ -103,7 +103,7 @@ class Stream:
         if self.is_reset or connection.is_paused or not self.is_ended:
             return False
         is_sent = connection.h2.send_response(self.id, data)
-        connection.flush_soon(len(data))
+        connection.flush_response(len(data))
         return is_sent
 
     def reset(self, code: int) -> None:
@@ -220,6 +220,13 @@ class Http2Connection:
         elif not self._is_flush_due:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
+
+    def flush_response(self, size: int) -> None:
+        """Like `flush_soon`, but at once if no other call could share the write."""
+        if len(self._streams) == 1:
+            self._flush()
+        else:
+            self.flush_soon(size)
 
     def _flush(self) -> None:
         self._is_flush_due, self._output_bytes = False, 0
