@@ -36,6 +36,7 @@ class _Commands(LazyGroup):
         "delayed": ("delayed", "List and cancel delayed events."),
         "job": ("jobs", "Submit, inspect and run jobs."),
         "queue": ("jobs.queues", "Manage job queues."),
+        "workflow": ("jobs.workflows", "Start, inspect and signal workflow runs."),
         "schedule": ("schedules", "Manage schedules, which fire once per cluster."),
         "outbox": ("outbox", "Relay effects from SQL transactions."),
         "hook": ("hooks", "Inspect and control event handlers."),

@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field
 from typing_extensions import TypedDict
 
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
-from tremula.requests.types import groups, handlers, jobs, locks, nodes
+from tremula.requests.types import groups, handlers, jobs, locks, nodes, workflows
 from tremula.requests.types.base import (
     AfterId,
     AfterName,
@@ -186,8 +186,12 @@ class RequestQuery(WaitQuery, total=False):
     timeout_ms: Annotated[Count, Doc("How long the request accepts a reply.")]
 
 
-class JobsQuery(jobs.JobFilter, LimitQuery, ReadQuery, total=False):
+class AfterIdQuery(LimitQuery, ReadQuery, total=False):
     after: AfterId
+
+
+class JobsQuery(jobs.JobFilter, AfterIdQuery):
+    pass
 
 
 # Request bodies
@@ -265,7 +269,7 @@ class JobContent(TypedDict, total=False):
     headers: Headers
 
 
-class JobSubmission(JobContent, jobs.UntaggedJobOptions, total=False):
+class _JobOptions(jobs.UntaggedJobOptions, total=False):
     delay: Duration
     at: Annotated[str, Doc("When the job may start, in ISO 8601.")]
     unique: Annotated[str | bool, Doc("Deduplicate identical jobs, for a duration or while open.")]
@@ -273,6 +277,21 @@ class JobSubmission(JobContent, jobs.UntaggedJobOptions, total=False):
     timeout: Duration
     backoff: list[Duration] | Duration
     max_age: Duration
+
+
+class JobSubmission(JobContent, _JobOptions):
+    pass
+
+
+class RunStart(_JobOptions, total=False):
+    name: Required[str]
+    input: Any
+    id: Annotated[str, Field(min_length=1), Doc("Start only one run with this id.")]
+
+
+class Signal(TypedDict):
+    name: str
+    value: NotRequired[Any]
 
 
 class Fetch(LimitQuery, WaitQuery):
@@ -494,6 +513,18 @@ class QueueName(TypedDict):
 class Submitted(TypedDict):
     id: int
     is_new: bool
+
+
+class Signalled(TypedDict):
+    id: int
+
+
+class TimelineEntry(workflows.JournalEntry):
+    event: Event | None  # type: ignore[misc]
+
+
+class RunTimeline(workflows.Timeline):
+    entries: list[TimelineEntry]  # type: ignore[misc]
 
 
 class DeadLetterDetails(groups.DeadLetterHistory):

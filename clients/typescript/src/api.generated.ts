@@ -15,6 +15,10 @@ export type Certificate = { name: string; serial: string; key_id: string; expire
 export type CertificateRole = { role: string; is_admin: boolean };
 /** The certificates in use at one node. Without TLS there are none. */
 export type CertificateStatus = { node: string; certificate: Certificate | null; issuer: string | null; authorities: Array<Certificate>; problem: string | null; clients: Array<ClientCertificate> };
+/** A child of a run. Its outcome stays in the journal after its job is deleted. */
+export type Child = { id: Integer; queue: string; name: string; state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; result: string | null; error: string | null; result_encoding?: "base64" | "utf-8" };
+/** The progress of an entry's children. */
+export type ChildCounts = { total: Integer; started: Integer; completed: Integer; failed: Integer };
 /** The certificate of a connected client. */
 export type ClientCertificate = { name: string; key_id: string; issuer: string };
 export type Compare = [string, "create_revision" | "exists" | "lock" | "mod_revision" | "value" | "version", "!=" | "<" | "<=" | "=" | ">" | ">=", Integer | boolean | { value: string; value_encoding: "base64" | "utf-8" }];
@@ -160,6 +164,7 @@ export type Role = { name: string; grants: Array<string>; built_in: boolean };
 export type RotatedToken = { name: string; kind: "certificate" | "token"; state: "expired" | "revoked" | "valid"; grants: Array<string>; roles: Array<string>; creator: string | null; created_ms: Integer; expires_ms: Integer | null; ended_ms: Integer | null; old_secret_until_ms: Integer | null; quota_bytes: Integer | null; used_bytes: Integer | null; quota_reset_ms: Integer | null; token: string | null };
 /** A webhook with its new secret, which is shown only once. */
 export type RotatedWebhook = { webhook: string; owner: string | null; version: Integer; url: string; events: string; definition: WebhookDefinition; secrets: { [name: string]: Array<Integer | null> }; is_verified: boolean | null; enabled: boolean; disabled_reason: string | null; abandoned: boolean; gap: Gap | null; dead_letters: Integer; failures?: Integer; last: Delivery | null; created_ms: Integer; actor: string | null; secret: string; public_key: string | null };
+export type RunTimeline = { queue: string; id: Integer; name: string; unique_key: string | null; state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; is_waiting: boolean; is_cancelling: boolean; parent: Integer | null; parent_queue: string | null; restarts: Integer; signals: { [name: string]: Integer }; entries: Array<TimelineEntry>; more: boolean };
 /** A synthetic event. */
 export type SampleEvent = { topic?: string | null; key?: string | null; payload?: unknown };
 /** A schedule. */
@@ -175,13 +180,18 @@ export type SentRequest = { headers: { [name: string]: string }; body: string };
 export type Settled = { refused: Array<Refused> };
 /** The outcome of a fetched event or job. */
 export type Settlement = { receipt: string; verdict?: "ack" | "dead" | "extend" | "later" | "nack"; result?: unknown; result_encoding?: "base64" | "utf-8"; delay_ms?: Integer | null; error?: string | null; lease_ms?: Integer | null; effects?: Array<JsonEffect> | null };
+export type Signalled = { id: Integer };
+export type Source = ["event" | "signal", string, string | null, Integer | null, Integer | null];
 /** The status of a node. */
 export type Status = { node: string; uid: string; version: string; entry_version: Integer; held_entry_version: Integer | null; cluster_id: string; cluster_name: string; role: string; leader: string | null; term: Integer; commit_index: Integer; applied_index: Integer; log_first_index: Integer; revision: Integer; digest: string; wall_ms: Integer; time_zone_data: string | null; elapsed_ms: Integer; members: Array<Member>; client_addresses: { [name: string]: string | null }; peers: { [name: string]: PeerProgress }; gateway: GatewayStatus | null; etcd?: GatewayStatus | null; problem: string | null; paused?: boolean; backup?: BackupStatus; failed_attempts?: Integer; recent_failures?: Integer };
+/** A failed attempt of a step. */
+export type StepFailure = { attempt: Integer; ended_ms: Integer; error: string };
 export type Submitted = { id: Integer; is_new: boolean };
 /** The result of sending a synthetic event. */
 export type TestDelivery = { url?: string; id?: string; bytes?: Integer; events?: Integer; status?: Integer; headers?: { [name: string]: string }; webhook: string; topic: string; duration_ms: Integer; error: string | null; request?: SentRequest; answer: string | null; answer_encoding?: "base64" | "utf-8" };
 /** A stream ticket. */
 export type Ticket = { ticket: string; expires_ms: Integer; revision: Integer };
+export type TimelineEntry = { number: Integer; name: string; kind: "children" | "restart" | "sleep" | "step" | "wait"; state: "cancelled" | "completed" | "failed" | "ready" | "timed_out" | "waiting"; attempts: Integer; started_ms: Integer; ended_ms: Integer | null; due_ms: Integer | null; result: string | null; error: string | null; failures: Array<StepFailure>; sources: Array<Source>; source: Integer | null; event: Event | null; revision: Integer | null; children: ChildCounts | null };
 /** When a schedule fires. Exactly one of `when`, `cron`, `every_ms` and `at_ms` is required. */
 export type Timing = { when?: string | null; cron?: string | null; every_ms?: Integer | null; at_ms?: Integer | null; from_ms?: Integer | null; zone?: string | null; jitter_ms?: Integer | null; excluded?: Array<string> | null };
 /** A token, or a certificate with grants of its own. It never includes the secret. */
@@ -290,6 +300,10 @@ export interface Routes {
   "POST /queues/{queue}/move": { input: { path: { queue: string }; body: { ids: Array<Integer>; to: string } }; output: { moved: Integer } };
   "POST /queues/{queue}/progress": { input: { path: { queue: string }; body: { member: string; receipt: string; percent?: Integer | null; text?: string | null } }; output: { is_active: boolean } };
   "POST /queues/{queue}/retry": { input: { path: { queue: string }; body: { ids: Array<Integer> } }; output: { retried: Integer } };
+  "POST /queues/{queue}/runs": { input: { path: { queue: string }; body: { priority?: "critical" | "high" | "low" | "normal" | Integer | null; delay_ms?: Integer | null | null; timeout_ms?: Integer | null | null; max_attempts?: Integer | null | null; backoff_ms?: Array<Integer> | null; max_age_ms?: Integer | null | null; at_ms?: Integer | null | null; key?: string | null | null; concurrency_key?: string | null; concurrency?: Integer | null | null; tenant?: string | null | null; unique_key?: string | null | null; unique_ms?: Integer | null | null; if_exists?: "cancel" | "refuse" | "replace" | "reschedule" | "return" | null | null; delay?: string | null; at?: string | null; unique?: boolean | string | null; tags?: Array<string> | string | null; timeout?: string | null; backoff?: Array<string> | string | null; max_age?: string | null; name: string; input?: unknown | null; id?: string | null } }; output: Submitted };
+  "GET /queues/{queue}/runs/{run}": { input: { path: { queue: string; run: Integer | string }; query?: { limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: RunTimeline };
+  "GET /queues/{queue}/runs/{run}/children/{number}": { input: { path: { queue: string; run: Integer | string; number: Integer }; query?: { limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: Array<Child> };
+  "POST /queues/{queue}/runs/{run}/signals": { input: { path: { queue: string; run: Integer | string }; body: { name: string; value?: unknown | null } }; output: Signalled };
   "POST /queues/{queue}/settle": { input: { path: { queue: string }; body: { member: string; answers: Array<Settlement> } }; output: Settled };
   "GET /replays": { input: { query?: { level?: "linearizable" | "local" } }; output: Array<Replay> };
   "DELETE /replays/{id}": { input: { path: { id: Integer } }; output: { changed: boolean } };
@@ -385,6 +399,8 @@ export const KEYED_ROUTES: ReadonlySet<string> = new Set([
   "POST /queues/{queue}/move",
   "POST /queues/{queue}/progress",
   "POST /queues/{queue}/retry",
+  "POST /queues/{queue}/runs",
+  "POST /queues/{queue}/runs/{run}/signals",
   "POST /queues/{queue}/settle",
   "DELETE /replays/{id}",
   "POST /requests/{id}/reply",

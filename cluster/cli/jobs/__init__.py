@@ -15,7 +15,7 @@ from cluster.cli.output import Brief, Output
 from cluster.cli.own_grants import has_grant
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option, durations_option, with_durations
-from cluster.cli.session import BreakGlass, Cli, Wide, client_command
+from cluster.cli.session import BreakGlass, Cli, Wide
 from cluster.cli.times import show_time
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
@@ -44,6 +44,12 @@ IdsArgument = Annotated[
     list[int] | None,
     typer.Argument(help="Job IDs. Alternatively, use the filter options or --all."),
 ]
+Wait = Annotated[
+    bool,
+    typer.Option(
+        "--wait", help="Wait until the job ends, or up to --timeout, and print its result."
+    ),
+]
 _FILTERS = {
     "state": f"Select jobs in this state: {', '.join(NAMES)}.",
     "name": "Select jobs with this name.",
@@ -60,19 +66,6 @@ class Selection(NamedTuple):
     filters: Filters
     every: bool
     yes: bool  # skip the confirmation
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Submit, inspect and run jobs.")
-    client_command(group, "submit")(_submit)
-    client_command(group, "list")(_with_filters(_list))
-    client_command(group, "show")(_show)
-    client_command(group, "wait")(_wait)
-    client_command(group, "cancel")(_with_selection(_cancel))
-    client_command(group, "retry")(_with_selection(_retry))
-    client_command(group, "move")(_with_selection(_move))
-    job_worker.register(group)
-    app.add_typer(group, name="job")
 
 
 async def _submit(
@@ -143,12 +136,7 @@ async def _submit(
     max_age_ms: Annotated[
         int | None, duration_option("--max-age", help="Do not retry the job once it is this old.")
     ] = None,
-    wait: Annotated[
-        bool,
-        typer.Option(
-            "--wait", help="Wait until the job ends, or up to --timeout, and print its result."
-        ),
-    ] = False,
+    wait: Wait = False,
     break_glass: BreakGlass = None,
 ) -> None:
     """Submit a job to a queue. The queue is created if it does not exist."""
@@ -160,6 +148,21 @@ async def _submit(
         "max_attempts": max_attempts, "backoff_ms": backoff_ms, "max_age_ms": max_age_ms,
     }  # fmt: skip
     options: Any = {option: value for option, value in given.items() if value is not None}
+    await submit_job(cli, context, queue, name, data, options, wait=wait, break_glass=break_glass)
+
+
+async def submit_job(
+    cli: Cli,
+    context: typer.Context,
+    queue: str,
+    name: str,
+    data: bytes,
+    options: Any,
+    *,
+    wait: bool,
+    break_glass: BreakGlass,
+) -> None:
+    """Submit a job, and print its ID or, with `wait`, its result."""
     async with cli.writer(break_glass) as client:
         if cli.out.is_interactive and await has_grant(client, Need("jobs.read", queue)):
             await _warn_of_similar_queue(cli, client, queue)
@@ -244,7 +247,7 @@ def print_attempts(out: Output, failures: Iterable[Mapping[str, Any]]) -> None:
         _print_lines(out, failure["log"])
 
 
-async def _wait(
+async def wait_command(
     cli: Cli, context: typer.Context, queue: QueueArgument, identity: IdArgument
 ) -> None:
     """Wait until a job ends, or up to --timeout, and print its result."""
@@ -433,8 +436,9 @@ def _option(name: str, annotation: object, default: object) -> inspect.Parameter
 
 def _row(job: dict[str, Any]) -> list[object]:
     starts = job["due_ms"]
+    state = "waiting" if job["state"] == "scheduled" and starts is None else job["state"]  # a run
     return [
-        job["id"], job["name"], "cancelling" if job["is_cancelling"] else job["state"],
+        job["id"], job["name"], "cancelling" if job["is_cancelling"] else state,
         job["attempt"], job["priority"], show_time(job["submitted_ms"]),
         None if starts is None else show_time(starts), job["order_key"], job["tenant"],
         Brief(job["unique_key"], 30),
@@ -468,3 +472,15 @@ def _text(result: object) -> str:
 def _print_lines(out: Output, text: str) -> None:
     for line in text.splitlines():
         out.line(f"  {line}")
+
+
+COMMANDS = {
+    "job submit": _submit,
+    "job list": _with_filters(_list),
+    "job show": _show,
+    "job wait": wait_command,
+    "job cancel": _with_selection(_cancel),
+    "job retry": _with_selection(_retry),
+    "job move": _with_selection(_move),
+    **job_worker.COMMANDS,
+}

@@ -9,7 +9,7 @@ import typer
 from cluster.cli.jobs import QueueArgument, Yes
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.quantities import duration_option, durations_option, show_size, with_durations
-from cluster.cli.session import Cli, Wide, client_command
+from cluster.cli.session import Cli, Wide
 from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
@@ -20,16 +20,6 @@ COLUMNS = (
     "queue", "waiting", "running", "dead", "ended", "workers", "paused", "claimed", "size",
 )  # fmt: skip
 DEFAULTS = tuple(name.removesuffix("_ms") for name in QUEUE_OPTIONS if "rate" not in name)
-
-
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Manage job queues.")
-    client_command(group, "list")(_list)
-    client_command(group, "set")(_set)
-    client_command(group, "pause")(_pause)
-    client_command(group, "resume")(_resume)
-    client_command(group, "remove")(_remove)
-    app.add_typer(group, name="queue")
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
@@ -140,3 +130,12 @@ def _options(options: dict[str, Any]) -> dict[str, object]:
     rate_jobs, rate_ms = shown.pop("rate_jobs"), shown.pop("rate_ms")
     shown["rate"] = f"{rate_jobs}/{format_duration(rate_ms)}" if rate_ms else "none"
     return with_durations(shown)
+
+
+COMMANDS = {
+    "queue list": _list,
+    "queue set": _set,
+    "queue pause": _pause,
+    "queue resume": _resume,
+    "queue remove": _remove,
+}

@@ -18,7 +18,7 @@ import typer
 
 from cluster.cli.kept_command import KeptCommand, find_program
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.session import Cli, client_command
+from cluster.cli.session import Cli
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
 from hooks.jobs.progress_reports import ProgressReporter
@@ -31,10 +31,6 @@ from tremula.handlers.exceptions import Snooze
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.tasks import tracing
 from tremula.values import exact_json
-
-
-def register(app: typer.Typer) -> None:
-    client_command(app, "work")(_work)
 
 
 async def _work(
@@ -180,3 +176,8 @@ def _parse_output(printed: bytes) -> object:
         return printed
     except (ValueError, RecursionError):
         return printed.decode().removesuffix("\n")
+
+
+COMMANDS = {
+    "job work": _work,
+}

@@ -31,6 +31,7 @@ import {
   truncate,
 } from "../text.js";
 import { can } from "../identity.js";
+import { NO_TIMELINE, fetchTimeline, jobLink, sendSignal, timeline } from "../timeline.js";
 
 const QUEUE_GRANTS = ["observe", "jobs.read"];
 const POLL_MS = 2_000;
@@ -54,7 +55,11 @@ export function jobs(view) {
     if (schedule) update.schedule = await fetchSchedule(schedule, options);
     update.queue = queue && (await getIfExists(path`/queues/${queue}`, options));
     if (!update.queue) return;
-    if (job) update.job = await get(path`/queues/${queue}/jobs/${job}`, {}, options);
+    if (job)
+      [update.job, update.run] = await Promise.all([
+        get(path`/queues/${queue}/jobs/${job}`, {}, options),
+        fetchTimeline(parameters, options),
+      ]);
     else
       [update.jobs, update.group] = await Promise.all([
         lists.jobs.fetch(path`/queues/${queue}/jobs`, options, {
@@ -75,7 +80,7 @@ export function jobs(view) {
         problem: state.problem,
         list: state.queues && listCards(view, lists, state),
         detail: job
-          ? jobDetail(view, job, refresh)
+          ? jobDetail(view, job, state.run, refresh)
           : queue
             ? queueDetail(view, lists.jobs, state, refresh)
             : schedule && scheduleDetail(view, schedule, refresh),
@@ -87,7 +92,8 @@ export function jobs(view) {
   view.onNavigate(() => {
     if (state.queue?.queue !== view.parameters.get("queue"))
       Object.assign(state, { queue: null, jobs: null, group: null });
-    Object.assign(state, { job: null, schedule: null });
+    if (String(state.job?.id) !== view.parameters.get("job")) state.job = null;
+    state.schedule = null;
     refresh();
   });
   draw();
@@ -252,7 +258,7 @@ function hostOf(member) {
 
 function jobTable(view, queue, rows) {
   const time = (job) =>
-    job.state === "scheduled" ? job.due_ms : (job.ended_ms ?? job.started_ms ?? job.submitted_ms);
+    (job.state === "scheduled" && job.due_ms) || (job.ended_ms ?? job.started_ms ?? job.submitted_ms);
   return table(
     [
       ["job", (job) => job.id, "tight"],
@@ -266,8 +272,8 @@ function jobTable(view, queue, rows) {
       ],
       [
         "state",
-        ({ state, attempt }) => [
-          badge(state),
+        ({ state, attempt, due_ms: due }) => [
+          stateBadge(state, due),
           WAITING_STATES.includes(state) &&
             attempt > 0 &&
             h("span", { class: "subtitle" }, `after ${count(attempt, "attempt")}`),
@@ -278,9 +284,13 @@ function jobTable(view, queue, rows) {
       ["when", (job) => ago(time(job)), "tight quiet wide"],
     ],
     rows,
-    { key: (job) => job.id, href: (job) => view.link({ job: job.id }), label: `Jobs of ${queue}` },
+    { key: (job) => job.id, href: ({ id }) => jobLink(view, queue, id), label: `Jobs of ${queue}` },
   );
 }
+
+/** A scheduled job without a start time is a suspended workflow run. */
+const stateBadge = (state, due) =>
+  state === "scheduled" && !due ? badge("waiting", "warning") : badge(state);
 
 /** The duration of the running or last attempt in ms, or null if the job waits or never ran. */
 function runTime({ state, started_ms: started, ended_ms: ended }) {
@@ -288,7 +298,10 @@ function runTime({ state, started_ms: started, ended_ms: ended }) {
   return started && end ? Math.max(0, end - started) : null;
 }
 
-function jobDetail(view, job, onChange) {
+function jobDetail(view, job, run, onChange) {
+  const isRun = run.entries.length > 0;
+  const isDelayed = job.state === "scheduled" && !run.is_waiting;
+  const signals = Object.entries(run.signals).map(([name, total]) => `${name} (${total})`);
   const { queue, id } = job;
   const needs = [`jobs.manage:${queue}`];
   const payload = { value: job.payload, value_encoding: job.payload_encoding };
@@ -296,42 +309,53 @@ function jobDetail(view, job, onChange) {
   return h(
     "section",
     { class: "card detail", key: `job ${id}`, "aria-label": `Job ${id}` },
-    detailHeader(`${job.name} ${id}`, view.link({ job: null })),
+    detailHeader(`${job.name} ${id}`, view.link({ ...NO_TIMELINE, job: null })),
     h(
       "div",
       { class: "row" },
-      badge(job.state),
-      job.is_cancelling && badge("is being cancelled", "warning"),
+      stateBadge(job.state, job.due_ms),
+      run.is_cancelling && badge("is being cancelled", "warning"),
       job.progress !== null && h("span", { class: "quiet" }, `${job.progress} %`),
     ),
     job.progress !== null &&
       h("progress", { max: 100, value: job.progress, "aria-label": "Progress" }),
     definitionList([
       ["queue", queue],
-      ["attempt", number(job.attempt)],
+      ["attempt", !isRun && number(job.attempt)],
       ["submitted", formatTime(job.submitted_ms)],
-      ["starts", job.state === "scheduled" && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
-      ["started", job.started_ms && formatTime(job.started_ms)],
-      ["run time", runTime(job) !== null && duration(runTime(job))],
+      ["starts", isDelayed && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
+      ["started", !isRun && job.started_ms && formatTime(job.started_ms)],
+      ["run time", !isRun && runTime(job) !== null && duration(runTime(job))],
       ["priority", job.priority !== "normal" && job.priority],
       ["tags", job.tags.join(", ")],
       ["key", job.order_key],
       ["tenant", job.tenant],
+      ["unique key", job.unique_key],
+      [
+        "parent",
+        run.parent && h("a", { href: jobLink(view, run.parent_queue, run.parent) }, run.parent),
+      ],
+      ["restarts", run.restarts > 0 && number(run.restarts)],
+      ["buffered signals", signals.join(", ")],
     ]),
     h(
       "div",
       { class: "row" },
-      ["dead", "scheduled"].includes(job.state) &&
+      (job.state === "dead" || isDelayed) &&
         actionButton(
           job.state === "dead" ? "Retry …" : "Start now …",
           needs,
           () => retry(queue, [id], [id], onChange),
           "main",
         ),
-      !isFinished && actionButton("Cancel job …", needs, () => cancel(job, onChange), "danger"),
+      !isFinished && [
+        isRun && actionButton("Signal …", [`jobs.submit:${queue}`], () => sendSignal(run, onChange)),
+        actionButton("Cancel job …", needs, () => cancel(job, isRun, onChange), "danger"),
+      ],
     ),
     textSection("Payload", formatValue(payload, detectFormat(payload))),
     job.result !== null && textSection("Result", prettyJson(job.result)),
+    isRun && timeline(view, run),
     job.log && textSection(isFinished ? "Log of the last attempt" : "Log", job.log, "columns"),
     failedAttempts(job.failures),
     commandLine(command("job", "show", queue, id)),
@@ -347,7 +371,8 @@ function retry(queue, ids, selection, onChange) {
   openActionDialog({
     title: `Start ${count(ids.length, "job")} now`,
     label: "Start now",
-    description: "Dead jobs restart with a full set of attempts. Scheduled jobs start early.",
+    description:
+      "Dead jobs restart with a full set of attempts, and workflows at the failed step. Scheduled jobs start early.",
     command: () => command("job", "retry", queue, ...selection),
     run: async () => {
       let done = 0;
@@ -376,14 +401,16 @@ async function retryDead(queue, onChange) {
   );
 }
 
-function cancel({ queue, id, name, state }, onChange) {
+function cancel({ queue, id, name, state }, isRun, onChange) {
   openActionDialog({
     title: `Cancel ${name} ${id}`,
     label: "Cancel the job",
     danger: true,
-    description: WAITING_STATES.includes(state)
-      ? "The job will not start."
-      : "Its worker is asked to stop. After the grace period its result is ignored.",
+    description: isRun
+      ? "Its children are cancelled, and its function runs once more to clean up."
+      : WAITING_STATES.includes(state)
+        ? "The job will not start."
+        : "Its worker is asked to stop. After the grace period its result is ignored.",
     command: () => command("job", "cancel", queue, id),
     run: async () => {
       const { cancelled } = await request("POST", path`/queues/${queue}/cancel`, {
@@ -395,13 +422,23 @@ function cancel({ queue, id, name, state }, onChange) {
   });
 }
 
+/** Label a payload as `cluster job submit` does, so that a workflow gets its input decoded. */
+function contentType(payload) {
+  try {
+    JSON.parse(payload);
+    return "application/json";
+  } catch {
+    return "text/plain; charset=utf-8";
+  }
+}
+
 function submit(queue, onChange) {
   openActionDialog({
     title: "Submit a job",
     label: "Submit",
     fields: [
       { name: "queue", label: "Queue", value: queue ?? "" },
-      { name: "name", label: "Name", hint: "The job name, such as send" },
+      { name: "name", label: "Name", hint: "The name of a job or workflow, such as send" },
       { name: "payload", label: "Payload", kind: "textarea", value: "{}" },
       { name: "delay", label: "Not before", hint: "A delay, such as 10m. Optional." },
     ],
@@ -416,7 +453,7 @@ function submit(queue, onChange) {
       ),
     run: async ({ queue: to, name, payload, delay }) => {
       const { id } = await request("POST", path`/queues/${to}/jobs`, {
-        body: { name, payload, ...(delay ? { delay } : {}) },
+        body: { name, payload, content_type: contentType(payload), ...(delay ? { delay } : {}) },
       });
       onChange();
       return `Job ${id} is in ${to}.`;

@@ -1,0 +1,224 @@
+"""`cluster workflow ...`: the job commands for runs, which can also be named as NAME/ID."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Annotated, Any
+
+import typer
+
+from cluster.cli import jobs
+from cluster.cli.files import PayloadFile, value_bytes
+from cluster.cli.jobs import QueueArgument
+from cluster.cli.outcome import Exit, Failure
+from cluster.cli.output import Brief, Output, cell
+from cluster.cli.publish import content_type_of
+from cluster.cli.session import BreakGlass, Cli
+from cluster.cli.times import show_time
+from tremula.client import Client
+from tremula.events import publisher
+from tremula.events.event import Event
+from tremula.values import exact_json
+from tremula.workflows.starting import UNIQUE
+
+JSON = "application/json"
+CHILDREN_DEFAULT = 10
+
+RunArgument = Annotated[str, typer.Argument(help="The run's job ID, or NAME/ID.")]
+JsonArgument = Annotated[str | None, typer.Argument(help="A JSON value. Default: null.")]
+
+
+async def _start(
+    cli: Cli,
+    context: typer.Context,
+    queue: QueueArgument,
+    name: Annotated[str, typer.Argument(help="Workflow name.")],
+    value: JsonArgument = None,
+    file: PayloadFile = None,
+    run_id: Annotated[
+        str | None, typer.Option("--id", help="Start only one run with this ID.")
+    ] = None,
+    wait: jobs.Wait = False,
+    break_glass: BreakGlass = None,
+) -> None:
+    """Start a run with this input."""
+    if run_id == "":
+        raise typer.BadParameter("--id must not be empty")
+    options = {"unique_key": f"{name}/{run_id}", "unique": UNIQUE} if run_id else {}
+    job = name, _json(value, file), options
+    await jobs.submit_job(cli, context, queue, *job, wait=wait, break_glass=break_glass)
+
+
+async def _signal(
+    cli: Cli,
+    queue: QueueArgument,
+    run: RunArgument,
+    name: Annotated[str, typer.Argument(help="Signal name.")],
+    value: JsonArgument = None,
+    file: PayloadFile = None,
+    break_glass: BreakGlass = None,
+) -> None:
+    """Send a signal. It is buffered until the run waits for it."""
+    arguments = [queue, name, _json(value, file), JSON, None, _run_id(run)]
+    async with cli.writer(break_glass) as client:
+        job_id = await client.request("workflow.signal", arguments)
+    cli.out.print_result(f"signalled job {job_id}", {"queue": queue, "id": job_id})
+
+
+async def _wait(cli: Cli, context: typer.Context, queue: QueueArgument, run: RunArgument) -> None:
+    """Wait until a run ends, or up to --timeout, and print its result."""
+    async with cli.client() as client:
+        found = await _find(client, queue, run)
+    await jobs.wait_command(cli, context, queue, found["id"])
+
+
+async def _cancel(
+    cli: Cli,
+    queue: QueueArgument,
+    run: RunArgument,
+    force: Annotated[bool, typer.Option("--force", help="Skip the function's cleanup.")] = False,
+) -> None:
+    """Cancel a run and its children. Its function runs once more, to clean up."""
+    async with cli.client() as client:
+        found = await _find(client, queue, run)
+        done = await client.queue(queue).cancel([found["id"]], grace_ms=0 if force else None)
+    cli.out.print_result(f"{done} cancelled", {"queue": queue, "cancelled": done})
+
+
+async def _retry(cli: Cli, queue: QueueArgument, run: RunArgument) -> None:
+    """Continue a dead run from its failed step."""
+    async with cli.client() as client:
+        found = await _find(client, queue, run)
+        if found["state"] != "dead":
+            raise Failure(f"only a dead run can be retried; {run} is {_state(found)}")
+        done = await client.queue(queue).retry([found["id"]])
+    cli.out.print_result(f"{done} ready to run", {"queue": queue, "retried": done})
+
+
+async def _show(
+    cli: Cli,
+    queue: QueueArgument,
+    run: RunArgument,
+    children: Annotated[
+        int, typer.Option("--children", min=0, help="Maximum children to list for each step.")
+    ] = CHILDREN_DEFAULT,
+) -> None:
+    """Show a run's timeline: its steps, what it waits for, and its children."""
+    async with cli.client() as client:
+        handle = client.job(queue, (await _find(client, queue, run))["id"])
+        timeline: dict[str, Any] = {**await handle.timeline(), "job": await handle.info()}
+        for entry in timeline["entries"]:
+            if entry["event"]:
+                event = Event(*entry["event"][: len(Event._fields)])
+                content = publisher.content(event)
+                entry["event"] = {"topic": event.topic, "key": event.key, "content": content}
+            if entry["children"]:
+                where = [queue, handle.id, entry["number"]]
+                entry["children"]["jobs"] = await _children(client, where, children)
+    cli.out.show(timeline, lambda: _print_timeline(cli.out, timeline))
+
+
+async def _children(client: Client, where: list[object], limit: int) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = []
+    while len(found) < limit:
+        after = found[-1]["id"] if found else 0
+        if not (page := await client.request("workflow.children", [*where, after])):
+            break
+        found += page
+    return found[:limit]
+
+
+def _print_timeline(out: Output, run: dict[str, Any]) -> None:
+    job = run["job"]
+    fields = {
+        "run": run["unique_key"] or run["name"],
+        "job": run["id"],
+        "state": _state(run),
+        "parent": run["parent"] and f"job {run['parent']} of {run['parent_queue']}",
+        "submitted": show_time(job["submitted_ms"]),
+        "restarts": run["restarts"],
+        "signals": ", ".join(f"{name} ({n} buffered)" for name, n in run["signals"].items()),
+        "input": job["payload"],
+        "result": job["result"] is not None and _format(job["result"]),
+    }
+    out.print_fields((name, value) for name, value in fields.items() if value)
+    out.line("")
+    for entry in run["entries"]:
+        state = entry["state"].replace("_", " ")
+        if entry["attempts"] > 1:
+            state += f" after {entry['attempts']} attempts"
+        out.line(
+            f"{show_time(entry['started_ms'])}  {entry['kind']} {cell(entry['name'])}: {state}"
+        )
+        for text in _details(entry):
+            out.line("    " + cell(Brief(text, 76), whole=not out.is_interactive))
+    jobs.print_attempts(out, job["failures"])
+
+
+def _details(entry: dict[str, Any]) -> Iterator[str]:
+    """Yield the lines below an entry's heading."""
+    for failure in entry["failures"]:
+        yield f"attempt {failure['attempt']}: {failure['error']}"
+    if entry["error"] and not entry["failures"]:
+        yield f"error: {entry['error']}"
+    for kind, name, key, *_ in entry["sources"]:
+        yield f"for {kind} {name}" + (f" with key {key}" if key else "")
+    if entry["state"] == "waiting" and entry["due_ms"]:
+        yield f"until {show_time(entry['due_ms'])}"
+    if event := entry["event"]:
+        yield f"received {event['topic']}: {_format(event['content'])}"
+    if entry["result"] is not None:
+        yield f"result: {_format(entry['result'])}"
+    if children := entry["children"]:
+        yield "{completed:,} of {total:,} completed, {failed:,} failed".format_map(children)
+        for child in children["jobs"]:
+            outcome = _summary(child["error"] or "") or cell(child["result"] or "", whole=True)
+            yield "job {id} {queue}/{name}: {state}".format_map(child) + (
+                outcome and f", {outcome}"
+            )
+
+
+def _format(value: object) -> str:
+    if isinstance(value, bytes):
+        return cell(value, whole=True)
+    return exact_json.dumps(value, ensure_ascii=False)
+
+
+def _summary(error: str) -> str:
+    """Return the line of an error that names it: the last one of a traceback."""
+    return error.rstrip().rpartition("\n")[2]
+
+
+def _state(run: dict[str, Any]) -> str:
+    return (
+        "cancelling" if run["is_cancelling"] else "waiting" if run["is_waiting"] else run["state"]
+    )
+
+
+async def _find(client: Client, queue: str, run: str) -> Any:
+    return await client.request("workflow.show", [queue, _run_id(run), None, 1])
+
+
+def _run_id(text: str) -> int | str:
+    if not re.fullmatch("[0-9]{1,18}|.+/.+", text):
+        raise typer.BadParameter(f'expected a job ID or NAME/ID, such as fulfil/42, got "{text}"')
+    return text if "/" in text else int(text)
+
+
+def _json(text: str | None, file: PayloadFile) -> bytes:
+    data = value_bytes(text if text is not None or file else "null", file)
+    if content_type_of(data) != JSON:
+        raise Failure("""expected JSON, such as '{"id": 7}' or '"text"'""", code=Exit.USAGE)
+    return data
+
+
+COMMANDS = {
+    "workflow start": _start,
+    "workflow list": jobs.COMMANDS["job list"],
+    "workflow show": _show,
+    "workflow wait": _wait,
+    "workflow signal": _signal,
+    "workflow cancel": _cancel,
+    "workflow retry": _retry,
+}

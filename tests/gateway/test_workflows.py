@@ -1,0 +1,150 @@
+"""Operate workflow runs through HTTP, the command line and the dashboard of one node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.cluster.cli_node import CommandResult, run
+from tests.gateway.browser import Page
+from tests.gateway.dashboard import Dashboard
+from tests.gateway.live import LiveGateway, live_gateway
+from tests.gateway.test_dashboard import MARKUP
+from tests.waiting import until_sync
+
+FLOWS = """
+from tremula import GiveUp, On, current_step, job, workflow
+
+declined = set()
+
+def reserve(order):
+    if current_step().attempt == 1:
+        raise OSError("the warehouse is busy")
+    return order
+
+def charge(run_id):
+    if run_id not in declined:
+        declined.add(run_id)
+        raise GiveUp("card declined")
+
+@job("labels")
+def label(context):
+    if context.payload() == 1:
+        raise GiveUp("no address")
+    return "printed"
+
+@workflow("orders")
+async def fulfil(run, order):
+    await run.step("reserve", reserve, order, backoff=["1ms"])
+    await run.map("ship", label, range(52), return_exceptions=True)
+    got = await run.first("decision", On.signal("approve"), On.event("paid", key="7"), timeout="3d")
+    await run.step("charge", charge, run.job_id)
+    return got.content()
+"""
+
+
+@pytest.fixture(scope="module")
+def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveGateway]:
+    folder = tmp_path_factory.mktemp("workflows")
+    (folder / "flows.py").write_text(FLOWS)
+    with live_gateway(folder, '[hooks]\nmodules = ["flows"]\n') as live:
+        yield live
+        assert live.api("GET", "/health").json["gateway"] == {"faults": 0}
+
+
+def wait_for_decision(live: LiveGateway, job: int) -> Any:
+    def timeline() -> Any:
+        found = live.api("GET", f"/queues/orders/runs/{job}").json
+        return len(found["entries"]) == 3 and found["is_waiting"] and found
+
+    return until_sync(timeline)
+
+
+def test_a_run_over_http(live: LiveGateway) -> None:
+    api, url = live.api, "/queues/orders/runs/fulfil%2Fa%2F1"
+    start = {"name": "fulfil", "id": "a/1", "input": "7"}
+    first, second = (api("POST", "/queues/orders/runs", start) for _ in range(2))
+    job = first.json["id"]
+    assert (first.status, second.status, second.json["id"]) == (201, 200, job)
+    assert live.client.start_workflow("orders/fulfil", id="a/1").id == job
+    reserve, ship, _ = wait_for_decision(live, job)["entries"]
+    assert (reserve["attempts"], reserve["result"]) == (2, '"7"')
+    children = api("GET", f"{url}/children/{ship['number']}?limit=2").json
+    assert [child["state"] for child in children] == ["completed", "dead"]
+
+    for _ in range(2):
+        api("POST", f"{url}/signals", {"name": "other"}, **{"Idempotency-Key": "once"})
+    assert api("POST", f"{url}/signals", {"name": "approve", "value": [1]}).json == {"id": job}
+    until_sync(lambda: api("GET", url).json["state"] == "dead")
+    page = api("GET", f"{url}?after=2&limit=1").json
+    assert (page["signals"], page["more"]) == ({"other": 1}, True)
+    assert page["entries"][0]["event"]["data"]["payload"] == "[1]"
+    api("POST", "/queues/orders/retry", {"ids": [job]})
+    assert live.client.job("orders", job).wait(timeout="60s") == [1]
+
+    assert api("POST", f"{url}/signals", {"name": "late"}).status == 409
+    assert api("POST", f"{url}0/signals", {"name": "lost"}).status == 404
+    assert api("GET", f"/queues/orders/runs/{'9' * 30}").status == 400
+    for wrong in ({"id": ""}, {"id": 7}, {"payload": 1}):
+        assert api("POST", "/queues/orders/runs", start | wrong).status == 400
+
+
+def test_a_run_on_the_command_line(live: LiveGateway) -> None:
+    def workflow(verb: str, *words: str) -> CommandResult:
+        environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}
+        return run("workflow", verb, "orders", *words, environment=environment)
+
+    assert "NAME/ID" in workflow("show", "b").err
+    assert "expected JSON" in workflow("start", "fulfil", "{oops").err
+    job = json.loads(workflow("start", "fulfil", '{"n": 1}', "--id", "b", "--json").out)["id"]
+    assert "already exists" in workflow("start", "fulfil", "--id", "b").out
+    wait_for_decision(live, job)
+    assert f"{job}\tfulfil\twaiting" in workflow("list").out
+    shown = workflow("show", "fulfil/b", "--children", "2").out
+    for text in (
+        "step reserve: completed after 2 attempts", "attempt 1: OSError: the warehouse is busy",
+        'result: {"n": 1}', "51 of 52 completed, 1 failed", "no address", "for signal approve",
+        "for event paid with key 7", "until 20",
+    ):  # fmt: skip
+        assert text in shown
+    assert "fulfil/b is waiting" in workflow("retry", "fulfil/b").err
+    assert workflow("signal", "fulfil/b", "approve", '"yes"').code == 0
+    assert "card declined" in workflow("wait", str(job)).err
+    assert workflow("retry", "fulfil/b").code == 0
+    assert workflow("wait", "fulfil/b").out == "yes\n"
+    entries = json.loads(workflow("show", str(job), "--json").out)["entries"]
+    assert entries[2]["event"]["content"] == "yes"
+
+    workflow("start", "fulfil", "--id", "c")
+    assert workflow("cancel", "fulfil/c").out == "1 cancelled\n"
+    assert "cancelled" in workflow("wait", "fulfil/c").err
+
+
+@pytest.mark.slow
+def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
+    page, dashboard = browser, Dashboard(browser, live.api.port)
+    handle = live.client.start_workflow("orders/fulfil", MARKUP, id="d")
+    wait_for_decision(live, handle.id)
+    dashboard.open_screen(f"jobs?queue=orders&job={handle.id}", "signal approve or event paid")
+    assert "in 3 d" in page.text()
+    assert json.dumps(MARKUP) in page.text()
+    page.click("51 of 52 completed, 1 failed")
+    page.wait_for("no address")
+    page.click("Next children")
+    page.wait("document.querySelectorAll('[aria-label=Children] tbody tr').length === 2")
+    page.evaluate("document.querySelector('[aria-label=Children] a').click()")
+    page.wait_for("cluster job show labels")
+    page.click(str(handle.id))  # its parent
+
+    page.click("Signal …")
+    page.fill("Value", "9007199254740993")
+    page.click("Send")
+    page.wait_for("card declined")
+    page.click("Retry …")
+    page.click("Start now")
+    page.wait_for("may start now")
+    assert handle.wait(timeout="60s") == 9007199254740993
+    assert page.unnamed_controls() == page.console_errors == page.failed_requests == []
