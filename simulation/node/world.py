@@ -66,6 +66,7 @@ from simulation.node.workloads.transactions import Transactions
 from simulation.node.workloads.ttl import Ttl
 from simulation.node.workloads.vetoes import Vetoes
 from simulation.node.workloads.webhooks import Webhooks
+from simulation.node.workloads.workflows import Workflows
 from simulation.options import Options
 from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS
@@ -117,6 +118,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "ttl": Ttl,
     "vetoes": Vetoes,
     "webhooks": Webhooks,
+    "workflows": Workflows,
 }
 """The workloads that a run may have in addition to the registers."""
 ROUND_SEEDS = 8

@@ -37,6 +37,9 @@ WEBHOOK = {
     "final_statuses": [400], "rate_limit": "10/s", "disable_after": "1h", "start": "latest",
     "order_by": "key", "concurrency": 2, "priority": 5, "token": "t", "on_failure": "skip",
 }  # fmt: skip
+RUN = ["job.mail", Id.JOB, Id.JOB_LEASE]
+SOURCES = [["event", "orders.*", "k", 1, 1], ["signal", "go", None, None, None]]
+CHILDREN = [[Id.JOB, [["job.submit", [*JOB[:5], {"delay_ms": HOUR_MS}]]]]]
 DEAD_LETTERS = [[Id.EVENT, 1, "failed"]]
 PROGRESS = [0, Id.TOKEN, 0, [Id.DEAD, Id.EVENT], False, 1, DEAD_LETTERS, [], [[Id.DEAD, 1, 1, 1]]]
 SETTLE_ITEMS = [[Id.EVENT, Id.LEASE, "ack", None], [Id.DEAD, Id.LEASE, "nack", [10, "why"]]]
@@ -165,6 +168,15 @@ EXAMPLES: dict[str, list[Any]] = {
         "other",
         {"backoff_ms": [10], "keep_ms": 10, "rate_jobs": 1, "rate_ms": 1},
     ],
+    "workflow.show": ["mail", Id.JOB, 0, 10],
+    "workflow.children": ["mail", Id.JOB, 1, 0, 10],
+    "workflow.signal": ["mail", "go", b"{}", JSON, {"h": "v"}, Id.JOB],
+    "workflow.begin": RUN,
+    "workflow.step": [*RUN, [[Id.JOB, EFFECTS[:1]]], "step", False, 1, "1", None, 10],
+    "workflow.wait": [*RUN, "wait", SOURCES, HOUR_MS],
+    "workflow.spawn": [*RUN, CHILDREN, "children", 0, 1],
+    "workflow.restart": [*RUN, CHILDREN, SOURCES],
+    "workflow.abort": [*RUN, ["step"]],
     "queue.remove": ["other"],
     "queue.show": ["mail"],
     "queue.list": ["a"],

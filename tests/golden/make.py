@@ -17,7 +17,7 @@ Later formats add:
   a lease with a key, a lock with a holder and a waiter, erased events, a quota, and a revoked
   certificate
 - 11: an idempotency key, the message of a rejection in a session, an alarm, an initial token,
-  an operation with a precondition, and a token that was created again
+  an operation with a precondition, a token that was created again, and a waiting workflow run
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from cluster.core.storage.datadir import LOCK
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tremula import Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Rejected, Vetoed
 
@@ -110,6 +111,7 @@ async def make(target: Path) -> None:
                 await make_leases(client)
                 await make_etcd(client)
                 await make_retries(client)
+                await make_run(client)
                 await make_former_token(cluster, client)
                 operator = await make_access(client)
                 async with connect(cluster, operator) as second:
@@ -221,6 +223,29 @@ async def make_jobs(client: Client) -> None:
     await client.request("job.note", ["mail", "w", jobs[2], token, 50, "half of it"])
     await client.queue("urgent").define()
     assert await (await client.submit("mail", "send.6", {})).move("urgent")
+
+
+async def make_run(client: Client) -> None:
+    """Format 11: suspend a run that has a step, a child run, a wait and a buffered signal."""
+
+    @workflow("flows")
+    async def flow(run: Run, is_parent: bool) -> int:
+        if is_parent:
+            await run.step("count", len, "abc")
+            await run.child("inner", flow, False)
+            await run.wait_for("flows.paid", key="1", timeout="3650d")
+        return 7
+
+    async def is_waiting() -> bool:
+        timeline = await handle.timeline()
+        return timeline["is_waiting"] and len(timeline["entries"]) == 3
+
+    handle = await client.start_workflow(flow, True, id="1")
+    await handle.signal("note", 1)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.work, "flows", flow)
+        await until(is_waiting)
+        nursery.cancel_scope.cancel()
 
 
 async def make_requests(client: Client) -> None:

@@ -17,6 +17,7 @@ from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.storage import Storage
 from cluster.features.vetoes.operations import RuleCache
+from cluster.features.workflows.wait_index import WaitIndex
 from hooks.replicated import attempt_log, registrations, settings
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
@@ -41,7 +42,7 @@ CLUSTER_IDS = {
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
     "format-10": "4d150b27468ed0711e099530ea75c55a",
-    "format-11": "71ca92f8361e2080f859da15b939f39e",
+    "format-11": "f9c75e44fb9e32dd981c6d3d66d8aae6",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -104,9 +105,25 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_tokens_and_preconditions(machine, raft_log)
     check_retries_and_alarms(machine)
     check_erasures_and_limits(machine, events)
+    check_runs(machine)
     storage.close()
     raft_log.close()
     directory.close()
+
+
+def check_runs(machine: Machine) -> None:
+    """Format 11 has a suspended workflow run."""
+    execute = machine.connection.execute
+    entries = execute("SELECT kind, state, result FROM workflow_entries ORDER BY number").fetchall()
+    if machine.entry_version < 11:
+        assert entries == []
+        return
+    assert entries == [
+        ("step", "completed", "3"), ("children", "completed", None), ("wait", "waiting", None),
+    ]  # fmt: skip
+    assert execute("SELECT result FROM workflow_children").get == "7"
+    assert execute("SELECT name FROM workflow_signals").get == "note"
+    assert machine.states[WaitIndex].keys == {"flows.paid": {"1"}}
 
 
 def check_groups(machine: Machine) -> None:

@@ -32,6 +32,7 @@ from tests.simulation.schedule_mutants import SCHEDULE_MUTANTS
 from tests.simulation.space_mutants import SPACE_MUTANTS
 from tests.simulation.veto_mutants import VETO_MUTANTS
 from tests.simulation.webhook_mutants import WEBHOOK_MUTANTS
+from tests.simulation.workflow_mutants import WORKFLOW_MUTANTS
 
 BROKEN = (TypeError, NameError, AttributeError)
 """The errors of a planted bug that no longer fits the code."""
@@ -41,7 +42,7 @@ ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
-    *ETCD_MUTANTS,
+    *ETCD_MUTANTS, *WORKFLOW_MUTANTS,
 )  # fmt: skip
 SINGLE_NODE_SEEDS = 6
 """Most bugs outside Raft also show on a single node, at a third of the cost."""

@@ -269,6 +269,8 @@ class AsyncioClient(
     _election = AsyncioElection
 
     submit = _submit_method(Client.submit)
+    start_workflow = _submit_method(Client.start_workflow)
+    find_run = _submit_method(Client.find_run)
 
     @property
     def erasures(self) -> AsyncioErasures:

@@ -14,7 +14,17 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import (
+    Any,
+    Final,
+    Literal,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 from uuid import UUID
 
 _CONVERTED: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
@@ -26,6 +36,7 @@ _CONVERTED: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]]
     Decimal: (str, lambda number: Decimal(str(number))),
     UUID: (str, lambda text: UUID(str(text))),
 }
+_ABSTRACT: Final = (Sequence, Collection, Iterable)
 _SCALARS: Final = (NoneType, bool, int, float, str)
 _fields_of: Final = lru_cache(256)(get_type_hints)
 
@@ -104,12 +115,9 @@ def decode(data: Any, hint: Any) -> Any:
         )
     elif isinstance(data, list) and kind in (list, tuple, set, frozenset, *_ABSTRACT):
         items = [decode(item, arguments[0] if arguments else Any) for item in data]
-        return items if kind in _ABSTRACT else kind(items)
+        return items if kind in _ABSTRACT else cast(Any, kind)(items)
     expected = hint if arguments else kind.__name__
     raise TypeError(f"expected {expected}, got {type(data).__name__}")
-
-
-_ABSTRACT: Final = (Sequence, Collection, Iterable)
 
 
 def _distance(data: Any, hint: Any) -> int:
@@ -121,14 +129,17 @@ def _distance(data: Any, hint: Any) -> int:
     return int(type(data) is not hint)
 
 
+def _decode_key(key: str, hint: Any) -> Any:
+    try:
+        return decode(key, hint)
+    except (TypeError, ValueError):
+        return decode(json.loads(key), hint)  # JSON has turned a number into a string
+
+
 def _decode_object(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
     if not (dataclasses.is_dataclass(kind) or is_typeddict(kind)):
         keys, items = (*arguments, Any, Any)[:2]
-        is_number = isinstance(keys, type) and issubclass(keys, int | float)
-        return {
-            decode(json.loads(key) if is_number else key, keys): decode(item, items)
-            for key, item in data.items()
-        }
+        return {_decode_key(key, keys): decode(item, items) for key, item in data.items()}
     hints = _fields_of(kind)
     given = {name: decode(item, hints.get(name, Any)) for name, item in data.items()}
     if is_typeddict(kind):

@@ -33,7 +33,7 @@ DEFAULT_QUEUE: Final = "workflows"
 class _Definition(NamedTuple):
     function: Function
     queue: str
-    parameter: str | None  # that takes the input
+    parameter: inspect.Parameter | None  # that takes the input
 
 
 def workflow(
@@ -41,7 +41,7 @@ def workflow(
     *,
     name: str | None = None,
     on: str | None = None,
-    id: Callable[[Event], str | None] = lambda event: event.key,
+    id: Callable[[Event], str] = lambda event: event.key or f"event-{event.revision}",
     **options: Any,
 ) -> Callable[[Function], Callable[[Any], Any]]:
     """Mark a sync or async function of a run and an optional input as a workflow.
@@ -53,8 +53,10 @@ def workflow(
         raise TypeError("@workflow needs its parentheses: @workflow() or @workflow(QUEUE)")
 
     def decorate(function: Function) -> Function:
-        parameters = list(inspect.signature(function).parameters)
-        if problem := validate_callable(function) or (not parameters and "takes no run"):
+        parameters = list(inspect.signature(function).parameters.values())
+        if not parameters or any(each.default is each.empty for each in parameters[2:]):
+            raise TypeError(f"the workflow {function!r} must take a run and at most one input")
+        if problem := validate_callable(function):
             raise TypeError(f"the workflow {function!r} {problem}")
         definition = _Definition(function, queue, parameters[1] if parameters[1:] else None)
 
@@ -73,14 +75,16 @@ def workflow(
         handler.__signature__ = inspect.signature(handler)
         job(queue, name=name, **options)(wraps(function)(handler))
         if on is not None:
-            starter = hook(on, name=f"{name or function.__name__}-start")
+            starter = hook(
+                on, name=f"{name or function.__name__}-start", version=options.get("version")
+            )
             handler.__tremula_starter__ = starter(lambda given: _start(handler, id, given.event))
         return handler  # type: ignore[no-any-return]
 
     return decorate
 
 
-def _start(target: Function, id_of: Callable[[Event], str | None], event: Event) -> list[Effect]:
+def _start(target: Function, id_of: Callable[[Event], str], event: Event) -> list[Effect]:
     if event.is_erased:
         return []
     key = f" {event.key}" if event.topic.startswith("hooks.kv.") else ""
@@ -124,9 +128,11 @@ async def _execute(definition: _Definition, context: Any, runtime: Runtime) -> A
 
 async def _call(definition: _Definition, journal: Journal, run: Run) -> Any:
     function, inputs = definition.function, []
-    if definition.parameter is not None:
-        hint = typed_json.annotation(function, definition.parameter)
-        inputs.append(journal.decode("the input", run.context.content(), hint))
+    if (parameter := definition.parameter) is not None:
+        content = run.context.content()
+        if content not in (None, b"") or parameter.default is parameter.empty:
+            hint = typed_json.annotation(function, parameter.name)
+            inputs.append(journal.decode("the input", content, hint))
     if journal.runtime.is_concurrent:
         returned = await function(run, *inputs)
     else:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial, wraps
 from hashlib import sha256
-from typing import Any, Concatenate, NoReturn, ParamSpec, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 from tremula.effects import Effect, as_list
 from tremula.handlers.exceptions import GiveUp, Snooze
@@ -24,6 +24,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 Pending = Coroutine[Any, Any, T]
+SyncStep = Callable[..., WithEffects[T] | T]
+AsyncStep = Callable[..., Awaitable[WithEffects[T] | T]]
 
 
 class WaitOptions(TypedDict, total=False):
@@ -57,15 +59,18 @@ class Run:
         self._journal = journal
         self._name = name
 
+    @overload
+    def step(
+        self, name: str, function: AsyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
+    ) -> Pending[T]: ...
+    @overload
+    def step(
+        self, name: str, function: SyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
+    ) -> Pending[T]: ...
     @_checked
     def step(
-        self,
-        name: str,
-        function: Callable[..., Awaitable[WithEffects[T]] | Awaitable[T] | WithEffects[T] | T],
-        /,
-        *args: Any,
-        **options: Unpack[StepOptions],
-    ) -> Pending[T]:
+        self, name: str, function: SyncStep[Any], /, *args: Any, **options: Unpack[StepOptions]
+    ) -> Pending[Any]:
         """Call a function until it succeeds, and commit its result and effects together.
 
         Raises StepFailed after its last attempt, or at once if it raises GiveUp.
@@ -196,7 +201,12 @@ class BlockingRun:
         self.id, self.job_id, self.context = run.id, run.job_id, run.context
         self._run = run
 
-    step = _blocking(Run.step)
+    def step(
+        self, name: str, function: SyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
+    ) -> T:
+        """See `Run.step`."""
+        return finish(self._run.step(name, function, *args, **options))
+
     sleep = _blocking(Run.sleep)
     first = _blocking(Run.first)
     wait_for = _blocking(Run.wait_for)

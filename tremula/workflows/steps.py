@@ -20,7 +20,7 @@ from tremula.values.encoding import shorten
 from tremula.workflows.journal import REFUSALS, Journal
 from tremula.workflows.types import CURRENT_STEP, Step, WithEffects
 
-log: Final = logging.getLogger("tremula.workflows")
+log: Final = logging.getLogger("tremula.jobs")
 
 
 class StepOptions(TypedDict, total=False):

@@ -53,7 +53,7 @@ async def _record_wait(
                 raise
         for source in sources:
             if source[0] == "event" and source[4] is not None:
-                source[4] = await _search(journal, *source[1:3], source[4])
+                source[4] = await _search(journal, source[1], source[2], source[4])
     journal.entries[name] = {"number": number, "state": state}
     if state != "waiting":
         await journal.load(number - 1, 1)

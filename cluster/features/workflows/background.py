@@ -10,7 +10,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.workflows import journal, lifecycle, table, waits
 from cluster.features.workflows.table import Entry, Task
 from pubsub.jobs.changes import cancel_one, load_job
-from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, SCHEDULED
 from tremula.limits.workflows import WORKFLOW_SLICE_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -60,9 +60,10 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
     if task == Task.PURGE:
         return _purge(apply, run_id, number)
     if task == Task.INTERRUPT:
-        if count := journal.cancel_waiting(apply, run_id):
-            journal.mark_delivered(apply, run_id)
-        return count
+        # A function that goes on may have abandoned its waits, so its next entry is cancelled.
+        query = "SELECT state IN (?, ?) OR state = ? AND due_ms IS NULL FROM jobs WHERE id = ?"
+        is_idle = apply.execute(query, (COMPLETED, CANCELLED, SCHEDULED, run_id)).get
+        return journal.deliver_cancellation(apply, run_id) if is_idle else 0
     if task == Task.LOSE_CHILD:
         lifecycle.end_child(apply, number, CANCELLED)
     elif child := apply.execute(

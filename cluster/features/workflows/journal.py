@@ -80,8 +80,7 @@ def save(apply: ApplyContext, entry: Entry, state: str, size_bytes: int = 0) -> 
         "UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ? AND attempt > 1", (entry.run,)
     )
     if state == CANCELLED:
-        cancel_waiting(apply, entry.run)
-        mark_delivered(apply, entry.run)
+        deliver_cancellation(apply, entry.run)
     return [entry.number, state]
 
 
@@ -129,9 +128,10 @@ def cancel_waiting(apply: ApplyContext, run_id: int) -> int:
     return len(entries)
 
 
-def mark_delivered(apply: ApplyContext, run_id: int) -> None:
-    """Note that the journal has the run's cancellation, so that later entries are its cleanup."""
+def deliver_cancellation(apply: ApplyContext, run_id: int) -> int:
+    """Like `cancel_waiting`, and let later entries pass as the run's cleanup."""
     apply.execute(
         "UPDATE workflow_runs SET cancellation = ? WHERE id = ?", (table.DELIVERED, run_id)
     )
     apply.execute("DELETE FROM workflow_tasks WHERE task = ? AND run = ?", (Task.INTERRUPT, run_id))
+    return cancel_waiting(apply, run_id)

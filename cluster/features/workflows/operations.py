@@ -137,7 +137,8 @@ def spawn(
     if first != entry.started or entry.total not in (0, total) or first + len(jobs) > total:
         return malformed(f'"{name}" has started {entry.started} of {entry.total} children')
     entry.total = total
-    if run.cancellation == REQUESTED and entry.state == READY:
+    if run.cancellation == REQUESTED:
+        table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, entry, CANCELLED)
     before = apply.revision
     if refusal := _apply_effects(apply, run.id, effects):

@@ -76,6 +76,7 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "etcd.txn.compares": ([], [], [[b"vault/a", b"", "value", ">", b"S"]]),
     "search": (None, "hidden", "a"), "owner": (None, None, "shop", "vault", "shop,shoq", "shop,"),
     "level": (None, "local"), "event": (None, {"topic": "vault.direct"}),
+    "took_ms": (0,), "total": (1,), "workflow.spawn.first": (0,), "names": (["vault"],),
     "question": ({"revision": 20},),
     "compares": ([], [["shop/a", "exists", "=", True]], [["vault/a", "value", ">", b"S"]]),
     "rule": (
@@ -103,6 +104,10 @@ class RequestGenerator:
             "members": lambda: [self._member],
             "revision": self._revision,
             "id": self._id,
+            "run": self._id,
+            "sources": lambda: [
+                ["event", random.choice(PATTERNS), random.choice((None, *VALUES["key"])), 0, 0]
+            ],
             "delayed.cancel.id": lambda: self._pick("SELECT id FROM delayed_events"),
             "replay.cancel.id": lambda: self._pick("SELECT id FROM replays"),
             "replay.show.id": lambda: self._pick("SELECT id FROM replays"),
@@ -131,7 +136,10 @@ class RequestGenerator:
         if row.nests == "request":
             return ["repair", *self._operation()]
         args = [self._value(row, each.name, each.is_optional) for each in row.arguments]
-        if row.nests == "effects" and args[2] and random.random() < 0.5:
+        if row.nests == "effects" and row.name.startswith("workflow."):
+            only = () if row.name == "workflow.step" else ("job.submit",)
+            args[3] = [[args[1], [self._operation(*only)]]]
+        elif row.nests == "effects" and args[2] and random.random() < 0.5:
             is_ack = row.name == "group.settle"
             unit = args[2][0][:1] if is_ack else [0, self._revision()]
             args[2][0][2:] = ["ack", None] if is_ack else [0, unit[1:], False, 1, []]

@@ -17,6 +17,7 @@ import pytest
 import trio
 
 import tremula
+from tests.cluster.cli_node import run as cli
 from tests.cluster.cli_node import running_node
 from tests.waiting import until, until_sync
 from tremula import (
@@ -32,6 +33,7 @@ from tremula import (
     put,
     workflow,
 )
+from tremula.tasks import tracing
 from tremula.workflows.starting import address_of
 
 LONG = "60s"
@@ -328,6 +330,53 @@ async def test_waits_miss_nothing_far_back_or_across_restarts(endpoint: str) -> 
         await handle.signal("go")
         assert await handle.wait(timeout=LONG) == [1, 2, 3, 4]
         assert len((await handle.timeline())["entries"]) == 2
+
+
+async def test_a_schedule_starts_runs_and_steps_continue_the_trace(endpoint: str) -> None:
+    """A missing input leaves the parameter's default."""
+    trace, seen = f"00-{'a' * 32}-{'b' * 16}-01", []
+
+    @workflow("scheduled")
+    async def flow(run: Run, label: str = "default") -> WithEffects[str]:
+        seen.append((label, await run.step("trace", tracing.current)))
+        return WithEffects(label, [tremula.publish(f"scheduled.{label}", b"")])
+
+    async with working(endpoint, flow) as client:
+        handle = await client.with_meta(traceparent=trace).start_workflow(flow, "traced")
+        assert await handle.wait(timeout=LONG) == "traced"
+        (event,), *_ = await client.request("events.query", [{"pattern": "scheduled.traced"}])
+        assert event[8][:35] == seen[0][1][:35] == trace[:35]
+        await client.schedules.add("yearly", "0 0 1 1 *", tremula.start_workflow(flow))
+        await client.schedules.run("yearly")
+        await until(lambda: ("default", None) in seen)
+
+
+async def test_a_run_resumes_from_a_backup(tmp_path: Path) -> None:
+    """Its steps, waits and signals are restored, and a wait looks back across the restore."""
+    calls, backup = [], str(tmp_path / "backup")
+
+    @workflow("backup")
+    async def flow(run: Run) -> list[Any]:
+        await run.step("once", calls.append, 1)
+        messages = await run.wait_for("b"), await run.wait_for("a"), await run.wait_for_signal("s")
+        return [each.content() for each in messages] + [await run.wait_for("c.*", timeout="1ms")]
+
+    with running_node(tmp_path) as address:
+        async with working(address, flow) as client:
+            await suspended(handle := await client.start_workflow(flow, id="1"))
+            await client.publish("a", 2)
+            await handle.signal("s", 3)
+        done = await trio.to_thread.run_sync(cli, "backup", "create", backup, "-e", address)
+        assert done.code == 0, done.err
+    (tmp_path / "data").rename(tmp_path / "lost")
+    config = str(tmp_path / "node.toml")
+    done = await trio.to_thread.run_sync(cli, "backup", "restore", backup, "--config", config)
+    assert done.code == 0, done.err
+    with running_node(tmp_path) as address:
+        async with working(address, flow) as client:
+            await client.publish("b", 1)
+            assert await (await client.find_run(flow, "1")).wait(timeout=LONG) == [1, 2, 3, None]
+    assert calls == [1]
 
 
 async def _share_a_name(run: Run) -> None:

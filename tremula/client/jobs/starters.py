@@ -3,10 +3,21 @@
 from contextlib import suppress
 from typing import Any
 
+import trio
+
 from tremula.client.group import Group
 from tremula.client.jobs.handle import error_text, log
 from tremula.client.requesting import Requesting
-from tremula.errors import Fenced, TremulaError
+from tremula.errors import (
+    Fenced,
+    NoLeader,
+    NoMajority,
+    OutcomeUnknown,
+    Overloaded,
+    Stopping,
+    TremulaError,
+    Unreachable,
+)
 from tremula.handlers.decorators import MARK
 
 
@@ -14,7 +25,13 @@ async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
     """Acknowledge each matching event with the effect that starts its run, until cancelled."""
     mark = getattr(starter, MARK)
     group = Group(client, f"{queue}.{mark.name}")
-    await group.create(mark.pattern, mode="competing")
+    version = mark.options.get("version", 0)
+    while True:
+        try:
+            await group.create(mark.pattern, mode="competing", version=version)
+            break
+        except (OutcomeUnknown, NoLeader, NoMajority, Overloaded, Stopping, Unreachable):
+            await trio.sleep(1)  # like the worker, wait for the cluster
     async with group.consume(auto_ack=False) as deliveries:
         async for delivery in deliveries:
             try:
