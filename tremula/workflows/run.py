@@ -24,8 +24,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 Pending = Coroutine[Any, Any, T]
-SyncStep = Callable[..., WithEffects[T] | T]
-AsyncStep = Callable[..., Awaitable[WithEffects[T] | T]]
+SyncStep = Callable[..., T]
+AsyncStep = Callable[..., Awaitable[T]]
+EffectStep = Callable[..., WithEffects[T] | Awaitable[WithEffects[T]]]
 
 
 class WaitOptions(TypedDict, total=False):
@@ -59,6 +60,10 @@ class Run:
         self._journal = journal
         self._name = name
 
+    @overload
+    def step(
+        self, name: str, function: EffectStep[T], /, *args: Any, **options: Unpack[StepOptions]
+    ) -> Pending[T]: ...
     @overload
     def step(
         self, name: str, function: AsyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
@@ -201,9 +206,15 @@ class BlockingRun:
         self.id, self.job_id, self.context = run.id, run.job_id, run.context
         self._run = run
 
+    @overload
+    def step(
+        self, name: str, function: EffectStep[T], /, *args: Any, **options: Unpack[StepOptions]
+    ) -> T: ...
+    @overload
     def step(
         self, name: str, function: SyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
-    ) -> T:
+    ) -> T: ...
+    def step(self, name: str, function: SyncStep[Any], /, *args: Any, **options: Any) -> Any:
         """See `Run.step`."""
         return finish(self._run.step(name, function, *args, **options))
 
