@@ -38,6 +38,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--tremula-all-seeds", action="store_true",
         help="run on after the first seed under which a test fails",
     )  # fmt: skip
+    group.addoption(
+        "--tremula-crash-steps", action="store_true",
+        help="run each test again with a crash before and after every workflow step is recorded",
+    )  # fmt: skip
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -50,8 +54,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         options = metafunc.config.option
         one: int | None = options.tremula_seed
         seeds: range = options.tremula_seeds if one is None else range(one, one + 1)
-        ids = [f"seed{seed}" for seed in seeds]
-        metafunc.parametrize(FIXTURE, seeds, indirect=True, ids=ids)
+        runs = {f"seed{seed}": (seed, False) for seed in seeds}
+        if options.tremula_crash_steps:
+            runs |= {f"seed{seed}-crash-steps": (seed, True) for seed in seeds}
+        metafunc.parametrize(FIXTURE, list(runs.values()), indirect=True, ids=list(runs))
 
 
 @pytest.fixture
@@ -62,13 +68,13 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     """
     from tremula.testing import SimulatedCluster
 
-    seed = getattr(request, "param", None)
-    if seed is None:
+    if not hasattr(request, "param"):
         pytest.fail(f"ask for {FIXTURE} as an argument of the test: each seed is a test of its own")
     failed = request.config.stash[_FAILED].get(_name(request.node))
     if failed is not None and not request.config.option.tremula_all_seeds:
         pytest.skip(f"seed {failed} has failed; --tremula-all-seeds runs the others too")
-    simulated = request.node.stash[_RUNS] = SimulatedCluster(seed)
+    seed, crash_steps = request.param
+    simulated = request.node.stash[_RUNS] = SimulatedCluster(seed, crash_steps=crash_steps)
     return simulated
 
 
@@ -81,7 +87,8 @@ def pytest_runtest_makereport(
     simulated = item.stash.get(_RUNS, None)
     if simulated is not None and report.when == "call" and report.failed:
         item.config.stash[_FAILED].setdefault(_name(item), simulated.seed)
-        lines = [*simulated.story(), "", f"replay: {_replay(item, simulated.seed)}"]
+        option = " --tremula-crash-steps" if simulated.crash_steps else ""
+        lines = [*simulated.story(), "", f"replay: {_replay(item, simulated.seed)}{option}"]
         report.sections.append((f"simulated cluster, seed {simulated.seed}", "\n".join(lines)))
     return report
 

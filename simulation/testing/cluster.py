@@ -141,7 +141,7 @@ class Cluster:
     async def settle(self, within_s: float = TIMEOUT_S) -> None:
         """Heal all faults, start all nodes, and wait until all handlers have finished all events.
 
-        Anything that has not happened by then never will.
+        Workflow runs that wait for more than 15 s stay suspended; see `advance`.
         """
         __tracebackhide__ = True
         self._run.record("test", "settle")

@@ -24,6 +24,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.handlers.inprocess import INLINE_ADVICE
 from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled
+from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.handlers.context import HookContext
 from tremula.tasks.callables import call_blocking, is_async, is_wrong_loop, resolve
@@ -166,6 +167,9 @@ class AttemptRecorder:
     def __init__(self, note: Callable[[str, str], None], now: Callable[[], float]) -> None:
         self._now = now
         self.all: list[Attempt] = []
+        self.crashes_jobs = False  # once each, after its function has returned
+        self.on_crash: Callable[[str], None] = lambda node: None
+        self._crashed_jobs: set[int] = set()
         self._record = note
 
     def watch(self, registry: Registry, machine: Machine) -> Registry:
@@ -212,7 +216,13 @@ class AttemptRecorder:
         self._record(machine.name, f"{attempt.revision}: {attempt.handler}")
         try:
             yield
+            is_new_job = context.delivery.is_job and context.revision not in self._crashed_jobs
+            if self.crashes_jobs and is_new_job:
+                self._crashed_jobs.add(context.revision)
+                raise Crashed("before its result was recorded")
         except BaseException as problem:
+            if isinstance(problem, Crashed):
+                self.on_crash(machine.name)
             self._end(attempt, machine, _describe_outcome(problem))
             raise
         self._end(attempt, machine, "returned")
@@ -227,6 +237,8 @@ class AttemptRecorder:
 def _describe_outcome(problem: BaseException) -> str:
     if isinstance(problem, trio.Cancelled):
         return "stopped (timeout, or its partition was lost)"
+    if isinstance(problem, Crashed):
+        return f"crashed {problem.moment}"
     text = f"{type(problem).__name__}: {problem}"
     if is_wrong_loop(problem):
         return f"raised {text[:200]}; {INLINE_ADVICE}"

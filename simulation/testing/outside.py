@@ -19,6 +19,8 @@ import trio
 
 from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine, ProcessKilled
+from tremula.tasks.callables import resolve
+from tremula.workflows.runtimes import CALL_IN_LOOP
 
 When = Literal["before", "after"]
 
@@ -154,7 +156,12 @@ class _Proxy:
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         if not callable(self._target):
             raise TypeError(f"{self._name} is a {type(self._target).__name__}, not a function")
-        return self._outside.call(self._machine, self._name, self._target, arguments, named)
+        call = partial(
+            self._outside.call, self._machine, self._name, self._target, arguments, named
+        )
+        if (call_in_loop := CALL_IN_LOOP.get(None)) is not None:  # from a sync workflow's thread
+            return call_in_loop(lambda: resolve(call()))
+        return call()
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._target, name)

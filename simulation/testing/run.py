@@ -19,8 +19,10 @@ from typing import Any, TypeVar
 import apsw
 import trio
 
+from cluster.features.workflows import background as workflows
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.roster import NodeInfo, is_in_scope
+from hooks.registry import Registry
 from pubsub import groups
 from pubsub.jobs import queues
 from simulation.faults import ScheduledFault, draw_fault_schedule
@@ -38,6 +40,7 @@ from tremula.client import Client
 from tremula.errors import unwrap_single
 from tremula.events.event import Event
 from tremula.handlers.delivery import to_delivery
+from tremula.jobs.states import SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
 
 C = TypeVar("C")
@@ -50,6 +53,7 @@ CHAOS_KINDS = tuple(kind for kind in NodeFaults.KINDS if kind != "rot")
 
 Disk corruption is excluded, because no operator replaces the disk.
 """
+SOON_MS = 15_000  # includes the default backoffs of a step
 POLL_S = 0.02
 """Virtual seconds between two polls of the nodes."""
 
@@ -73,6 +77,7 @@ class Run(Hosts):
         self.labels = labels
         self.modules = modules
         self.attempts = AttemptRecorder(self.record, lambda: self.now)
+        self.attempts.on_crash = self._reset_modules
         self.outside = ExternalSystems(outside, self.fork_random(), self)
         self.faults = NodeFaults(self.stage, [])
         self.log: list[Event] = []  # as far as any node has applied it
@@ -286,10 +291,28 @@ class Run(Hosts):
                 )
         ours = {handler.queue for handler in self.modules.definitions}
         for queue in queues.listing(self._connection()):
-            unfinished = queue["waiting"] + queue["running"]
+            unfinished = queue["waiting"] + queue["running"] - self._resting_runs(queue["queue"])
             if queue["queue"] in ours and unfinished:
                 found.append(f"queue {queue['queue']}: {unfinished} jobs are unfinished")
         return found
+
+    def _resting_runs(self, queue: str) -> int:
+        """Count a queue's suspended workflow runs, unless some run is about to wake."""
+        connection = self._connection()
+        due_ms = workflows.next_due(connection)
+        machine = self.leader()
+        assert machine is not None, "all nodes agree"
+        if (
+            due_ms is not None
+            and due_ms < machine.core.clock.steady_now(trio.current_time()) + SOON_MS
+        ):
+            return 0
+        suspended = connection.execute(
+            "SELECT count(*) FROM jobs JOIN consumer_groups AS g ON g.id = group_id"
+            " WHERE g.name = ? AND state = ? AND due_ms IS NULL",
+            (QUEUE_PREFIX + queue, SCHEDULED),
+        )
+        return int(suspended.get)
 
     def dead_letters(self, handler: HandlerDefinition) -> dict[int, str]:
         """Return the errors of the handler's dead events and jobs, by revision or job id."""
@@ -377,6 +400,14 @@ class Run(Hosts):
             self._scenario_clients.append(client)
             yield client
 
+    def load_modules(self, machine: Machine) -> Registry:
+        return self.attempts.watch(self.modules.load(self.outside.proxies_for(machine)), machine)
+
+    def _reset_modules(self, node: str) -> None:
+        machine = self.machines[node]
+        assert machine.registry is not None, "it has made an attempt"
+        machine.registry.functions.update(self.load_modules(machine).functions)
+
     def spawn(self, name: str, main: Main) -> None:
         self._clients += 1
         self.programs.append(Program(self, name, self._clients, main))
@@ -395,8 +426,7 @@ class _HookMachine(Machine):
         if run.is_over:
             return
         if not self.is_alive:
-            registry = run.modules.load(run.outside.proxies_for(self))
-            self.registry = run.attempts.watch(registry, self)
+            self.registry = run.load_modules(self)
         super().start()
 
     def crash(self, *, power: bool = False) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from string import ascii_lowercase
 from types import ModuleType
 from typing import TypeVar
@@ -16,6 +17,7 @@ from cluster.core.machine.state import CHECKSUMS
 from simulation.testing.cluster import Cluster
 from simulation.testing.handlers import HookModules, HookSource
 from simulation.testing.run import Run
+from simulation.testing.step_crashes import crashing_steps
 from simulation.testing.time_skipping import skip_operation
 
 T = TypeVar("T")
@@ -27,7 +29,8 @@ LIMIT_S = 600.0
 class SimulatedCluster:
     """Runs scenarios. The same seed gives the same runs."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, crash_steps: bool = False) -> None:
+        self.crash_steps = crash_steps
         self.seed = seed
         self._runs = 0
         self._last: Run | None = None
@@ -66,7 +69,8 @@ class SimulatedCluster:
         modules = HookModules(hooks, outside or {}, reload)
         self._runs += 1
         run = self._last = Run(f"{self.seed}/{self._runs}", every, modules, outside or {})
-        with skip_operation():
+        run.attempts.crashes_jobs = self.crash_steps
+        with skip_operation(), crashing_steps() if self.crash_steps else nullcontext():
             return run.play(Cluster(run), scenario, within_s)
 
     def story(self) -> list[str]:

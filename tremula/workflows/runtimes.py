@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, wait
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -19,6 +19,9 @@ from tremula.tasks.callables import NotRun, call_blocking, is_async, resolve
 
 T = TypeVar("T")
 Request = Callable[[str, list[Any]], Any]
+
+CALL_IN_LOOP: ContextVar[Callable[[Callable[[], Awaitable[Any]]], Any]] = ContextVar("call_in_loop")
+"""Set in the thread of `take_turns`, where the simulator's external calls need it too."""
 
 
 class Runtime:
@@ -105,12 +108,13 @@ async def take_turns(main: Callable[[Runtime], Coroutine[Any, Any, T]], request:
     calls: SimpleQueue[Callable[[], Awaitable[Any]] | None] = SimpleQueue()
     responses: SimpleQueue[outcome.Outcome[Any]] = SimpleQueue()
 
-    def blocking_request(name: str, args: list[Any]) -> Any:
-        calls.put(partial(request, name, args))
+    def call_in_loop(function: Callable[[], Awaitable[Any]]) -> Any:
+        calls.put(function)
         return responses.get().unwrap()
 
     def run() -> T:
-        runtime = BlockingRuntime(blocking_request)
+        CALL_IN_LOOP.set(call_in_loop)
+        runtime = BlockingRuntime(lambda name, args: call_in_loop(partial(request, name, args)))
         runtime.now = lambda: 0.0  # type: ignore[method-assign]
         return finish(main(runtime))
 

@@ -1,0 +1,67 @@
+"""`--tremula-crash-steps` finds what is not safe to repeat. This module is also the hook module."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from simulation.testing import Cluster, SimulatedCluster
+from tests.simulation.test_plugin import run_pytest
+from tremula import BlockingRun, HookContext, Run, current_step, job, publish, workflow
+
+_charged: set[str] = set()
+
+
+def bank(what: str) -> None:
+    raise AssertionError("replaced through `outside`")
+
+
+def charge_unless_remembered() -> None:
+    if not _charged:
+        bank("remembered")
+        _charged.add("order")
+
+
+@job("orders")
+def label(context: HookContext) -> None:
+    bank("child")
+
+
+@workflow("orders")
+def blocking(run: BlockingRun) -> None:
+    run.step("charge", bank, "sync")
+
+
+@workflow("orders")
+async def fulfil(run: Run) -> None:
+    await run.step("charge", charge_unless_remembered)
+    await run.step("keyed", lambda: bank(current_step().idempotency_key))
+    await run.sleep("rest", "1d")
+    await run.child("label", label)
+    await run.child("blocking", blocking)
+    await run.step("announce", publish, "done", b"")
+
+
+@pytest.mark.parametrize(("crash_steps", "times"), [(False, 1), (True, 2)])
+def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) -> None:
+    calls: list[str] = []
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.start_workflow(fulfil)
+        await cluster.advance("1d")
+        assert len(cluster.events("done")) == 1
+
+    simulated = SimulatedCluster(0, crash_steps=crash_steps)
+    simulated.run(scenario, hooks=[__name__], nodes=1, outside={"bank": calls.append})
+    assert list(Counter(calls).values()) == [times] * 4
+
+
+@pytest.mark.slow
+def test_the_order_flow_passes_its_test_with_crashes() -> None:
+    folder = Path(__file__).parents[2] / "examples/order_flow"
+    code, output = run_pytest(folder, "--tremula-seeds", "1", "--tremula-crash-steps")
+    assert code == 0, output
+    assert "2 passed" in output
