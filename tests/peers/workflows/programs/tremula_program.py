@@ -1,0 +1,66 @@
+"""Tremula: a worker program, whose client also starts the runs."""
+
+import resource
+from functools import partial
+
+import trio
+from commands import serve
+
+from tremula import Run, TrioClient, open_trio_client, start_workflow, workflow
+
+BATCH = 1000
+
+
+async def empty(job: object = None) -> int:
+    return 1
+
+
+@workflow("bench")
+async def steps(run: Run, count: int) -> int:
+    return sum([await run.step("empty", empty) for _ in range(count)])
+
+
+@workflow("bench")
+async def fan_out(run: Run, count: int) -> int:
+    return sum(await run.map("children", "bench/empty", range(count)))
+
+
+@workflow("bench")
+async def waiter(run: Run) -> None:
+    """Half of the runs wait for a key, which makes every put a candidate."""
+    if run.job_id % 2:
+        await run.wait_for("payments.received", key=str(run.job_id), timeout="3d")
+    else:
+        await run.wait_for_key(f"paid/{run.job_id}", timeout="3d")
+
+
+async def execute(client: TrioClient, name: str, count: int) -> object:
+    return await (await client.start_workflow(f"bench/{name}", count)).wait(timeout="10m")
+
+
+async def suspend(client: TrioClient, count: int) -> int:
+    """Add waiting runs, and return the peak memory of this process."""
+    queue = client.queue("bench")
+    for first in range(0, count, BATCH):
+        await client.submit_many([start_workflow(waiter)] * min(BATCH, count - first))
+        while await queue.list(state="ready", limit=1) or (await queue.info())["running"]:  # noqa: ASYNC110
+            await trio.sleep(0.1)
+    assert not (await queue.info())["dead"]
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+async def main() -> None:
+    functions = {each.__name__: each for each in (empty, steps, fan_out, waiter)}
+    call = partial(trio.from_thread.run, trio_token=trio.lowlevel.current_trio_token())
+    async with open_trio_client() as client, trio.open_nursery() as nursery:
+        nursery.start_soon(partial(client.work, "bench", functions, concurrency=64))
+        await trio.to_thread.run_sync(
+            lambda: serve(
+                partial(call, execute, client, "steps"),
+                fan_out=partial(call, execute, client, "fan_out"),
+                suspend=partial(call, suspend, client),
+            )
+        )
+
+
+trio.run(main)
