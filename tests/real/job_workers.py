@@ -37,6 +37,7 @@ class Workers:
         self.alive: list[trio.Process] = []  # the oldest first
         self.killed: set[int] = set()
         self.folder = folder
+        self.program = ["tests.real.job_runner"]  # a module, and its arguments before the file
         self._environment = environment
         self._file = folder / "runs"
         self._file.touch()
@@ -49,7 +50,7 @@ class Workers:
         own = {} if endpoint is None else {"TREMULA_ENDPOINTS": endpoint}
         with (self.folder / "workers.log").open("ab") as log:
             process = await trio.lowlevel.open_process(
-                [sys.executable, "-m", "tests.real.job_runner", str(self._file)],
+                [sys.executable, "-m", *self.program, str(self._file)],
                 env={**self._environment, **own}, cwd=ROOT, stderr=log, start_new_session=True,
             )  # fmt: skip
         kill_at_exit(process.pid)
