@@ -1,6 +1,6 @@
 """The command tree: a noun, then a verb.
 
-Each module registers its own commands and is imported on first use.
+Each module lists its own commands and is imported on first use.
 """
 
 import sys

@@ -40,12 +40,7 @@ class LazyCommand(TyperCommand):
 
         If `word` names a command of the group, only that one is built: each takes a millisecond.
         """
-        module = import_module(f"cluster.cli.{self.module}")
-        if hasattr(module, "register"):
-            module.register(holder := typer.Typer(rich_markup_mode=None))
-            command = get_group(holder).commands[self.path]
-        else:
-            command = self._build(module.COMMANDS, word)
+        command = self._build(import_module(f"cluster.cli.{self.module}").COMMANDS, word)
         if not gc.isenabled():  # `main` disabled it for the imports
             gc.freeze()
             gc.enable()

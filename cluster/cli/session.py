@@ -165,11 +165,6 @@ def add_command(app: typer.Typer, name: str, function: Callable[..., Any]) -> No
     app.command(name)(command)
 
 
-def client_command(app: typer.Typer, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Return `add_command` as a decorator."""
-    return partial(add_command, app, name)
-
-
 def run_command(out: Output, run: Callable[[], None]) -> None:
     """Run a command, and convert known errors to a message and an exit code."""
     try:

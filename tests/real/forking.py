@@ -23,6 +23,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from tests.cleanup import kill_at_exit
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ def _connect(name: str) -> socket.socket:
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()], cwd=ROOT, env=_environment, start_new_session=True,
             )  # fmt: skip
+        kill_at_exit(server.pid)
         _servers[number] = server, ours
     return _servers[number][1]
 

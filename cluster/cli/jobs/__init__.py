@@ -13,6 +13,7 @@ from cluster.cli.jobs import worker as job_worker
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output
 from cluster.cli.own_grants import has_grant
+from cluster.cli.paging import MaxResults
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option, durations_option, with_durations
 from cluster.cli.session import BreakGlass, Cli, Wide
@@ -37,7 +38,6 @@ FIRST_COLUMNS = ("id", "name", "state", "attempt", "submitted", "starts", "prior
 LIST_DEFAULT = 100
 IF_EXISTS = ", ".join((RETURN, REFUSE, REPLACE, RESCHEDULE))
 
-Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 QueueArgument = Annotated[str, typer.Argument(help="Queue name.")]
 IdArgument = Annotated[int, typer.Argument(help="Job ID, as shown by `job list`.")]
 IdsArgument = Annotated[
@@ -192,9 +192,7 @@ async def _list(
     cli: Cli,
     queue: QueueArgument,
     filters: Filters,
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="Maximum number of results.")
-    ] = LIST_DEFAULT,
+    limit: MaxResults = LIST_DEFAULT,
     wide: Wide = False,
 ) -> None:
     """List the jobs in a queue, oldest first."""
@@ -207,9 +205,8 @@ async def _list(
             if not page:
                 break
     jobs, more = found[:limit], len(found) > limit
-    cli.out.show(
-        {"jobs": jobs, "more": more},
-        lambda: cli.out.table(COLUMNS, map(_row, jobs), first=FIRST_COLUMNS, wide=wide),
+    cli.out.show_table(
+        {"jobs": jobs, "more": more}, COLUMNS, map(_row, jobs), first=FIRST_COLUMNS, wide=wide
     )
     if more:
         cli.out.note(f"showing the first {limit}; use --limit to show more")

@@ -28,7 +28,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
     async with cli.client() as client:
         while page := await client.queues(found[-1]["queue"] if found else ""):
             found += page
-    cli.out.show({"queues": found}, lambda: cli.out.table(COLUMNS, map(_row, found), wide=wide))
+    cli.out.show_table({"queues": found}, COLUMNS, map(_row, found), wide=wide)
     if not found:
         cli.out.note("no queues; `cluster job submit QUEUE NAME` creates one")
 
