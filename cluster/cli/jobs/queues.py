@@ -6,10 +6,10 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.jobs import QueueArgument, Yes
+from cluster.cli.jobs import QueueArgument
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.quantities import duration_option, durations_option, show_size, with_durations
-from cluster.cli.session import Cli, Wide
+from cluster.cli.session import Cli, Wide, Yes
 from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
