@@ -151,7 +151,7 @@ def add_command(app: typer.Typer, name: str, function: Callable[..., Any]) -> No
         return
     options = dict(_COMMON) if first.name == "cli" else {"as_json": _COMMON["as_json"]}
     if any(each.name == "timeout_ms" for each in own):  # it has its own --timeout
-        options["timeout_s"] = _option("timeout_s", RequestTimeoutSeconds, 10.0)
+        options["timeout_s"] = parameter("timeout_s", RequestTimeoutSeconds, 10.0)
 
     def command(**arguments: Any) -> None:
         common = {key: arguments.pop(key) for key in options}
@@ -236,17 +236,17 @@ def unwrap_error(error: BaseException) -> BaseException:
     return error
 
 
-def _option(name: str, annotation: object, default: object) -> inspect.Parameter:
+def parameter(name: str, annotation: object, default: object) -> inspect.Parameter:
     kind = inspect.Parameter.KEYWORD_ONLY
     return inspect.Parameter(name, kind, annotation=annotation, default=default)
 
 
 _COMMON = {
-    "endpoints": _option("endpoints", Endpoints, None),
-    "tls_ca": _option("tls_ca", CaFile, None),
-    "tls_certificate": _option("tls_certificate", CertificateFile, None),
-    "tls_key": _option("tls_key", KeyFile, None),
-    "token_file": _option("token_file", TokenFile, None),
-    "timeout_s": _option("timeout_s", TimeoutSeconds, 10.0),
-    "as_json": _option("as_json", AsJson, False),
+    "endpoints": parameter("endpoints", Endpoints, None),
+    "tls_ca": parameter("tls_ca", CaFile, None),
+    "tls_certificate": parameter("tls_certificate", CertificateFile, None),
+    "tls_key": parameter("tls_key", KeyFile, None),
+    "token_file": parameter("token_file", TokenFile, None),
+    "timeout_s": parameter("timeout_s", TimeoutSeconds, 10.0),
+    "as_json": parameter("as_json", AsJson, False),
 }

@@ -16,7 +16,7 @@ from cluster.cli.own_grants import has_grant
 from cluster.cli.paging import MaxResults
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option, durations_option, with_durations
-from cluster.cli.session import BreakGlass, Cli, Wide
+from cluster.cli.session import BreakGlass, Cli, Wide, parameter
 from cluster.cli.times import show_time
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
@@ -410,11 +410,11 @@ def _with_options(
         await command(cli, **arguments)
 
     options = [
-        _option(name, Annotated[str | None, typer.Option(f"--{name}", help=text)], None)
+        parameter(name, Annotated[str | None, typer.Option(f"--{name}", help=text)], None)
         for name, text in _FILTERS.items()
     ]
     for name, (option, text) in switches.items():
-        options.append(_option(name, Annotated[bool, typer.Option(option, help=text)], False))
+        options.append(parameter(name, Annotated[bool, typer.Option(option, help=text)], False))
     signature = inspect.signature(command, eval_str=True)
     own = [
         each.replace(kind=inspect.Parameter.KEYWORD_ONLY) if number else each
@@ -424,11 +424,6 @@ def _with_options(
     run.__signature__ = signature.replace(parameters=[*own, *options])  # type: ignore[attr-defined]
     run.__doc__ = command.__doc__
     return run
-
-
-def _option(name: str, annotation: object, default: object) -> inspect.Parameter:
-    kind = inspect.Parameter.KEYWORD_ONLY
-    return inspect.Parameter(name, kind, annotation=annotation, default=default)
 
 
 def _row(job: dict[str, Any]) -> list[object]:

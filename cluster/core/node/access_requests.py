@@ -12,10 +12,10 @@ from cluster.core.machine.access import quota_table, secrets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.grants import parse
 from cluster.core.machine.access.tickets import TICKET_MS_DEFAULT, TICKET_MS_MAX
+from cluster.core.server.reads import catch_up
 from pubsub.wall_clock import correction_at
-from tremula.errors import Malformed, Rejected, TremulaError
+from tremula.errors import Malformed, Rejected
 from tremula.events.topics import validate_pattern
-from tremula.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
 
 if TYPE_CHECKING:
@@ -71,9 +71,7 @@ async def rotate(
     node: Node, principal: str, name: str, overlap_ms: int | None, lifetime_ms: int | None
 ) -> dict[str, Any]:
     """Serve `token.rotate`. Return the `token.show` map, plus the new `token`."""
-    refusal = await await_callback(node.read_index)  # another node may just have created it
-    if isinstance(refusal, TremulaError):
-        raise refusal
+    await catch_up(node)  # another node may just have created it
     existing = access_state.find(node.machine.connection, name)
     if existing is None:
         raise Rejected.of(access_state.unknown_token(node.machine.connection, name))

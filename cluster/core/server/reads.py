@@ -23,7 +23,9 @@ from cluster.core.server.key_rows import without_leases
 from cluster.core.server.keys import get
 from cluster.core.server.node import ServedNode
 from cluster.core.storage.storage import commit_in_steps
+from tremula.errors import TremulaError
 from tremula.requests import REQUESTS, Kind, Request
+from tremula.tasks.callback_result import await_callback
 
 GET: Final = "get"
 GETS_PER_WRITE: Final = 32
@@ -32,6 +34,12 @@ measured a sixth faster. Responses to mutations are not split like this, because
 react to the first half by sending a smaller next entry."""
 
 T = TypeVar("T")
+
+
+async def catch_up(node: ServedNode) -> None:
+    """Wait until the node has applied every acknowledged write. Raises TremulaError."""
+    if isinstance(error := await await_callback(node.read_index), TremulaError):
+        raise error
 
 
 async def read_in_thread(node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:

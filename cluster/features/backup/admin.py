@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.core.server.caller import Caller
-from cluster.features.backup.capture import catch_up
+from cluster.core.server.reads import catch_up
 from cluster.features.backup.service import Backups
 from tremula.errors import Malformed
 

@@ -22,8 +22,7 @@ from cluster.core.raft.log import StorageFailed
 from cluster.core.storage.storage import Snapshot
 from cluster.features.backup.archive import CHUNK_BYTES, Manifest, new_compressor
 from cluster.features.backup.throttle import Stopped, Throttle
-from tremula.errors import Overloaded, Rejected, TremulaError
-from tremula.tasks.callback_result import await_callback
+from tremula.errors import Overloaded, Rejected
 from tremula.values.units import format_size
 from tremula.version import VERSION
 
@@ -34,12 +33,6 @@ WATCH_INTERVAL_S: Final = 0.1
 
 Sink = Callable[[Manifest, bytes, bool], Awaitable[None]]
 """Receives the manifest with each compressed chunk, and whether that is the last."""
-
-
-async def catch_up(node: Node) -> None:
-    """Wait until the node has applied every acknowledged write. Raises TremulaError."""
-    if isinstance(error := await await_callback(node.read_index), TremulaError):
-        raise error
 
 
 class Capture:

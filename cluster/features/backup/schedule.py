@@ -14,10 +14,11 @@ import trio
 
 from cluster.core.config.backup import BackupSection
 from cluster.core.node.node import Node
+from cluster.core.server.reads import catch_up
 from cluster.core.system.private_files import make_private_directory
 from cluster.features.backup.archive import Manifest, Writer, read_passphrase
 from cluster.features.backup.atomic_file import PARTIAL_SUFFIX, AtomicFile
-from cluster.features.backup.capture import Capture, catch_up
+from cluster.features.backup.capture import Capture
 from cluster.features.backup.records import NEWEST, SCHEDULED, BackupRecords
 from pubsub import history
 from tremula.errors import TremulaError

@@ -11,14 +11,15 @@ import msgpack
 
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
+from cluster.core.server.node import ServedNode
+from cluster.core.server.reads import catch_up
 from cluster.features.vetoes.gate import VetoGate
 from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import MISSED, next_times
 from hooks.schedules.timing import Timing, from_stored, parse, upcoming
-from tremula.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
-from tremula.tasks.callback_result import await_callback
+from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 
 if TYPE_CHECKING:
     from cluster.core.node.node import Node
@@ -48,7 +49,7 @@ async def add(
     times = next_times(name, parsed, now_ms)
     definition = {"timing": parsed.to_wire(), "effects": effects, **given}
     if times[0] is None:
-        await _catch_up(node)
+        await catch_up(node)  # another node may just have added it
         known = schedule_state.find(node.machine.connection, name)
         if known is not None and schedule_state.is_identical(known.definition, definition, False):
             return False  # it was added before its time
@@ -76,7 +77,7 @@ async def resume(node: Node, principal: str, name: str) -> object:
 
 async def coming(node: Node, name: str, number: int | None) -> list[int]:
     """`schedule.next [name, number]` -> the next slots, by this node's time zone data."""
-    await _catch_up(node)
+    await catch_up(node)  # another node may just have added it
     known = _require_schedule(node, name)
     if known.slot_ms is None:
         return []
@@ -121,13 +122,6 @@ async def run(
     return done
 
 
-async def _catch_up(node: Node) -> None:
-    """Wait until this node has applied all commits: another may just have added the schedule."""
-    refusal = await await_callback(node.read_index)
-    if isinstance(refusal, TremulaError):
-        raise refusal
-
-
 def _parse_timing(timing: dict[str, Any], name: str) -> Timing:
     try:
         return parse(timing, name)
@@ -149,7 +143,7 @@ def _digest(node: Node, known: schedule_state.Schedule) -> list[bytes]:
     )
 
 
-def _require_schedule(node: Node, name: str) -> schedule_state.Schedule:
+def _require_schedule(node: ServedNode, name: str) -> schedule_state.Schedule:
     known = schedule_state.find(node.machine.connection, name)
     if known is None:
         raise Rejected.of(schedule_state.unknown(name))
@@ -174,7 +168,5 @@ def page(
 def show(context: ReadContext, name: str) -> dict[str, Any]:
     """`schedule.show` -> a map, with the nodes whose files have it."""
     connection = context.machine.connection
-    found = schedule_state.find(connection, name)
-    if found is None:
-        raise Rejected.of(schedule_state.unknown(name))
+    found = _require_schedule(context.node, name)
     return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}
