@@ -78,9 +78,12 @@ async def check_features(project: Path, folder: Path) -> None:
         run(folder, sys.executable, "-c", RESTORE_BEYOND_2_53, *restore)
         await cluster.start("a")
         address = f"{HOST}:{free_port_numbers(1)[0]}"
-        with gateway_process(str(cluster.endpoint("a")), address, *tls):
+        with ExitStack() as stack:
+            stack.enter_context(gateway_process(str(cluster.endpoint("a")), address, *tls))
+            command = [sys.executable, "-m", "tests.typescript.shipping"]
+            stack.callback(stack.enter_context(subprocess.Popen(command, env=variables)).kill)  # noqa: ASYNC220
             variables |= {"TREMULA_API": f"https://{address}", "CA": f"{certificates}/ca.crt"}
-            await run_suite(project, "features", **variables | {"PYTHON": sys.executable})
+            await run_suite(project, "features", **variables)
 
 
 async def check_failover(project: Path, folder: Path) -> None:

@@ -53,6 +53,8 @@ type GroupFields = Omit<
   "pattern" | "mode" | "partitions" | "cooldown"
 >;
 type QueueFields = Body<"PUT /queues/{queue}">;
+type RunFields = Omit<Body<"POST /queues/{queue}/runs">, "name" | "input">;
+export type RunOptions = Camel<RunFields> & WriteOptions;
 export type SubmitOptions = Camel<JobFields> & effects.PayloadOptions & WriteOptions;
 export type GroupOptions = Camel<GroupFields> & WriteOptions;
 export type QueueOptions = Camel<QueueFields> & WriteOptions;
@@ -228,6 +230,31 @@ export class Client implements AsyncDisposable {
     const handler = typeof handlers === "function" ? handlers : byName(handlers);
     const run: Run = (event, signal, member) => handler(new Job(event, signal, queue, member));
     await new Worker(this.#transport, { queue: text("queue", queue) }, run, options).run();
+  }
+
+  /** Start a workflow with a JSON input. Starting it again with the same `id` returns that run. */
+  async startWorkflow(
+    queue: string,
+    name: string,
+    input?: unknown,
+    options: RunOptions = {},
+  ): Promise<JobHandle> {
+    const [fields, call] = split(options);
+    const request = { path: { queue }, body: { ...snakeCase<RunFields>(fields), name, input } };
+    const run = await this.#transport.send("POST /queues/{queue}/runs", request, call);
+    return new JobHandle(this.#transport, queue, run.id, run.is_new);
+  }
+
+  /** Return the run that was started with this id, or throw `unknown_job`. */
+  async findRun(
+    queue: string,
+    name: string,
+    id: string,
+    options?: CallOptions,
+  ): Promise<JobHandle> {
+    const input = { path: { queue, run: `${name}/${id}` }, query: { limit: 1 } };
+    const run = await this.#transport.send("GET /queues/{queue}/runs/{run}", input, options);
+    return this.job(queue, run.id);
   }
 
   /** Grant a lease, and renew it until it is revoked. */

@@ -109,7 +109,9 @@ export class Endpoint {
   explain(error: unknown): DefiniteError {
     if (error instanceof DefiniteError) return error;
     const { code = "", message } = error as NodeJS.ErrnoException;
-    const reason = code.startsWith("HPE_") ? "not HTTP; use a gateway's port, not a node's" : message;
+    const reason = code.startsWith("HPE_")
+      ? "not HTTP; use a gateway's port, not a node's"
+      : message;
     const text = `${this.origin}: ${reason?.trim() || code}`;
     return /CERT|SSL|TLS|SIGNATURE|EPROTO/.test(code)
       ? new DefiniteError("tls", `${text}; check the URL and the option tls`, {}, { cause: error })

@@ -12,6 +12,7 @@ export type {
   Condition,
   GroupOptions,
   QueueOptions,
+  RunOptions,
   StreamOptions,
   SubmitOptions,
   Transaction,

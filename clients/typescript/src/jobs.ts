@@ -1,4 +1,4 @@
-/** Inspect, cancel and wait for submitted jobs. */
+/** Inspect, cancel and wait for submitted jobs. A workflow run is a job too. */
 
 import type * as api from "./api.generated.js";
 import { DefiniteError, refuseUnknown } from "./errors.js";
@@ -51,6 +51,12 @@ export class JobHandle {
       throw new DefiniteError("job_failed", message, { queue, job: id, state, error });
     }
     return encoding ? (fromField(result, encoding) as T) : parseJson<T>(result ?? "null");
+  }
+
+  /** Send a signal to a workflow run, which buffers it until it waits for that name. */
+  async signal(name: string, value?: unknown, options?: WriteOptions): Promise<void> {
+    const input = { path: { queue: this.queue, run: this.id }, body: { name, value } };
+    await this.#transport.send("POST /queues/{queue}/runs/{run}/signals", input, options);
   }
 
   /** Cancel it, and return whether it was unfinished. */

@@ -6,7 +6,8 @@ import { Endpoint, type Request, encodeRequest, readResponse } from "./endpoint.
 import {
   DefiniteError,
   OutcomeUnknown,
-  hasCode, inRange,
+  hasCode,
+  inRange,
   isTemporary,
   malformed,
   messageOf,
@@ -142,7 +143,8 @@ export class Transport {
           const isOptional = key !== options.idempotencyKey && !call.mayHaveApplied;
           if (!(isOptional && hasCode(error, "idempotency_keys_full"))) throw error;
           // Keys that the program did not ask for must not limit its writes per day.
-          if (!this.#hasWarnedOfKeys) this.warn("writes with an unknown outcome cannot be retried", error);
+          if (!this.#hasWarnedOfKeys)
+            this.warn("writes with an unknown outcome cannot be retried", error);
           this.#hasWarnedOfKeys = true;
           key = undefined;
           delete request.headers["idempotency-key"];

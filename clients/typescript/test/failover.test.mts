@@ -88,5 +88,8 @@ test("writes continue when the caller has used up its idempotency keys", async (
   const client = connect({ endpoints: second, onWarning: () => warnings++ });
   for (; !warnings; writes++) await client.put("counted", "");
   assert.equal((await client.get("counted"))?.version, writes);
-  await assert.rejects(client.put("counted", "", { idempotencyKey: "mine" }), definite("idempotency_keys_full"));
+  await assert.rejects(
+    client.put("counted", "", { idempotencyKey: "mine" }),
+    definite("idempotency_keys_full"),
+  );
 });

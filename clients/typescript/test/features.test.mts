@@ -2,3 +2,4 @@
 import "./keys.mjs";
 import "./workers.mjs";
 import "./locks.mjs";
+import "./workflows.mjs";
