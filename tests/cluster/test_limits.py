@@ -13,6 +13,7 @@ import pytest
 from hooks import limits as hooks_limits
 from tremula.limits import events as pubsub_limits
 from tremula.limits import keys as cluster_limits
+from tremula.limits import workflows as workflow_limits
 
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "": 1}
@@ -37,6 +38,7 @@ def documented() -> dict[str, int]:
 
 
 LIMITS = constants(cluster_limits) | constants(pubsub_limits) | constants(hooks_limits)
+LIMITS |= constants(workflow_limits)
 DEFINED_ELSEWHERE = (
     "tremula.values.units:DURATION_CHARS_MAX",
     "hooks.schedules.timing:WHEN_CHARS_MAX",

@@ -31,8 +31,7 @@ WORKFLOW_MUTANTS = [
         STUCK, pinned=QUIET,
     ),
     Mutant(
-        edit("a_stale_step_is_accepted", journal.leased_run,
-             "not _holds_lease(apply, group, run_id, token)", "False"),
+        edit("a_stale_step_is_accepted", journal._holds_lease, "return ", "return True or "),
         "a stale worker", pinned=QUIET,
     ),
 ]  # fmt: skip

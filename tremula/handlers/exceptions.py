@@ -9,7 +9,7 @@ class GiveUp(Exception):
 
 
 class Refused(GiveUp):
-    """`GiveUp` for webhooks. It is reported without a traceback, which would show only our code."""
+    """`GiveUp` for webhooks and workflows, without a traceback: it would show only our code."""
 
     def __init__(self, reason: str, response: str = "") -> None:
         super().__init__(reason)

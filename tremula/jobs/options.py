@@ -17,6 +17,7 @@ from tremula.values import exact_json
 from tremula.values.units import format_duration, in_ms, parse_duration
 
 JSON: Final = "application/json"
+PARENT_HEADER: Final = "job-parent"  # the id of the run that waits for this job's result
 EVENT_HEADER: Final = "workflow-event"
 """The revision of the event that started a run and, if it changed a key, a space and that key."""
 

@@ -9,8 +9,18 @@ from typing import TYPE_CHECKING
 from tremula.requests.row import ALL_EFFECTS, BOUNDED, GROWS, INTERNAL, MUTATION, PAGE, Request
 
 if TYPE_CHECKING:
+    from tremula.requests.row import Growth
     from tremula.requests.types import workflows as t
     from tremula.requests.types.base import AfterId, Count, Done, Headers, Limit
+
+
+def _from_worker(
+    name: str, function: str, growth: Growth, vetoed: str = "", also: str = ""
+) -> Request:
+    """Return the row of an operation under a lease. Those that veto rules see carry effects."""
+    permission, nests = ("complete()", "effects") if vetoed else ("group.work()", "")
+    columns = (name, MUTATION, f"cluster.features.workflows.{function}", permission, growth)
+    return Request(*columns, since=11, nests=nests, vetoed=vetoed, also=also)
 
 
 @Request(
@@ -69,29 +79,13 @@ def workflow_signal(
     """Send a signal, which is buffered until the run waits for it. Return the id of its job."""
 
 
-@Request(
-    "workflow.begin",
-    MUTATION,
-    "cluster.features.workflows.operations:begin",
-    "group.work()",
-    BOUNDED,
-    since=11,
-)
+@_from_worker("workflow.begin", "operations:begin", BOUNDED)
 def workflow_begin(group: str, run: Count, token: Count) -> t.Begun:
     """Begin an attempt of a leased job as a run. Settling it as `later` with the longest delay
     then suspends it until one of its entries stops waiting."""
 
 
-@Request(
-    "workflow.step",
-    MUTATION,
-    "cluster.features.workflows.operations:step",
-    "complete()",
-    GROWS,
-    since=11,
-    nests="effects",
-    vetoed=ALL_EFFECTS,
-)
+@_from_worker("workflow.step", "operations:step", GROWS, vetoed=ALL_EFFECTS)
 def workflow_step(
     group: str,
     run: Count,
@@ -108,15 +102,7 @@ def workflow_step(
     cancellation interrupts the step and discards its effects, unless `is_cleanup` is set."""
 
 
-@Request(
-    "workflow.wait",
-    MUTATION,
-    "cluster.features.workflows.waits:wait",
-    "group.work()",
-    GROWS,
-    since=11,
-    also="sources",
-)
+@_from_worker("workflow.wait", "waits:wait", GROWS, also="sources")
 def workflow_wait(
     group: str,
     run: Count,
@@ -128,33 +114,14 @@ def workflow_wait(
     """Record a wait for the first of some events and signals, or a sleep if there are none."""
 
 
-@Request(
-    "workflow.spawn",
-    MUTATION,
-    "cluster.features.workflows.operations:spawn",
-    "complete()",
-    GROWS,
-    since=11,
-    nests="effects",
-    vetoed="job",
-    also="children",
-)
+@_from_worker("workflow.spawn", "operations:spawn", GROWS, vetoed="job", also="children")
 def workflow_spawn(
     group: str, run: Count, token: Count, effects: t.Units, name: str, first: Count, total: Count
 ) -> t.Recorded:
     """Start the next page of an entry's children, given as `job.submit` effects."""
 
 
-@Request(
-    "workflow.restart",
-    MUTATION,
-    "cluster.features.workflows.operations:restart",
-    "complete()",
-    GROWS,
-    since=11,
-    nests="effects",
-    vetoed="job",
-)
+@_from_worker("workflow.restart", "operations:restart", GROWS, vetoed="job")
 def workflow_restart(
     group: str, run: Count, token: Count, effects: t.Units, sources: list[t.Source]
 ) -> t.Recorded:
@@ -162,14 +129,7 @@ def workflow_restart(
     entry that says how far it has consumed `sources`."""
 
 
-@Request(
-    "workflow.abort",
-    MUTATION,
-    "cluster.features.workflows.operations:abort",
-    "group.work()",
-    BOUNDED,
-    since=11,
-)
+@_from_worker("workflow.abort", "operations:abort", BOUNDED)
 def workflow_abort(group: str, run: Count, token: Count, names: list[str]) -> Done:
     """Name the failed entries that end a run, which `job.retry` repeats. Without any, a cancelled
     run has cleaned up. The worker then settles the job."""

@@ -14,17 +14,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from types import NoneType, SimpleNamespace, UnionType
-from typing import (
-    Any,
-    Final,
-    Literal,
-    Union,
-    cast,
-    get_args,
-    get_origin,
-    get_type_hints,
-    is_typeddict,
-)
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 from uuid import UUID
 
 _CONVERTED: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
@@ -36,7 +26,8 @@ _CONVERTED: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]]
     Decimal: (str, lambda number: Decimal(str(number))),
     UUID: (str, lambda text: UUID(str(text))),
 }
-_ABSTRACT: Final = (Sequence, Collection, Iterable)
+_CONTAINERS: Final[dict[type, Any]] = {kind: kind for kind in (list, tuple, set, frozenset)}
+_CONTAINERS.update(dict.fromkeys((Sequence, Collection, Iterable), list))
 _SCALARS: Final = (NoneType, bool, int, float, str)
 _fields_of: Final = lru_cache(256)(get_type_hints)
 
@@ -49,13 +40,10 @@ def annotation(function: Any, name: str) -> Any:
         return function
     function = inspect.unwrap(function)
     function = function if inspect.isroutine(function) else function.__call__
-    return _annotation(getattr(function, "__func__", function), name)
-
-
-@lru_cache(1024)
-def _annotation(function: Any, name: str) -> Any:
     # Only this one is resolved, because the others may name classes that are not imported.
     only = {name: getattr(function, "__annotations__", {}).get(name, Any)}
+    if isinstance(only[name], type):
+        return only[name]
     try:
         scope = getattr(function, "__globals__", {})
         return get_type_hints(SimpleNamespace(__annotations__=only), scope)[name]
@@ -113,9 +101,9 @@ def decode(data: Any, hint: Any) -> Any:
         return getattr(kind, "_make", tuple)(
             decode(*each) for each in zip(data, hints, strict=True)
         )
-    elif isinstance(data, list) and kind in (list, tuple, set, frozenset, *_ABSTRACT):
+    elif isinstance(data, list) and kind in _CONTAINERS:
         items = [decode(item, arguments[0] if arguments else Any) for item in data]
-        return items if kind in _ABSTRACT else cast(Any, kind)(items)
+        return _CONTAINERS[kind](items)
     expected = hint if arguments else kind.__name__
     raise TypeError(f"expected {expected}, got {type(data).__name__}")
 

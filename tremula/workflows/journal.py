@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from tremula.effects import Effect
 from tremula.errors import Forbidden, LimitExceeded, Malformed, Rejected, TremulaError, Vetoed
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.handlers.exceptions import GiveUp, Refused, Snooze
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import NAME_BYTES_MAX, REDELIVERY_DELAY_MS_MAX
 from tremula.values import typed_json
@@ -94,6 +94,8 @@ class Journal:
 
     def stop(self, outcome: Exception) -> Suspended:
         """End the attempt as if it had raised `outcome`. The caller raises the result."""
+        if isinstance(outcome, GiveUp):
+            outcome = Refused(str(outcome) or "the workflow gave up")
         self.outcome = self.outcome or outcome
         return Suspended()
 

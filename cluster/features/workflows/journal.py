@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgpack
@@ -25,13 +26,17 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 
-def leased_run(apply: ApplyContext, group: Any, run_id: Any, token: Any) -> Run | Rejection:
-    """Return a run if the lease with this token holds its job. Hot path."""
-    if not (is_text(group, NAME_BYTES_MAX) and is_count(run_id) and is_count(token)):
-        return malformed("expected the group of a queue, a job id and a token")
-    if not _holds_lease(apply, group, run_id, token):
-        return Rejection("fenced", f"the lease with token {token} has expired or was cancelled")
-    return table.find_run(apply.connection, run_id) or Run(run_id)
+def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
+    """Replace an operation's first three arguments with the run, if that lease holds its job."""
+
+    def checked(apply: ApplyContext, group: Any, run_id: Any, token: Any, *args: Any) -> Any:
+        if not (is_text(group, NAME_BYTES_MAX) and is_count(run_id) and is_count(token)):
+            return malformed("expected the group of a queue, a job id and a token")
+        if not _holds_lease(apply, group, run_id, token):
+            return Rejection("fenced", f"the lease with token {token} has expired or was cancelled")
+        return operation(apply, table.find_run(apply.connection, run_id) or Run(run_id), *args)
+
+    return checked
 
 
 def _holds_lease(apply: ApplyContext, group: str, run_id: int, token: int) -> bool:

@@ -18,12 +18,12 @@ from tremula.jobs.states import SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
 
 _METRICS: Final = {
-    f"tremula_workflow_{name}": Sampled(description, ("queue",), is_summed=True)
+    name: Sampled(description, ("queue",), is_summed=True)
     for name, description in (
-        ("waiting_runs", "Suspended runs. Their jobs count as scheduled."),
-        ("journal_entries", "Steps, waits and sets of children of the runs that are kept."),
-        ("journal_bytes", "The size of those entries."),
-        ("buffered_signals", "Signals that those runs have not received."),
+        ("tremula_workflow_waiting_runs", "Suspended runs. Their jobs count as scheduled."),
+        ("tremula_workflow_journal_entries", "Journal entries of the runs that are kept."),
+        ("tremula_workflow_journal_bytes", "The size of those entries."),
+        ("tremula_workflow_buffered_signals", "Signals that those runs have not received."),
     )
 }
 

@@ -11,20 +11,13 @@ from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import journal, table
-from cluster.features.workflows.table import (
-    CANCELLED,
-    COMPLETED,
-    FAILED,
-    READY,
-    REQUESTED,
-    WAITING,
-    Entry,
-    Task,
-)
+from cluster.features.workflows.table import CANCELLED, COMPLETED, FAILED, READY, WAITING, Task
 from cluster.features.workflows.waits import validate_sources
 from pubsub.group_state import job_tables
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
 from pubsub.group_state.queue import Queue
+from pubsub.jobs.changes import load_job
+from tremula.jobs.options import PARENT_HEADER
 from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.limits.workflows import (
     CHILDREN_MAX,
@@ -38,18 +31,16 @@ from tremula.values.rejection import Rejection
 CHILD_BYTES: Final = 64  # what a child adds to the journal before it has a result
 
 
-def begin(apply: ApplyContext, group: Any, run_id: Any, token: Any) -> list[Any] | Rejection:
+@journal.under_lease
+def begin(apply: ApplyContext, run: table.Run) -> list[Any] | Rejection:
     """Apply `workflow.begin`."""
-    run = journal.leased_run(apply, group, run_id, token)
-    if isinstance(run, Rejection):
-        return run
     if run.has_died:
         _reopen_fatal_entries(apply, run)
     run.is_woken = run.has_died = False
     table.store(apply.connection, run)
     query = "SELECT unique_key, submitted_ms FROM jobs WHERE id = ?"
     unique_key, submitted_ms = apply.execute(query, (run.id,)).get
-    entries, is_cancelled = run.next_number - run.first_number, run.cancellation == REQUESTED
+    entries, is_cancelled = run.next_number - run.first_number, run.cancellation == table.REQUESTED
     return [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
 
 
@@ -60,7 +51,7 @@ def _reopen_fatal_entries(apply: ApplyContext, run: table.Run) -> None:
         " ORDER BY number LIMIT ?",
         (run.id, run.first_number, ENTRIES_WAITING_MAX),
     ).fetchall()
-    for entry in (Entry(*row) for row in rows):
+    for entry in (table.Entry(*row) for row in rows):
         entry.state, entry.ended_ms = WAITING if entry.total else READY, None
         entry.is_fatal, entry.attempts, entry.failed = False, 0, 0
         table.store(apply.connection, entry)
@@ -68,11 +59,10 @@ def _reopen_fatal_entries(apply: ApplyContext, run: table.Run) -> None:
             table.add_task(apply.connection, Task.RETRY_CHILDREN, run.id, entry.number)
 
 
+@journal.under_lease
 def step(
     apply: ApplyContext,
-    group: Any,
-    run_id: Any,
-    token: Any,
+    run: table.Run,
     effects: Any,
     name: Any,
     is_cleanup: Any,
@@ -89,9 +79,6 @@ def step(
         isinstance(error, str | None) and (result is None or is_text(result, RESULT_BYTES_MAX))
     ):
         return malformed(f"workflow.step: expected an error, or {RESULT_BYTES_MAX} bytes of JSON")
-    run = journal.leased_run(apply, group, run_id, token)
-    if isinstance(run, Rejection):
-        return run
     entry = journal.open_entry(apply, run, name, "step", will_wait=retry_ms is not None)
     if isinstance(entry, Rejection):
         return entry
@@ -101,7 +88,7 @@ def step(
     entry.started_ms, entry.result = min(entry.started_ms, apply.wall_ms - took_ms), result
     size = len((result or "").encode())
     size += 0 if error is None else journal.add_failure(apply, entry, error)
-    if run.cancellation == REQUESTED and not is_cleanup:
+    if run.cancellation == table.REQUESTED and not is_cleanup:
         return journal.save(apply, entry, CANCELLED, size)
     if error is not None:
         entry.due_ms = None if retry_ms is None else apply.steady_ms + retry_ms
@@ -110,22 +97,13 @@ def step(
     return refusal or journal.save(apply, entry, COMPLETED, size)
 
 
+@journal.under_lease
 def spawn(
-    apply: ApplyContext,
-    group: Any,
-    run_id: Any,
-    token: Any,
-    effects: Any,
-    name: Any,
-    first: Any,
-    total: Any,
+    apply: ApplyContext, run: table.Run, effects: Any, name: Any, first: Any, total: Any
 ) -> list[Any] | Rejection:
     """Apply `workflow.spawn`."""
     if not (is_count(total, 1) and total <= CHILDREN_MAX):
         return malformed(f"one map or gather has at most {CHILDREN_MAX} children: split it")
-    run = journal.leased_run(apply, group, run_id, token)
-    if isinstance(run, Rejection):
-        return run
     entry = journal.open_entry(apply, run, name, "children")
     if isinstance(entry, Rejection):
         return entry
@@ -137,9 +115,12 @@ def spawn(
     if first != entry.started or entry.total not in (0, total) or first + len(jobs) > total:
         return malformed(f'"{name}" has started {entry.started} of {entry.total} children')
     entry.total = total
-    if run.cancellation == REQUESTED:
+    if run.cancellation == table.REQUESTED:
         table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, entry, CANCELLED)
+    for job in jobs:
+        if isinstance(job[4], dict | None):
+            job[4] = {**(job[4] or {}), PARENT_HEADER: str(run.id)}
     before = apply.revision
     if refusal := _apply_effects(apply, run.id, effects):
         return refusal
@@ -151,41 +132,39 @@ def spawn(
     return journal.save(apply, entry, WAITING, CHILD_BYTES * len(jobs))
 
 
+@journal.under_lease
 def restart(
-    apply: ApplyContext, group: Any, run_id: Any, token: Any, effects: Any, sources: Any
+    apply: ApplyContext, run: table.Run, effects: Any, sources: Any
 ) -> list[Any] | Rejection:
     """Apply `workflow.restart`. The input comes as a submission, so that veto rules check it."""
-    run = journal.leased_run(apply, group, run_id, token)
-    if isinstance(run, Rejection):
-        return run
     jobs = validate_sources(sources, RESTART_SOURCES_MAX) or _submissions(apply, run.id, effects)
     if isinstance(jobs, Rejection):
         return jobs
     queue, name, payload, content_type, headers, _ = jobs[0]
     if problem := publish_problem(name, None, payload, content_type, headers, "workflow.restart"):
         return problem
-    group_id, own = apply.execute("SELECT group_id, name FROM jobs WHERE id = ?", (run.id,)).get
-    if (queue, name) != (group.partition(".")[2], own):
+    found = load_job(apply, run.id)
+    if found is None or (queue, name) != (found[0].queue, found[1].name):
         return malformed("workflow.restart: expected the queue and the name of the run")
-    job_tables.edit(apply.connection, group_id, run.id, payload, content_type, headers)
+    job_tables.edit(apply.connection, found[0].id, run.id, payload, content_type, headers)
     journal.cancel_waiting(apply, run.id)
     table.add_task(apply.connection, Task.PURGE, run.id, run.next_number)
     run.restarts, run.first_number, run.size_bytes = run.restarts + 1, run.next_number, 0
-    run.cancellation = min(run.cancellation, REQUESTED)  # the new journal does not have it yet
+    run.cancellation = min(
+        run.cancellation, table.REQUESTED
+    )  # the new journal does not have it yet
     table.store(apply.connection, run)
-    entry = Entry(run.id, run.next_number, run.restarts, "#restart", "restart", apply.wall_ms)
+    entry = table.Entry(run.id, run.next_number, run.restarts, "#restart", "restart", apply.wall_ms)
     entry.sources, entry.revision = msgpack.packb(sources), apply.revision
     return journal.save(apply, entry, COMPLETED)
 
 
-def abort(apply: ApplyContext, group: Any, run_id: Any, token: Any, names: Any) -> bool | Rejection:
+@journal.under_lease
+def abort(apply: ApplyContext, run: table.Run, names: Any) -> bool | Rejection:
     """Apply `workflow.abort`."""
     is_list = isinstance(names, list) and len(names) <= ENTRIES_WAITING_MAX
     if not (is_list and all(is_text(name, NAME_BYTES_MAX) for name in names)):
         return malformed(f"workflow.abort: expected at most {ENTRIES_WAITING_MAX} names")
-    run = journal.leased_run(apply, group, run_id, token)
-    if isinstance(run, Rejection):
-        return run
     if not (names or run.cancellation):
         return malformed("the run was not cancelled: raise GiveUp to end it")
     if not names:

@@ -69,23 +69,15 @@ def validate_sources(sources: Any, count_max: int) -> Rejection | None:
     return None
 
 
+@journal.under_lease
 def wait(
-    apply: ApplyContext,
-    group: Any,
-    run_id: Any,
-    token: Any,
-    name: Any,
-    sources: Any,
-    timeout_ms: Any = None,
+    apply: ApplyContext, run: table.Run, name: Any, sources: Any, timeout_ms: Any = None
 ) -> list[Any] | Rejection:
     """Apply `workflow.wait`."""
     if problem := validate_sources(sources, WAIT_SOURCES_MAX):
         return problem
     if not (sources if timeout_ms is None else is_count(timeout_ms) and timeout_ms <= DELAY_MS_MAX):
         return malformed(f"expected a duration of at most {DELAY_MS_MAX} ms")
-    run = journal.leased_run(apply, group, run_id, token)
-    if isinstance(run, Rejection):
-        return run
     entry = journal.open_entry(apply, run, name, "wait" if sources else "sleep")
     if isinstance(entry, Rejection):
         return entry

@@ -295,6 +295,8 @@ async def test_children_are_started_and_collected_in_pages(endpoint: str) -> Non
 
     @workflow("pages")
     async def parent(run: Run) -> list[int]:
+        with pytest.raises(StepFailed, match="cannot be stored"):
+            await run.child("large", double, "x" * 40_000)
         return await run.gather("none", []) + await run.map("all", double, range(1_100))
 
     async with working(endpoint, parent, double) as client:

@@ -8,17 +8,9 @@ import trio
 from tremula.client.group import Group
 from tremula.client.jobs.handle import error_text, log
 from tremula.client.requesting import Requesting
-from tremula.errors import (
-    Fenced,
-    NoLeader,
-    NoMajority,
-    OutcomeUnknown,
-    Overloaded,
-    Stopping,
-    TremulaError,
-    Unreachable,
-)
+from tremula.errors import Fenced, TremulaError
 from tremula.handlers.decorators import MARK
+from tremula.workflows.journal import REFUSALS
 
 
 async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
@@ -30,7 +22,9 @@ async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
         try:
             await group.create(mark.pattern, mode="competing", version=version)
             break
-        except (OutcomeUnknown, NoLeader, NoMajority, Overloaded, Stopping, Unreachable):
+        except TremulaError as error:
+            if isinstance(error, REFUSALS):
+                raise
             await trio.sleep(1)  # like the worker, wait for the cluster
     async with group.consume(auto_ack=False) as deliveries:
         async for delivery in deliveries:

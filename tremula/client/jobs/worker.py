@@ -37,7 +37,8 @@ from tremula.effects import Effect
 from tremula.errors import Fenced, Malformed, TremulaError, unwrap_single
 from tremula.events.topics import did_you_mean
 from tremula.groups.lease import EventsLease
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.handlers.exceptions import GiveUp, Refused, Snooze
+from tremula.jobs.options import PARENT_HEADER
 from tremula.tasks.callables import (
     NotRun,
     call_blocking,
@@ -182,7 +183,7 @@ class Work:
         except SystemExit as error:  # would otherwise kill every worker that takes the job
             job.end_nowait(RuntimeError(f"the function called sys.exit({error.code!r})"))
         except GiveUp as error:
-            await _log_errors(job.give_up(error), job)
+            await _log_errors(job.give_up(str(error) if isinstance(error, Refused) else error), job)
         except Snooze as error:
             await _log_errors(job.snooze(delay_ms=error.delay_ms), job)
         except Exception as error:
@@ -232,6 +233,8 @@ class Work:
                     "effects inside a result are not applied: return only effects, or call"
                     " job.complete(result, effects)"
                 ) from None
+            if PARENT_HEADER in job.delivery.event.headers:
+                raise GiveUp(f"the result cannot be stored: {error}") from None
             log.warning("%r is done, its result is not kept: %s", job, error)
             await _log_errors(job.progress(None, f"the result is not kept: {error}"), job)
             job.end_nowait()
