@@ -31,6 +31,7 @@ from tests.real.ports import HOST, free_port_numbers
 from tests.waiting import until_sync
 from tremula import Client, LockLost, QuotaExceeded, Vetoed, effects, outbox, publish, put
 from tremula.limits.keys import LEASE_KEYS_MAX, MIB
+from tremula.limits.workflows import SIGNALS_MAX
 from tremula.outbox.connections import insert
 from tremula.outbox.table import RelayTable
 from tremula.outbox.term import Replaced, Term
@@ -87,6 +88,19 @@ def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str) -
     with client.jobs(topic) as jobs:
         assert next(jobs).name == "send"
     until_sync(lambda: contents(client, topic) == ["now", "later"])
+
+
+@only_sqlite
+def test_workflows_are_started_and_signalled(client: Client, url: str, topic: str) -> None:
+    """A run with a full buffer postpones only its own signals."""
+    with transaction(url) as connection:
+        for run, signals in ("full", SIGNALS_MAX + 1), ("other", 1):
+            outbox.start_workflow(connection, f"{topic}/order", id=run)
+            for number in range(signals):
+                outbox.signal_workflow(connection, f"{topic}/order", run, "paid", number)
+    with elected(client, url) as (_, term):
+        assert sum(term.deliver(Event())) == SIGNALS_MAX + 3
+    assert [(row.id, row.error[:9]) for row in refused(url)] == [(SIGNALS_MAX + 2, "postponed")]
 
 
 @only_servers
@@ -287,6 +301,7 @@ def test_rows_wait_for_a_quota(node: Node, client: Client, url: str, topic: str)
 
 
 @only_sqlite
+@pytest.mark.slow
 def test_rows_wait_for_a_new_token(
     node: Node, client: Client, url: str, topic: str, caplog
 ) -> None:

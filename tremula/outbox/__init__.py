@@ -4,13 +4,14 @@
         session.add(order)
         outbox.publish(session, "orders.placed", {"id": order.id})
 
-Each function of `tremula.effects` is available here, with the connection as its first argument.
+Each effect of `tremula` is available here, with the connection as its first argument.
 """
 
 from collections.abc import Callable
 from inspect import isfunction
 from typing import Any, Concatenate, ParamSpec
 
+import tremula
 from tremula import effects
 from tremula.effects import Effect
 from tremula.outbox import inbox
@@ -53,7 +54,7 @@ delete = _writer(effects.delete)
 
 def __getattr__(name: str) -> Callable[..., Any]:
     """Return the writer for any other effect, so that a new effect needs no code here."""
-    build = getattr(effects, name, None)
-    if not isfunction(build) or build.__annotations__.get("return") != Effect.__name__:
+    build = getattr(effects, name, None) or getattr(tremula, name, None)
+    if not isfunction(build) or build.__annotations__.get("return") not in (Effect, "Effect"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return _writer(build)

@@ -74,7 +74,8 @@ class Database:
         connection = self.driver.connect(**options, autocommit=True, prepare_threshold=None)
         connection.execute(
             "SET default_transaction_isolation = 'read committed';"
-            "SET enable_sort = off;"  # the statistics of a queue are always stale
+            # The statistics of a queue are always stale, so insist on the indexes.
+            "SET enable_sort = off; SET enable_seqscan = off; SET jit = off;"
             "SELECT set_config('synchronous_commit', 'on', false)"
             " WHERE current_setting('synchronous_commit') = 'off'"
         )

@@ -26,6 +26,7 @@ from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, O
 from tremula.outbox.drivers import OutboxError
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED, RelayTable, Row
+from tremula.requests import REQUESTS
 
 log: Final = logging.getLogger("tremula.outbox")
 POSTPONE_S: Final = 1.0
@@ -174,8 +175,9 @@ def _confirm(response: Future[Any]) -> None:
 
 
 def _destination(operation: list[Any]) -> str:
-    """Return the kind of an effect with its queue, topic or key, which may have any type."""
-    return repr(operation[:2])
+    """Return the kind of an effect with its queue, topic or key, and the run of a signal."""
+    fields = dict(zip(REQUESTS[operation[0]].argument_names, operation[1:], strict=True))
+    return repr((*operation[:2], fields.get("run")))
 
 
 def _reason(error: Exception) -> str:
