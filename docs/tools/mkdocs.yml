@@ -56,6 +56,7 @@ nav:
       - guides/webhooks.md
       - guides/locks.md
       - guides/client.md
+      - guides/outbox.md
       - guides/indexes.md
       - guides/http.md
       - guides/typescript.md
