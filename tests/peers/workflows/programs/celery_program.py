@@ -9,7 +9,7 @@ from commands import serve
 app = Celery(
     "bench", broker=f"redis+socket://{sys.argv[1]}", backend=f"redis+socket://{sys.argv[1]}"
 )
-app.conf.update(task_acks_late=True, worker_prefetch_multiplier=128)
+app.conf.update(task_acks_late=True, worker_prefetch_multiplier=0)
 
 
 @app.task(name="empty")
@@ -24,9 +24,9 @@ def join(results: list[int]) -> int:
 
 if sys.argv[2:] == ["work"]:
     quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat", "-l", "ERROR"]
-    app.worker_main(["worker", "--pool", "solo", *quiet])
+    app.worker_main(["--quiet", "worker", "--pool", "solo", *quiet])
 else:
     subprocess.Popen(
-        [sys.executable, *sys.argv, "work"], stdin=subprocess.DEVNULL, stdout=sys.stderr
+        [sys.executable, "-Wignore", *sys.argv, "work"], stdin=subprocess.DEVNULL, stdout=sys.stderr
     )
     serve(None, fan_out=lambda count: chord([empty.s(n) for n in range(count)])(join.s()).get())
