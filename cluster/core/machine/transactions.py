@@ -258,7 +258,7 @@ def _txn_items(version: int) -> dict[str, _Item]:
     """Return the kinds of items in an entry version, in the order of their introduction."""
     _, most = REQUESTS["put"].argument_counts(version)
     items = {**_FIRST_TXN_ITEMS, "put": _BATCH_ITEMS["put"]._replace(arguments_max=most)}
-    added = {"emit": replies.emit, **plugins().txn_items}
+    added: dict[str, Callable[..., Any]] = {"emit": replies.emit, **plugins().txn_items}
     if version >= MORE_ITEMS_SINCE:
         added |= {"publish_later": publish_later, "respond": replies.respond}
     for row in sorted((REQUESTS[name] for name in added), key=lambda row: row.since):
