@@ -62,7 +62,8 @@ async def test_a_flood_starves_no_timer_thread_or_cancellation(pair: Pair) -> No
     far.send_nowait(b"x")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(receive_while, near, lambda chunk: not far.send_nowait(chunk))
-        await trio.sleep(0.001)
+        with trio.move_on_after(0.001):
+            await trio.sleep_forever()
         await trio.to_thread.run_sync(int)
         nursery.cancel_scope.cancel()
     assert await near.receive() == b"x"
