@@ -16,7 +16,7 @@ spec:
       labels:
         app.kubernetes.io/name: tremula
     spec:
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 70
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
