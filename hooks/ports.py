@@ -7,16 +7,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import apsw
-import trio
 
 from hooks.system_ports import Spawn as Spawn
-from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.handlers.context import Log
-from tremula.tasks.tracing import Span
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
+    from tremula.client.jobs.consumer import Jobs
 
 
 class OnCommand(Protocol):
@@ -37,73 +35,6 @@ class ClientFactory(NamedTuple):
 
     name: str  # like "cluster.core.node.hooks.client:open_clients"
     arguments: dict[str, object]  # plain values that msgpack can encode
-
-
-class JobLost(Exception):
-    """This node no longer holds the job's lease, so its report was ignored."""
-
-
-class JobRefused(Exception):
-    """The cluster rejected the job's effects, and the job is dead."""
-
-
-class ClaimedJob(Protocol):
-    """A job that this node has leased. Settle it once; that may raise JobLost."""
-
-    cancelling: trio.Event
-    """Set when the job is cancelled."""
-
-    @property
-    def event(self) -> Event:
-        """The job as an event, with its name as the topic."""
-
-    @property
-    def id(self) -> int: ...
-
-    @property
-    def attempt(self) -> int:
-        """The attempt number, from 1."""
-
-    @property
-    def token(self) -> int:
-        """The fencing token, higher than that of every earlier attempt."""
-
-    @property
-    def timeout_ms(self) -> int | None:
-        """The job's own timeout, if it has one."""
-
-    @property
-    def lease_deadline(self) -> float:
-        """The earliest time at which the lease can expire, on trio's clock."""
-
-    def start_span(self) -> Span | None:
-        """Start the span of this attempt, if the job has a traceparent."""
-
-    async def report_progress(self, text: str, percent: int | None) -> None:
-        """Append to the job's log and report its progress."""
-
-    async def complete(self, result: object, effects: Sequence[Effect]) -> None:
-        """Complete the job. Raises JobRefused."""
-
-    async def fail(self, error: str, *, final: bool) -> None:
-        """Fail this attempt. With `final`, the job is not retried."""
-
-    async def postpone(self, delay_ms: int) -> None:
-        """Return the job to its queue with a delay, without counting the attempt."""
-
-
-class JobStream(Protocol):
-    """The jobs that this node leases from a queue. Exiting releases those that were not started."""
-
-    async def __aenter__(self) -> "JobStream": ...
-
-    async def __aexit__(self, *exception: object) -> None: ...
-
-    async def __anext__(self) -> ClaimedJob:
-        """Wait for the next job.
-
-        Raises JobLost if the queue was removed, or the cluster does not support jobs yet.
-        """
 
 
 class ClusterPort(Protocol):
@@ -188,7 +119,7 @@ class ClusterPort(Protocol):
         Other tasks may run during the read, but all of it is from the revision at its return.
         """
 
-    def jobs(self, queue: str, slots: int) -> JobStream:
+    def jobs(self, queue: str, slots: int) -> "Jobs":
         """Lease jobs from a queue, up to `slots` at a time."""
 
     def watch_applied(

@@ -51,7 +51,7 @@ IO_MODULES = {
     "cluster/features/tracing": "sdk sockets",
     "cluster/features/vetoes": "gate node_rules ordering rule_calls",
     "cluster/features/webhooks": "admin node_plugin",
-    "hooks": "ports system_ports worker_process",
+    "hooks": "system_ports worker_process",
     "hooks/attempts": "runner",
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",

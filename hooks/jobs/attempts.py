@@ -23,7 +23,9 @@ from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.jobs.progress_reports import ProgressReporter
 from hooks.limits import HookLimits
-from hooks.ports import ClaimedJob, ClusterPort, JobLost, JobRefused
+from hooks.ports import ClusterPort
+from tremula.client.jobs.handle import Job
+from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
 
 NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""
@@ -46,14 +48,14 @@ class JobAttempts:
 
     async def run(
         self,
-        job: ClaimedJob,
+        job: Job,
         handler: HandlerDefinition | None,
         free: Mapping[str, trio.CapacityLimiter],
         scope: trio.CancelScope,
     ) -> None:
         """Run an attempt once its handler has a slot in `free`. Cancelling `scope` stops it."""
         outcome: Outcome | None = None
-        reporter = ProgressReporter(job.report_progress)
+        reporter = ProgressReporter(job)
         with scope:
             if handler is not None:
                 async with free[handler.name], trio.open_nursery() as nursery:
@@ -67,21 +69,21 @@ class JobAttempts:
             # The outcome is sent immediately. The wait only shows whether it was accepted.
             with trio.CancelScope(deadline=trio.current_time() + timeout_s, shield=True):
                 await self._report_outcome(job, handler, outcome)
-        except JobLost:
-            self._port.log.warning("job lost to another worker", job=job.id, attempt=job.attempt)
-        except JobRefused as error:
+        except Rejected as error:
             assert handler is not None, "it returned effects"
-            self._history.record_refused(handler.name, job.id, str(error))
+            self._history.record_refused(handler.name, job.id, error.message())
             self._port.log.warning(
-                "effects refused", handler=handler.name, job=job.id, reason=str(error)
+                "effects refused", handler=handler.name, job=job.id, reason=error.message()
             )
+        except TremulaError:
+            self._port.log.warning("job lost to another worker", job=job.id, attempt=job.attempt)
 
     async def _execute(
-        self, job: ClaimedJob, handler: HandlerDefinition, reporter: ProgressReporter
+        self, job: Job, handler: HandlerDefinition, reporter: ProgressReporter
     ) -> Outcome:
         port, metrics = self._port, self._history.metrics_of(handler.name)
         try:
-            delivery, coalesced = delivery_of(job.event)
+            delivery, coalesced = delivery_of(job.delivery.event)
         except ValueError as error:
             return Failed(FailureKind.ERROR, str(error), final=True)
         if job.timeout_ms is not None:
@@ -91,7 +93,7 @@ class JobAttempts:
             handler=handler,
             deliveries=(delivery,),
             number=job.attempt,
-            token=job.token,
+            token=job.fencing_token,
             cluster_id=port.cluster_id,
             coalesced=coalesced,
             traceparent=None if span is None else span.traceparent,
@@ -125,17 +127,23 @@ class JobAttempts:
         return outcome
 
     async def _report_outcome(
-        self, job: ClaimedJob, handler: HandlerDefinition | None, outcome: Outcome | None
+        self, job: Job, handler: HandlerDefinition | None, outcome: Outcome | None
     ) -> None:
         if isinstance(outcome, Succeeded):
             result = outcome.result
             value = json.loads(result) if isinstance(result, str) else result
-            await job.complete(value, outcome.effects)
+            try:
+                await job.complete(value, outcome.effects)
+            except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
+                await job.give_up(error)
+                raise Rejected("malformed", error.message()) from None
             if handler is not None:
                 self._history.metrics_of(handler.name).completed += 1
         elif isinstance(outcome, Postponed):
-            await job.postpone(outcome.delay_ms)
+            await job.snooze(delay_ms=outcome.delay_ms)
         elif outcome is None:
-            await job.postpone(NO_HANDLER_DELAY_MS if handler is None else 0)
+            await job.snooze(delay_ms=NO_HANDLER_DELAY_MS if handler is None else 0)
+        elif outcome.final:
+            await job.give_up(outcome.error)
         else:
-            await job.fail(outcome.error, final=outcome.final)
+            await job.fail(outcome.error)

@@ -6,14 +6,18 @@ decides on retries, backoff and dead letters.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import aclosing
 from typing import Final
 
 import trio
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
-from hooks.ports import ClaimedJob, ClusterPort, JobLost, JobStream
+from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
+from tremula.client.jobs.consumer import Jobs
+from tremula.client.jobs.handle import Job
+from tremula.errors import TremulaError
 
 RETRY_S: Final = 5.0
 """The retry interval for a queue that was removed, or that an older release does not know."""
@@ -41,7 +45,7 @@ class Pool:
         """`limiters` limits each handler's attempts across this pool and any draining pools."""
         self.queue = queue
         self.handlers = tuple(handlers)
-        self.in_flight: dict[ClaimedJob, trio.CancelScope] = {}
+        self.in_flight: dict[Job, trio.CancelScope] = {}
         self.ended = trio.Event()
         self._port = port
         self._attempts = attempts
@@ -83,8 +87,9 @@ class Pool:
         """Work on the queue. Return the error that ended the work, or None if retired."""
         problem = None
         self._claim_scope = trio.CancelScope()
-        jobs = self._port.jobs(self.queue, self._slots)
-        async with jobs, trio.open_nursery() as nursery:
+        jobs = await self._port.jobs(self.queue, self._slots).__aenter__()
+        # Unlike `async with jobs`, this counts the attempts that a cancellation interrupts.
+        async with aclosing(jobs), trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_leases)
             with self._claim_scope:
                 problem = await self._claim_jobs(jobs, nursery)
@@ -92,20 +97,19 @@ class Pool:
             nursery.cancel_scope.cancel()
         return problem
 
-    async def _claim_jobs(self, jobs: JobStream, nursery: trio.Nursery) -> str:
+    async def _claim_jobs(self, jobs: Jobs, nursery: trio.Nursery) -> str:
         while True:
             await self._wait_until_fewer(self._slots)
             try:
                 job = await anext(jobs)
-            except JobLost as error:
-                return str(error)
+            except TremulaError as error:
+                return error.message()
             self.in_flight[job] = trio.CancelScope()
             nursery.start_soon(self._run_job, job)
 
-    async def _run_job(self, job: ClaimedJob) -> None:
-        name = job.event.topic
+    async def _run_job(self, job: Job) -> None:
         handler = next(
-            (each for each in self.handlers if each.job and each.job.matches(name)), None
+            (each for each in self.handlers if each.job and each.job.matches(job.name)), None
         )
         try:
             await self._attempts.run(job, handler, self._limiters, self.in_flight[job])
@@ -122,11 +126,11 @@ class Pool:
         """Signal cancelled jobs, and stop expiring ones before another node can take them."""
         while True:
             now = trio.current_time()
-            next_end = min((job.lease_deadline for job in self.in_flight), default=now + POLL_S)
+            next_end = min((job.until for job in self.in_flight), default=now + POLL_S)
             await trio.sleep(min(max(next_end - LEASE_MARGIN_S - now, LEASE_MARGIN_S / 2), POLL_S))
             for job, scope in self.in_flight.items():
                 is_running, is_cancelling = tables.running_state(self._port.connection, job.id)
                 if is_cancelling:
                     job.cancelling.set()
-                if not is_running or job.lease_deadline <= trio.current_time() + LEASE_MARGIN_S:
+                if not is_running or job.until <= trio.current_time() + LEASE_MARGIN_S:
                     scope.cancel()

@@ -1,10 +1,12 @@
 """Send a running job's output and progress to the cluster."""
 
-from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
 
+from tremula.client.jobs.handle import Job
+from tremula.errors import TremulaError
 from tremula.limits.events import JOB_LOG_BYTES_MAX
 
 REPORT_EVERY_S: Final = 1.0
@@ -14,9 +16,8 @@ REPORT_EVERY_S: Final = 1.0
 class ProgressReporter:
     """Buffers the tail of the output that is not in the job's log yet."""
 
-    def __init__(self, report: Callable[[str, int | None], Awaitable[object]]) -> None:
-        """`report` receives complete lines, and the percentage if a new one was reported."""
-        self._report = report
+    def __init__(self, job: Job) -> None:
+        self._job = job
         self._text = ""
         self._percent: int | None = None
 
@@ -42,4 +43,5 @@ class ProgressReporter:
     async def _send(self, text: str) -> None:
         percent, self._percent = self._percent, None
         if text or percent is not None:
-            await self._report(text.removesuffix("\n"), percent)
+            with suppress(TremulaError):  # a lost report must not hold up the job
+                await self._job.progress(percent, text.removesuffix("\n"))

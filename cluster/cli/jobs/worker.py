@@ -26,7 +26,7 @@ from hooks.processes.command import describe_status
 from hooks.processes.process_tree import GRACE_S
 from tremula.client.jobs.handle import Job
 from tremula.client.jobs.worker import MARGIN_S
-from tremula.errors import Rejected, TremulaError
+from tremula.errors import Rejected
 from tremula.handlers.exceptions import Snooze
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.tasks import tracing
@@ -113,7 +113,7 @@ class _RunningCommand:
         self._progress = commands.ProgressParser()
         self._command = command
         self._job = job
-        self.progress_reporter = ProgressReporter(self._report_progress)
+        self.progress_reporter = ProgressReporter(job)
 
     @property
     def last_line(self) -> str:
@@ -158,12 +158,6 @@ class _RunningCommand:
     async def _stop(self) -> None:
         lease_left_s = self._job.until - trio.current_time()
         await self._command.stop(max(0.1, min(GRACE_S, lease_left_s)))
-
-    async def _report_progress(self, text: str, percent: int | None) -> None:
-        try:
-            await self._job.progress(percent, text)
-        except TremulaError:
-            pass  # Only the job's outcome matters.
 
 
 def _parse_output(printed: bytes) -> object:

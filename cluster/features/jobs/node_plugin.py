@@ -15,10 +15,11 @@ from cluster.core.node.node import Node
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import Timer
 from cluster.features.jobs.findings import JobFindings
-from cluster.features.jobs.node_worker import LocalJobStream, LocalRequests
+from cluster.features.jobs.node_worker import LocalRequests
 from cluster.features.jobs.permissions import RULES
 from pubsub.group_state import job_tables as tables
 from pubsub.jobs import changes, queues
+from tremula.client.jobs.consumer import Jobs
 
 _METRICS: Final = {
     "tremula_queue_jobs": Sampled(
@@ -55,11 +56,12 @@ def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iter
 
 
 def _install(node: Node) -> None:
-    def open_jobs(queue: str, concurrency: int, nursery: trio.Nursery) -> LocalJobStream:
+    def open_jobs(queue: str, concurrency: int, nursery: trio.Nursery) -> Jobs:
         assert node.server is not None, "the node has a state"
         fetches = node.server.fetches
         requests = LocalRequests(node.replica, node.client, fetches, node.random, nursery)
-        return LocalJobStream(requests, node.name, queue, concurrency)
+        worker = f"{node.name}/{node.random.getrandbits(48):012x}"
+        return Jobs(requests, queue, worker, concurrency=concurrency)
 
     node.hooks.open_jobs = open_jobs
     node.checks.append(JobFindings(lambda: node.machine, lambda: node.clocks.stamps() is not None))

@@ -6,8 +6,7 @@ of its jobs are recorded. Its fetches are parked with those of its client port.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
 
@@ -17,88 +16,14 @@ from cluster.core.node.local_client import TIMEOUT_S, LocalClient
 from cluster.core.node.replica import Replica
 from cluster.core.server import consumption
 from cluster.core.server.fetching import Fetches
-from hooks.ports import JobLost, JobRefused, Unavailable
+from hooks.ports import Unavailable
 from pubsub.group_state.effect_unit import TRACED_SINCE
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.handle import Job
 from tremula.client.requesting import Requesting
-from tremula.effects import Effect
-from tremula.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
-from tremula.events.event import Event
+from tremula.errors import Rejected, Timeout, TremulaError
 from tremula.tasks.callback_result import await_callback
-from tremula.tasks.tracing import Span
 from tremula.values.rejection import Rejection
 
 FETCH: Final = "group.fetch"
-
-
-class LocalJobStream:
-    """The jobs of one queue. Implements `hooks.ports.JobStream`."""
-
-    def __init__(self, requests: LocalRequests, node: str, queue: str, concurrency: int) -> None:
-        worker = f"{node}/{requests.random.getrandbits(48):012x}"
-        self._jobs = Jobs(requests, queue, worker, concurrency=concurrency)
-
-    async def __aenter__(self) -> LocalJobStream:
-        await self._jobs.__aenter__()
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self._jobs.aclose()
-
-    async def __anext__(self) -> LocalJob:
-        try:
-            return LocalJob(await anext(self._jobs))
-        except TremulaError as error:
-            raise JobLost(error.message()) from None
-
-
-class LocalJob:
-    """Implements `hooks.ports.ClaimedJob`."""
-
-    def __init__(self, job: Job) -> None:
-        self._job = job
-        self.cancelling = job.cancelling
-        self.id = job.id
-        self.attempt = job.attempt
-        self.timeout_ms = job.timeout_ms
-        self.token = job.delivery.token
-        self.event: Event = job.delivery.event
-
-    @property
-    def lease_deadline(self) -> float:
-        """See `ClaimedJob`."""
-        return self._job.until
-
-    def start_span(self) -> Span | None:
-        """See `ClaimedJob`."""
-        return self._job.start_span()
-
-    async def report_progress(self, text: str, percent: int | None) -> None:
-        """Report progress. A failure to record it must not hold up the job."""
-        try:
-            await self._job.progress(percent, text)
-        except TremulaError:
-            pass
-
-    async def complete(self, result: object, effects: Sequence[Effect]) -> None:
-        """See `ClaimedJob`."""
-        with _translate_errors():
-            try:
-                await self._job.complete(result, effects)
-            except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
-                await self._job.give_up(error)
-                raise Rejected("malformed", error.message()) from None
-
-    async def fail(self, error: str, *, final: bool) -> None:
-        """See `ClaimedJob`."""
-        with _translate_errors():
-            await (self._job.give_up(error) if final else self._job.fail(error))
-
-    async def postpone(self, delay_ms: int) -> None:
-        """See `ClaimedJob`."""
-        with _translate_errors():
-            await self._job.snooze(delay_ms=delay_ms)
 
 
 class LocalRequests(Requesting):
@@ -195,13 +120,3 @@ class _NoConnection:
 
     def unsubscribe(self, subscription: object) -> None:
         """See `Dispatcher`."""
-
-
-@contextmanager
-def _translate_errors() -> Iterator[None]:
-    try:
-        yield
-    except Rejected as error:
-        raise JobRefused(error.message()) from None
-    except TremulaError as error:
-        raise JobLost(error.message()) from None

@@ -28,10 +28,11 @@ from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
-from hooks.ports import JobStream, Spawn
+from hooks.ports import Spawn
 from hooks.registry import Registry
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state.effect_unit import TRACED_SINCE
+from tremula.client.jobs.consumer import Jobs
 from tremula.events.event import Event
 from tremula.handlers.context import Clients
 from tremula.protocol import prefix_range
@@ -71,7 +72,7 @@ class HookPort:
         self.log = log
         self.on_replaced: list[Callable[[], None]] = []  # called by `replace`
         self.before_serving: list[Callable[[], Awaitable[None]]] = []
-        self.open_jobs: Callable[[str, int, trio.Nursery], JobStream]  # set by a plugin
+        self.open_jobs: Callable[[str, int, trio.Nursery], Jobs]  # set by a plugin
         self._config = config
         self._host = host
         self._replica = replica
@@ -290,7 +291,7 @@ class HookPort:
     def labels(self) -> Mapping[str, str]:
         return self._config.node.labels
 
-    def jobs(self, queue: str, places: int) -> JobStream:
+    def jobs(self, queue: str, places: int) -> Jobs:
         assert self._nursery is not None, "it runs"
         return self.open_jobs(queue, places, self._nursery)
 
