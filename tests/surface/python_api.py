@@ -83,7 +83,9 @@ class _Walker:
                         self.add_class(argument)
         for member in sorted(members):
             value = inspect.getattr_static(cls, member, None)
-            if isinstance(value, property):
+            if facade := getattr(value, "facade", None):
+                self.add_class(facade)
+            elif isinstance(value, property):
                 self._follow(value.fget.__annotations__.get("return"), value.fget.__module__)
             elif inspect.isroutine(value) and member not in PROTOCOLS:
                 members.remove(member)

@@ -44,6 +44,7 @@ from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
 from tremula.client.facade import (
     ClientFacade,
+    ClientPart,
     CollectionFacade,
     ConsumerFacade,
     DeliveryFacade,
@@ -237,18 +238,7 @@ class AsyncioErasures(ErasuresFacade, AsyncioForm):
 
 
 class AsyncioClient(
-    ClientFacade[
-        AsyncioGroup,
-        AsyncioHooks,
-        AsyncioSchedules,
-        AsyncioWebhooks,
-        AsyncioTokens,
-        AsyncioVetoes,
-        AsyncioSubscription,
-        AsyncioJobHandle,
-        AsyncioQueue,
-        AsyncioJobs,
-    ],
+    ClientFacade[AsyncioGroup, AsyncioSubscription, AsyncioJobHandle, AsyncioQueue, AsyncioJobs],
     LockingFacade[AsyncioLock, AsyncioElection],
     _AsyncClosing,
     AsyncioForm,
@@ -256,11 +246,6 @@ class AsyncioClient(
     """A cluster client for asyncio. Every method may raise a `TremulaError`."""
 
     _group = AsyncioGroup
-    _hooks = AsyncioHooks
-    _schedules = AsyncioSchedules
-    _webhooks = AsyncioWebhooks
-    _tokens = AsyncioTokens
-    _vetoes = AsyncioVetoes
     _subscription = AsyncioSubscription
     _handle = AsyncioJobHandle
     _queue = AsyncioQueue
@@ -268,19 +253,17 @@ class AsyncioClient(
     _lock = AsyncioLock
     _election = AsyncioElection
 
+    hooks = ClientPart(AsyncioHooks)
+    schedules = ClientPart(AsyncioSchedules)
+    webhooks = ClientPart(AsyncioWebhooks)
+    tokens = ClientPart(AsyncioTokens)
+    vetoes = ClientPart(AsyncioVetoes)
+    erasures = ClientPart(AsyncioErasures)
+    leases = ClientPart(AsyncioLeases)
+
     submit = _submit_method(Client.submit)
     start_workflow = _submit_method(Client.start_workflow)
     find_run = _submit_method(Client.find_run)
-
-    @property
-    def erasures(self) -> AsyncioErasures:
-        """Erase past values on all nodes."""
-        return AsyncioErasures(self._lifetime, lambda client: self._find(client).erasures)
-
-    @property
-    def leases(self) -> AsyncioLeases:
-        """The leases of the cluster."""
-        return AsyncioLeases(self._lifetime, lambda client: self._find(client).leases)
 
     def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> AsyncioLease:
         """Return a lease that is granted, renewed and revoked by `async with`."""

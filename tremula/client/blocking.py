@@ -37,6 +37,7 @@ from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
 from tremula.client.facade import (
     ClientFacade,
+    ClientPart,
     CollectionFacade,
     ConsumerFacade,
     DeliveryFacade,
@@ -236,16 +237,7 @@ class BlockingErasures(ErasuresFacade, BlockingForm):
 
 class BlockingClient(
     ClientFacade[
-        BlockingGroup,
-        BlockingHooks,
-        BlockingSchedules,
-        BlockingWebhooks,
-        BlockingTokens,
-        BlockingVetoes,
-        BlockingSubscription,
-        BlockingJobHandle,
-        BlockingQueue,
-        BlockingJobs,
+        BlockingGroup, BlockingSubscription, BlockingJobHandle, BlockingQueue, BlockingJobs
     ],
     LockingFacade[BlockingLock, BlockingElection],
     _Closing,
@@ -254,11 +246,6 @@ class BlockingClient(
     """A blocking cluster client. Every method may raise a `TremulaError`."""
 
     _group = BlockingGroup
-    _hooks = BlockingHooks
-    _schedules = BlockingSchedules
-    _webhooks = BlockingWebhooks
-    _tokens = BlockingTokens
-    _vetoes = BlockingVetoes
     _subscription = BlockingSubscription
     _handle = BlockingJobHandle
     _queue = BlockingQueue
@@ -266,19 +253,17 @@ class BlockingClient(
     _lock = BlockingLock
     _election = BlockingElection
 
+    hooks = ClientPart(BlockingHooks)
+    schedules = ClientPart(BlockingSchedules)
+    webhooks = ClientPart(BlockingWebhooks)
+    tokens = ClientPart(BlockingTokens)
+    vetoes = ClientPart(BlockingVetoes)
+    erasures = ClientPart(BlockingErasures)
+    leases = ClientPart(BlockingLeases)
+
     submit = _submit_method(Client.submit)
     start_workflow = _submit_method(Client.start_workflow)
     find_run = _submit_method(Client.find_run)
-
-    @property
-    def erasures(self) -> BlockingErasures:
-        """Erase past values on all nodes."""
-        return BlockingErasures(self._lifetime, lambda client: self._find(client).erasures)
-
-    @property
-    def leases(self) -> BlockingLeases:
-        """The leases of the cluster."""
-        return BlockingLeases(self._lifetime, lambda client: self._find(client).leases)
 
     def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> BlockingLease:
         """Return a lease that is granted, renewed and revoked by `with`."""

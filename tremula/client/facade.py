@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 from ssl import SSLContext
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
 from tremula.client.client import Client
 from tremula.client.collection import Collection
@@ -18,7 +18,6 @@ from tremula.client.consumer import Consumer, Consuming
 from tremula.client.delivery import Delivery, Effect
 from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
 from tremula.client.group import Group
-from tremula.client.hooks import Hooks
 from tremula.client.jobs import JobHandle, Queue
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import JobFacade
@@ -30,12 +29,8 @@ from tremula.client.portal import CrossThreadBuffer, Portal
 from tremula.client.proxy import Proxy, SharedAttribute, SharedIterator, SharedMethod
 from tremula.client.publishing import Meta, trace_of
 from tremula.client.results import Event
-from tremula.client.schedules import Schedules
 from tremula.client.subscription import Start, Subscription
-from tremula.client.tokens import Tokens
 from tremula.client.tuples import Subspace
-from tremula.client.vetoes import Vetoes
-from tremula.client.webhooks import Webhooks
 
 S_co = TypeVar("S_co", covariant=True)
 
@@ -51,6 +46,27 @@ class Facade(Proxy[S_co]):
     def _resolve(self) -> tuple[Portal, S_co]:
         portal = self._lifetime.portal
         return portal, self._find(portal.client)
+
+
+F = TypeVar("F", bound=Facade[Any])
+
+
+class ClientPart(property, Generic[F]):
+    """Declares a property that wraps the trio client's property of the same name in a facade."""
+
+    def __init__(self, facade: type[F]) -> None:
+        self.facade = facade
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        def get(proxy: Facade[Client]) -> F:
+            return self.facade(proxy._lifetime, lambda client: getattr(proxy._find(client), name))
+
+        get.__doc__ = self.facade.__doc__
+        super().__init__(get)
+
+    if TYPE_CHECKING:
+
+        def __get__(self, proxy: Any, owner: type | None = None) -> F: ...  # type: ignore[override]
 
 
 class ProcessBoundFacade(Facade[S_co]):
@@ -285,26 +301,16 @@ class LeaseFacade(ProcessBoundFacade[Lease]):
 
 
 G = TypeVar("G", bound=GroupFacade[Any])
-H = TypeVar("H", bound=Facade[Hooks])
-S = TypeVar("S", bound=Facade[Schedules])
-E = TypeVar("E", bound=Facade[Webhooks])
-K = TypeVar("K", bound=Facade[Tokens])
-V = TypeVar("V", bound=Facade[Vetoes])
 U = TypeVar("U", bound=SubscriptionFacade)
 A = TypeVar("A", bound=JobHandleFacade)
 Q = TypeVar("Q", bound=QueueFacade)
 W = TypeVar("W", bound=JobsFacade[Any])
 
 
-class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
+class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     """A cluster client. Every method may raise a `TremulaError`."""
 
     _group: type[G]
-    _hooks: type[H]
-    _schedules: type[S]
-    _webhooks: type[E]
-    _tokens: type[K]
-    _vetoes: type[V]
     _subscription: type[U]
     _handle: type[A]
     _queue: type[Q]
@@ -365,31 +371,6 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, V, U, A, Q, W]):
         lifetime = Lifetime(partial(Portal, addresses, tls=tls, options=options))
         _ = lifetime.portal  # raise startup errors here
         return cls(lifetime, lambda client: client)
-
-    @property
-    def hooks(self) -> H:
-        """The handlers of the cluster."""
-        return self._hooks(self._lifetime, lambda client: self._find(client).hooks)
-
-    @property
-    def schedules(self) -> S:
-        """The schedules of the cluster."""
-        return self._schedules(self._lifetime, lambda client: self._find(client).schedules)
-
-    @property
-    def webhooks(self) -> E:
-        """The webhooks of the cluster."""
-        return self._webhooks(self._lifetime, lambda client: self._find(client).webhooks)
-
-    @property
-    def tokens(self) -> K:
-        """The tokens and roles of the cluster."""
-        return self._tokens(self._lifetime, lambda client: self._find(client).tokens)
-
-    @property
-    def vetoes(self) -> V:
-        """The veto rules of the cluster."""
-        return self._vetoes(self._lifetime, lambda client: self._find(client).vetoes)
 
     def with_meta(self, **meta: Unpack[Meta]) -> Self:
         """Return a view of this client that adds default trace metadata to its requests."""
