@@ -58,7 +58,7 @@ IO_MODULES = {
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
     " runtime service session",
     "hooks/handlers": "cancellation file_runner file_updater host host_main host_process"
-    " inprocess lazy_host managed_file orphans output_capture shell threads"
+    " inprocess managed_file orphans output_capture shell threads"
     " asyncio_attempts callbacks",
     "hooks/jobs": "attempts pool progress_reports workers",
     "hooks/outgoing": "http_client http_connection",

@@ -8,30 +8,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from hooks.conditions.schema import schema_problem
-from hooks.configuration.assembly import Assembly, as_problem, assemble
+from hooks.configuration.assembly import as_problem, assemble
 from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.handlers import parse_handler
 from hooks.configuration.relations import cycles_of_after, describe_cycle, unknown_after
-from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem, ShellRules
+from hooks.configuration.sections import HooksConfig
 from hooks.configuration.tables import Key, TableReader, keys_of
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.registry import RegisteredFunction
-
-__all__ = [
-    "SECTION_KEYS",
-    "Assembly",
-    "CodeSources",
-    "HooksConfig",
-    "LoadProblem",
-    "RegisteredFunction",
-    "ShellRules",
-    "as_problem",
-    "assemble",
-    "parse_handler",
-    "parse_hooks",
-    "with_registered",
-]
 
 SECTION_KEYS: Final[Mapping[str, Key]] = {
     "veto" if name == "vetoes" else name: key for name, key in keys_of(HooksConfig).items()

@@ -11,17 +11,17 @@ from typing import Final
 import trio
 
 from hooks.attempts.runner import Runner
-from hooks.configuration.config import HooksConfig, LoadProblem, as_problem, assemble
+from hooks.configuration.assembly import as_problem, assemble
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition, HandlerType
 from hooks.configuration.discovery import Directory, read_directory
 from hooks.configuration.schedules import DeclaredSchedule
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
 from hooks.handlers.file_updater import RunBlocking
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.handlers.inprocess import InlineRunner
-from hooks.handlers.lazy_host import LazyHost
 from hooks.handlers.requirements import missing_requirement
 from hooks.handlers.shell import ShellRunner
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
@@ -107,27 +107,20 @@ class Generation:
         self._directory = Directory()
         if config.enabled:
             self._directory = read_directory(config.directory, limits)
-        self._lazy_host: LazyHost | None = None  # for webhooks that are added to the cluster later
+        self._lazy_host: Host | None = None  # for webhooks that are added to the cluster later
         if registry is None and config.enabled:
             if self._needs_host():
-                self.host = self._make_host(
-                    config.modules, self._directory.modules, config.entry_points
-                )
+                self.host = self._make_host()
             else:
-                self._lazy_host = LazyHost(self._make_host())
+                self._lazy_host = self._make_host()
 
-    def _make_host(
-        self,
-        modules: Sequence[str] = (),
-        files: Sequence[str] = (),
-        entry_points: bool | Sequence[str] = False,
-    ) -> Host:
+    def _make_host(self) -> Host:
         env = self._env
         return Host(
-            modules,
+            self.config.modules,
             env.port.log,
-            files=files,
-            entry_points=entry_points,
+            files=self._directory.modules,
+            entry_points=self.config.entry_points,
             environment=env.environment,
             paths=env.module_paths,
             limits=env.limits,
@@ -167,10 +160,10 @@ class Generation:
         self._may_serve.set()
         await self._serving.wait()
 
-    async def stop(self, drain_ms: int | None = None) -> None:
+    async def stop(self) -> None:
         """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
         if self.service is not None:
-            await self.service.stop(drain_ms)
+            await self.service.stop()
         await self.shut_down_host()
 
     async def shut_down_host(self) -> None:
@@ -203,7 +196,7 @@ class Generation:
             before.retire()
         nursery.start_soon(self._files.run, handlers, service.report_problem, service.wait_settled)
         if self._lazy_host is not None:
-            nursery.start_soon(self._lazy_host.run)
+            nursery.start_soon(self._lazy_host.run_on_demand)
         async with trio.open_nursery() as serving:
             await serving.start(service.run)
             self._serving.set()

@@ -1,6 +1,6 @@
 """The entry point that runs all of a node's configured hooks.
 
-    runtime = HookRuntime(Surroundings(port=port, environment=os.environ), config, boot_id=...)
+    runtime = HookRuntime(HookEnvironment(port=port, environment=os.environ), config, boot_id=...)
     await nursery.start(runtime.run)      # raises if modules or handlers are invalid
     await runtime.serve()                 # only this step needs the cluster
     ...
@@ -17,9 +17,9 @@ from collections.abc import Mapping
 import trio
 
 from hooks.attempts.runner import Runner
-from hooks.configuration.config import HooksConfig, LoadProblem
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.schedules import DeclaredSchedule
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.execution.generation import Generation, HookEnvironment, HooksRefused
 from hooks.execution.service import HookService
 from hooks.handlers.host import Host, HostNotStarted
@@ -135,13 +135,13 @@ class HookRuntime:
                 await old.shut_down_host()
                 self._generations.remove(old)
 
-    async def stop(self, drain_ms: int | None = None) -> None:
+    async def stop(self) -> None:
         """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
         if self._reloading is not None:
             self._reloading.cancel()
         async with trio.open_nursery() as nursery:
             for generation in self._generations:
-                nursery.start_soon(generation.stop, drain_ms)
+                nursery.start_soon(generation.stop)
         self._stopped.set()
 
     def _new_generation(self, config: HooksConfig, old: Generation | None) -> Generation:

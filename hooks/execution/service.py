@@ -245,17 +245,16 @@ class HookService:
         self._lanes.is_retired = True
         self._workers.retire()
 
-    async def stop(self, drain_ms: int | None = None) -> None:
+    async def stop(self) -> None:
         """Finish running attempts, checkpoint them and leave the groups, so none runs twice.
 
-        An attempt that takes longer than `drain_ms` is stopped and left to the next owner.
+        An attempt that takes longer than `drain_ms_max` is stopped and left to the next owner.
         """
         self._stopping = True
         self.registrar.retire()
         self._workers.retire()
         self.wake()
-        drain_ms = self.limits.drain_ms_max if drain_ms is None else drain_ms
-        with trio.move_on_after(drain_ms / 1000):
+        with trio.move_on_after(self.limits.drain_ms_max / 1000):
             await self._idle.wait()
             await self._workers.wait_ended()
         self._stop_attempts()

@@ -70,6 +70,7 @@ class Host(Runner):
         arguments = settings, environment, log, limits, spawn, self._isolate
         self.main = HostProcess("main", *arguments)
         self._isolation = HostProcess("isolation", *arguments)
+        self._is_wanted = trio.Event()
         self._isolation_wanted = trio.Event()
         self._isolation_lock = trio.StrictFIFOLock()
         self._isolated: dict[str, int] = {}  # handler id -> how many processes it brought down
@@ -94,8 +95,9 @@ class Host(Runner):
             nursery.cancel_scope.cancel()
         raise HostNotStarted(problem)
 
-    async def keep_alive(self) -> None:
-        """Like `run`, but retry a failed first start. For a host that loads no user code."""
+    async def run_on_demand(self) -> None:
+        """Like `run`, but start on first use and retry a failure. For a host without user code."""
+        await self._is_wanted.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.main.run)
             nursery.start_soon(self._run_isolation)
@@ -110,8 +112,12 @@ class Host(Runner):
         await self._isolation_wanted.wait()
         await self._isolation.run()
 
+    def prepare(self) -> None:
+        self._is_wanted.set()
+
     async def execute(self, attempt: Attempt) -> Outcome:
         """Run an attempt, and rerun it if another attempt brings down the process."""
+        self.prepare()
         return await self.rerun(Interrupted(suspect=False), attempt)
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:

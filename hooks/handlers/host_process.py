@@ -23,15 +23,16 @@ from hooks.attempts.attempt import (
     Postponed,
     Succeeded,
 )
-from hooks.configuration.config import LoadProblem, RegisteredFunction
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
+from hooks.configuration.sections import LoadProblem
 from hooks.handlers import frames
 from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import OutputForwarder, format_line
 from hooks.limits import HookLimits
 from hooks.ports import Spawn
 from hooks.processes.command import describe_status, signal_group
+from hooks.registry import RegisteredFunction
 from tremula.effects import Effect
 from tremula.events.ancestry import ancestors_of
 from tremula.handlers.context import Log

@@ -19,8 +19,9 @@ from typing import Any, cast
 
 import trio
 
-from hooks.configuration.config import HooksConfig, with_registered
+from hooks.configuration.config import with_registered
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.sections import HooksConfig
 from hooks.handlers.inprocess import INLINE_ADVICE
 from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from hooks.configuration.config import parse_handler
 from hooks.configuration.durations import without_unit
+from hooks.configuration.handlers import parse_handler
 from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import DECORATOR_KEYS
 from hooks.registry import Registry

@@ -4,8 +4,8 @@ from dataclasses import replace
 from typing import Any
 
 from hooks.attempts.attempt import Attempt
-from hooks.configuration.config import parse_handler
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.handlers import parse_handler
 from hooks.limits import HookLimits
 from tremula.events.event import Event
 from tremula.handlers.delivery import to_delivery

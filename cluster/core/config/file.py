@@ -21,8 +21,9 @@ from cluster.core.config.models import NODE_SECTIONS, SECTIONS, NodeConfig
 from cluster.core.config.problems import ConfigError, LocatedProblem
 from cluster.core.config.relations import relation_problems, relation_warnings
 from hooks.configuration.assembly import resolve_handler_paths
-from hooks.configuration.config import HooksConfig, parse_hooks
+from hooks.configuration.config import parse_hooks
 from hooks.configuration.durations import without_unit
+from hooks.configuration.sections import HooksConfig
 from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.configuration.toml_lines import describe_syntax_error, key_lines, line_of

@@ -19,7 +19,6 @@ from cluster.core.config.gateway import GatewaySection
 from cluster.core.config.incoming_webhooks import WebhooksSection
 from cluster.core.config.initial import InitialSection
 from cluster.core.config.tls import TlsSection
-from hooks.configuration.config import HooksConfig
 from hooks.configuration.parsers import (
     any_string,
     array,
@@ -29,7 +28,7 @@ from hooks.configuration.parsers import (
     string_table,
     strings,
 )
-from hooks.configuration.sections import WebhookRules
+from hooks.configuration.sections import HooksConfig, WebhookRules
 from hooks.configuration.tables import TableReader, keys_of, parser, required, setting, table
 from tremula.net.address import Address
 

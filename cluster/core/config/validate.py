@@ -20,13 +20,14 @@ from cluster.core.config.models import NodeConfig
 from cluster.core.config.problems import ConfigError, LocatedProblem
 from hooks.conditions.condition import load_warning
 from hooks.configuration.assembly import Assembly, as_problem, assemble
-from hooks.configuration.config import CodeSources, HooksConfig, LoadProblem, RegisteredFunction
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.discovery import Directory, read_directory, read_handlers_file
 from hooks.configuration.file_settings import FileSettings
+from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
 from hooks.handlers import frames
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.registry import RegisteredFunction
 from hooks.schedules.cron_syntax import step_warning
 from tremula.values.encoding import decode_lines, read_whole
 

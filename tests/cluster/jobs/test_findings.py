@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.features.jobs.findings import JobFindings
-from hooks.configuration.config import parse_handler
+from hooks.configuration.handlers import parse_handler
 from tests.cluster.entries import Driver
 
 

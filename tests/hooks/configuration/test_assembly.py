@@ -14,12 +14,14 @@ from hooks.configuration.assembly import (
     parse_handlers_file,
     resolve_handler_paths,
 )
-from hooks.configuration.config import HooksConfig, LoadProblem, RegisteredFunction, parse_hooks
+from hooks.configuration.config import parse_hooks
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.relations import cycles_of_after
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import Path
 from hooks.limits import HookLimits
+from hooks.registry import RegisteredFunction
 
 SHELL = {"pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"pattern": "hooks.kv.*", "type": "in_process"}

@@ -4,17 +4,13 @@ from typing import Any
 
 import pytest
 
-from hooks.configuration.config import (
-    HooksConfig,
-    RegisteredFunction,
-    ShellRules,
-    parse_handler,
-    parse_hooks,
-    with_registered,
-)
+from hooks.configuration.config import parse_hooks, with_registered
 from hooks.configuration.definition import HandlerType
+from hooks.configuration.handlers import parse_handler
+from hooks.configuration.sections import HooksConfig, ShellRules
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import OnFailure
+from hooks.registry import RegisteredFunction
 
 SHELL = {"name": "h", "pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"name": "h", "pattern": "hooks.kv.*", "type": "in_process", "handler_id": "f"}

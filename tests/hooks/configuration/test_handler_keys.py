@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from hooks.conditions.condition import Condition, condition
-from hooks.configuration.config import parse_handler
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import Renderer
+from hooks.configuration.handlers import parse_handler
 from hooks.configuration.keys import KEYS
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope
 from hooks.configuration.webhook_settings import Form, Template

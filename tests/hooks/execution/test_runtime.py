@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import trio
 
-from hooks.configuration.config import LoadProblem, parse_hooks
+from hooks.configuration.config import parse_hooks
+from hooks.configuration.sections import LoadProblem
 from hooks.control.queries import list_handlers
 from hooks.execution.generation import HookEnvironment, problems_by_name
 from hooks.execution.runtime import HookRuntime, HooksRefused

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 import trio
 
-from hooks.configuration.config import HooksConfig, parse_hooks
+from hooks.configuration.config import parse_hooks
+from hooks.configuration.sections import HooksConfig
 from hooks.execution import file_watch
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime, HooksRefused

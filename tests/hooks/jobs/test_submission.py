@@ -9,7 +9,7 @@ import pytest
 
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.job_submission import EVENT_TYPE, delivery_of, submission
-from hooks.configuration.config import parse_handler
+from hooks.configuration.handlers import parse_handler
 from pubsub.group_state.job_tables import event_of
 from tests.cluster.entries import Driver
 from tests.hooks.workbench import CLUSTER_ID, write_event

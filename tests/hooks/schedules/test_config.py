@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from hooks.configuration.config import assemble, parse_hooks
+from hooks.configuration.assembly import assemble
+from hooks.configuration.config import parse_hooks
 from hooks.configuration.discovery import read_directory
 from hooks.configuration.schedules import SCHEDULES
 from hooks.limits import DEFAULT_LIMITS

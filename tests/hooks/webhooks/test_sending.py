@@ -19,8 +19,9 @@ import tomli
 import trio
 
 from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
-from hooks.configuration.config import parse_handler, parse_hooks
+from hooks.configuration.config import parse_hooks
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.handlers import parse_handler
 from hooks.configuration.sections import WebhookRules
 from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
 from hooks.execution.work import HandlerWork

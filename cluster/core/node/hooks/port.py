@@ -23,7 +23,7 @@ from cluster.core.system.findings import Finding, QuotingDetail
 from cluster.core.system.logs import NodeLog
 from hooks.conditions.condition import load_warning
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
-from hooks.configuration.config import HooksConfig
+from hooks.configuration.sections import HooksConfig
 from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
