@@ -11,6 +11,7 @@ sent twice.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import compress
 from typing import Final, NamedTuple
 
@@ -19,6 +20,7 @@ import apsw
 from pubsub import groups
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.consumer_groups.split_batches import SplitBatch, SplitBatches
+from pubsub.log import read_one
 from pubsub.subscription import EventSource
 from tremula.events.addressing import ADDRESSED, is_for_group, resolve
 from tremula.events.event import Event
@@ -318,15 +320,7 @@ class Consumption:
 
 def _resolved(source: EventSource, number: int, token: int, event: Event) -> DeliveryItem | None:
     """Resolve a replay or a redrive. Returns None if retention has deleted the original."""
-    resolved = resolve(event, lambda revision: read_one(source, revision))
+    resolved = resolve(event, partial(read_one, source.read_events))
     if resolved is None:
         return None
     return number, token, event, resolved.event, resolved.redrives
-
-
-def read_one(source: EventSource, revision: int) -> Event | None:
-    """Return the event at this revision, if it is still in the log."""
-    found = source.read_events(revision, 1, READ_BYTES_MAX)
-    if not found or found[0].revision != revision:
-        return None
-    return found[0]

@@ -22,7 +22,7 @@ from pubsub.group_state import (
     leasing_groups,
 )
 from pubsub.group_state import group_tables as tables
-from pubsub.group_state.group_settings import Settings, protected_floors
+from pubsub.group_state.group_settings import Settings
 from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.retention_rules import compacted
 from tremula.events.topics import validate_name, validate_pattern
@@ -385,12 +385,6 @@ def dead_letters(
     )
     columns = ("revision", "partition", "attempts", "wall_ms", "error")
     return [dict(zip(columns, row, strict=True)) for row in rows]
-
-
-def floor_min(connection: apsw.Connection) -> int | None:
-    """Return the lowest floor of all protected groups, which retention may not pass, or None."""
-    floors = [floor for _, _, floor in protected_floors(connection, awake_only=True)]
-    return min(floors, default=None)
 
 
 def create(

@@ -10,7 +10,7 @@ alone determines the next revision, and an empty read means that the reader is a
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -193,7 +193,12 @@ def columns(
 
 def event_at(connection: apsw.Connection, revision: int) -> Event | None:
     """Return the event at a revision, or None if it does not exist yet or was removed."""
-    found = read(connection, revision, 1, 1)
+    return read_one(partial(read, connection), revision)
+
+
+def read_one(read_events: Callable[[int, int, int], list[Event]], revision: int) -> Event | None:
+    """Like `event_at`, through a node's `read_events`."""
+    found = read_events(revision, 1, 1)
     return found[0] if found and found[0].revision == revision else None
 
 

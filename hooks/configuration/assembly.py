@@ -3,6 +3,7 @@ out those that cannot load. Pure code: the caller reads the files."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
@@ -180,7 +181,8 @@ def assemble(
     ]
     named |= {_function_of(veto.handler) for veto in vetoes}
     without_code: list[LoadProblem] = []
-    _drop_forbidden(config, _drop_without_function(vetoes, functions, without_code), without_code)
+    forbidden = partial(_forbidden_command, config)
+    _drop_refused(_drop_without_function(vetoes, functions, without_code), forbidden, without_code)
     # Drop `handler`, or the veto's code would be registered as a handler.
     found += [replace(problem, handler=None) for problem in without_code]
     candidates = _drop_without_function(candidates, functions, found)
@@ -189,8 +191,8 @@ def assemble(
         found += wrong
         if function.handler_id not in named and not wrong:
             candidates += _parse_decorated(function, found, limits)
-    candidates = _drop_unroutable(config, candidates, found)
-    candidates = _drop_forbidden(config, candidates, found)
+    candidates = _drop_refused(candidates, config.routing_problem, found)
+    candidates = _drop_refused(candidates, forbidden, found)
     candidates = _drop_duplicates(candidates, found, limits)
     candidates = _drop_stuck(candidates, found)
     schedules = _schedules(config, files, found)
@@ -323,31 +325,25 @@ def _path_of(function: RegisteredFunction) -> Path:
     return ("hooks", "modules", function.where)
 
 
-def _drop_unroutable(
-    config: HooksConfig, candidates: Sequence[Candidate], found: list[LoadProblem]
+def _drop_refused(
+    candidates: Sequence[Candidate],
+    refusal_of: Callable[[HandlerDefinition], str | None],
+    found: list[LoadProblem],
 ) -> list[Candidate]:
     kept: list[Candidate] = []
     for candidate in candidates:
-        if message := config.routing_problem(candidate.handler):
-            found.append(_candidate_problem(candidate, message))
-        else:
-            kept.append(candidate)
-    return kept
-
-
-def _drop_forbidden(
-    config: HooksConfig, candidates: Sequence[Candidate], found: list[LoadProblem]
-) -> list[Candidate]:
-    """Leave out the commands that this node may not run; another node may."""
-    kept: list[Candidate] = []
-    for candidate in candidates:
-        settings = candidate.handler.settings
-        commands = settings.commands() if isinstance(settings, FileSettings | ShellSettings) else []
-        if refusal := next(filter(None, map(config.shell.refusal, commands)), None):
+        if refusal := refusal_of(candidate.handler):
             found.append(_candidate_problem(candidate, refusal))
         else:
             kept.append(candidate)
     return kept
+
+
+def _forbidden_command(config: HooksConfig, handler: HandlerDefinition) -> str | None:
+    """Return why this node may not run a handler's commands; another node may."""
+    settings = handler.settings
+    commands = settings.commands() if isinstance(settings, FileSettings | ShellSettings) else []
+    return next(filter(None, map(config.shell.refusal, commands)), None)
 
 
 def _drop_duplicates(

@@ -167,8 +167,7 @@ class Backtest:
 
     async def _examine(self, delivery: Delivery) -> bool:
         """Route one event. Return whether the handler would run."""
-        topics = () if delivery.triggered else self._topics
-        decision = await self._service.router.decide(self._definition, delivery, topics)
+        decision = await self._service.router.decide(self._definition, delivery, self._topics)
         self._counts[decision.kind] += 1
         named = {"revision": delivery.revision, "topic": delivery.topic, "key": delivery.event.key}
         if decision.kind is Verdict.MATCH and len(self._matches) < self._results_max:

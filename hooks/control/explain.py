@@ -137,7 +137,7 @@ async def _rows(
     found: list[Row] = []
     given = deliveries(service, handler, event)
     for delivery, own_groups in given:
-        topics = publish_topics(service, delivery)
+        topics = publish_topics(service)
         decision = await service.router.decide(handler.definition, delivery, topics)
         clauses = await service.router.clauses(handler.definition, delivery, decision)
         base = routing_row(handler.definition, delivery, decision, clauses, service.port.node)
@@ -243,7 +243,7 @@ async def _pending_predecessor(
 ) -> str | None:
     """Return the first handler in `after` that has not finished the event, or None."""
     for other in (handlers[name] for name in definition.after if name in handlers):
-        topics = publish_topics(service, delivery)
+        topics = publish_topics(service)
         if (
             other.is_enabled
             and not other.is_removed

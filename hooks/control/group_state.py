@@ -10,10 +10,10 @@ from hooks.control.known_handlers import KnownHandler
 from hooks.control.stage import GroupEventState
 from hooks.execution.service import HookService
 from pubsub import groups
+from pubsub.log import read_one
 from tremula.events.addressing import recipient
 from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
 from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
-from tremula.limits.events import READ_BYTES_MAX
 from tremula.values.rejection import Rejection
 
 FAILED: Final = SYSTEM_TOPICS[HOOK_FAILED]
@@ -21,15 +21,9 @@ SKIPPED: Final = "skipped"  # the verdict in a FAILED event for a skipped event
 Failures = Mapping[tuple[str, str | None], Mapping[str, Any]]  # by handler and node (or None)
 
 
-def read_event(service: HookService, revision: int) -> Event | None:
-    """Return the event at `revision`, or None if it does not exist yet or was deleted."""
-    found = service.port.read_events(revision, 1, READ_BYTES_MAX)
-    return found[0] if found and found[0].revision == revision else None
-
-
 def event_at(service: HookService, revision: int) -> Event | Rejection:
     """Return the event at `revision`, or a rejection that says why it is missing."""
-    event = read_event(service, revision)
+    event = read_one(service.port.read_events, revision)
     if event is None:
         state = (
             "not in the log yet"
@@ -44,7 +38,8 @@ def resolve_delivery(service: HookService, event: Event) -> Delivery:
     """Return the event as handlers get it. For a redelivery, that is the original if retained."""
     if recipient(event) is None:
         return to_delivery(event)
-    return to_redelivery(event, partial(read_event, service)) or to_delivery(event)
+    original = to_redelivery(event, partial(read_one, service.port.read_events))
+    return original or to_delivery(event)
 
 
 def deliveries(
@@ -59,7 +54,8 @@ def deliveries(
     addressed = [group for group in own if group == recipient(event)]
     others = [group for group in own if group not in addressed]
     found: list[tuple[Delivery, list[str]]] = []
-    redelivery = to_redelivery(event, partial(read_event, service)) if addressed else None
+    read_event = partial(read_one, service.port.read_events)
+    redelivery = to_redelivery(event, read_event) if addressed else None
     if redelivery is not None:
         found.append((redelivery, addressed))
     if others or not addressed:

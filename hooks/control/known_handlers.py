@@ -19,7 +19,6 @@ from hooks.replicated.registrations import Registration
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from tremula.events.topics import Pattern, did_you_mean
-from tremula.handlers.delivery import Delivery
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
 
@@ -124,13 +123,8 @@ def unknown_handler(name: str, names: Iterable[str]) -> Rejection:
     return Rejection("unknown_handler", detail)
 
 
-def publish_topics(service: HookService, delivery: Delivery | None = None) -> tuple[str, ...]:
-    """Return the patterns of the topics that reach handlers. Empty means all topics.
-
-    The result is always empty for a manually triggered `delivery`.
-    """
-    if delivery is not None and delivery.triggered:
-        return ()
+def publish_topics(service: HookService) -> tuple[str, ...]:
+    """Return the patterns of the topics that reach handlers. Empty means all topics."""
     return settings.publish_topics(service.port.connection)
 
 

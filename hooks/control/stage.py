@@ -160,18 +160,9 @@ def settled_stage(
     group_state: GroupEventState, revision: int, first_revision: int
 ) -> tuple[Stage, str | None]:
     """Return how the group finished the event. `first_revision` is the handler's first revision."""
-    if group_state.dead_letter is not None:
-        attempts = group_state.dead_letter["attempts"]
-        return (
-            Stage.DEAD_LETTER,
-            f"gave up after {_attempts(attempts)}: {group_state.dead_letter['error']}",
-        )
-    if group_state.failure is not None:
-        attempts = group_state.failure["attempts"]
-        return (
-            Stage.SKIPPED,
-            f"gave up after {_attempts(attempts)}: {group_state.failure['error']}",
-        )
+    if failure := group_state.dead_letter or group_state.failure:
+        stage = Stage.DEAD_LETTER if group_state.dead_letter else Stage.SKIPPED
+        return stage, f"gave up after {_attempts(failure['attempts'])}: {failure['error']}"
     if revision < first_revision:
         since = f"the handler has existed since revision {first_revision}"
         return Stage.BEFORE, f"{since}; it got this event only if it was moved back"

@@ -121,9 +121,7 @@ async def _wait(
 async def _decision(
     service: HookService, handler: KnownHandler, delivery: Delivery
 ) -> routing.Decision:
-    return await service.router.decide(
-        handler.definition, delivery, publish_topics(service, delivery)
-    )
+    return await service.router.decide(handler.definition, delivery, publish_topics(service))
 
 
 def _group_states(

@@ -22,7 +22,8 @@ from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated.attempt_log import NEXT_RETRY
 from hooks.webhooks.failure_reports import FailureReporter
-from tremula.events.event import ERASED_TEXT, Event
+from pubsub.log import read_one
+from tremula.events.event import ERASED_TEXT
 from tremula.groups.failures import Failure, with_failure
 from tremula.handlers.delivery import to_delivery, to_redelivery
 from tremula.tasks.tracing import Span
@@ -175,23 +176,20 @@ class Attempts:
 
     def _drop_erased_values(self, items: Sequence[Item]) -> bool:
         """Read events again, and return whether one was erased since it was read."""
+        read_event = partial(read_one, self._port.read_events)
         is_any = False
         for item in items:
-            event = self._read_event(item.revision)
+            event = read_event(item.revision)
             if item.delivery is None or event is None:
                 continue
             is_again = item.delivery.replayed
-            fresh = to_redelivery(event, self._read_event) if is_again else to_delivery(event)
+            fresh = to_redelivery(event, read_event) if is_again else to_delivery(event)
             may_quote = item.alone  # its failed batch had other events
             if fresh is not None and fresh.event.data != item.delivery.event.data:
                 item.delivery, is_any, may_quote = fresh, True, True
             if may_quote:
                 item.failures = tuple(f._replace(error=ERASED_TEXT, log="") for f in item.failures)
         return is_any
-
-    def _read_event(self, revision: int) -> Event | None:
-        found = self._port.read_events(revision, 1, 1)
-        return found[0] if found and found[0].revision == revision else None
 
     def _record_failure(
         self,

@@ -65,8 +65,7 @@ class Predecessors:
         definition = self._definitions.get(name)
         if definition is None:
             return True
-        topics = () if delivery.triggered else self._topics
-        if not decide_topic(definition, delivery, topics).matches:
+        if not decide_topic(definition, delivery, self._topics).matches:
             return True
         if definition.filter is not None:
             decision = self._decide_filter(definition, delivery)

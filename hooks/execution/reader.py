@@ -6,6 +6,7 @@ and costs nothing until an event matches it.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from hooks.configuration.definition import handler_of
@@ -15,7 +16,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
-from pubsub.log import has_gap
+from pubsub.log import has_gap, read_one
 from pubsub.pattern_index import PatternIndex
 from pubsub.retention import compacted
 from tremula.events import ancestry
@@ -178,16 +179,12 @@ class EventReader:
             work.offer(Delivery(notice, notice.topic, False))
         if addressee is not None:
             self._wake([addressee], notice)
-            delivery = to_redelivery(notice, self._read_event)
+            delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
             else:
                 addressee.offer(delivery)
         return len(others) + 1
-
-    def _read_event(self, revision: int) -> Event | None:
-        found = self._port.read_events(revision, 1, 1)
-        return found[0] if found and found[0].revision == revision else None
 
     def _report_lost(self, readers: Sequence[HandlerWork], found: Sequence[Event]) -> None:
         """Report events that retention deleted before the handlers read them.

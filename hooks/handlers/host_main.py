@@ -10,7 +10,6 @@ their threads and asyncio handlers to their loop, so they do not wait for trio's
 """
 
 import gc
-import importlib
 import os
 import signal
 import sys
@@ -192,7 +191,7 @@ class _PipeLog:
 
 
 class _PipeJobChannel:
-    """Implements `hooks.registry.JobLine`."""
+    """Implements `JobChannel`."""
 
     __slots__ = ("_attempt_id", "_pipes", "is_cancelled")
 
@@ -227,9 +226,7 @@ class _HostClients:
     def _opened(self) -> Clients:
         with self._lock:  # several handlers may get here at once
             if self._clients is None:
-                module, _, name = self._factory.partition(":")
-                make = getattr(importlib.import_module(module), name)
-                self._clients = make(self._nursery, self._arguments)
+                self._clients = resolve_name(self._factory)(self._nursery, self._arguments)
             return self._clients
 
 

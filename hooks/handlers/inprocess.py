@@ -126,7 +126,7 @@ class InlineRunner(Runner):
 
 
 class _InlineJobChannel:
-    """Carries a job's progress reports and cancellation (`JobLine`) within the node's process."""
+    """Carries a job's progress and cancellation (`JobChannel`) within the node's process."""
 
     def __init__(self, job_output: JobOutput, cancel_signal: CancelSignal | None) -> None:
         self._job_output = job_output

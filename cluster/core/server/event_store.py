@@ -18,6 +18,7 @@ from cluster.core.server.node import ServedNode
 from pubsub import log
 from pubsub.index import event_query
 from pubsub.index.event_query import Filter, Page, Source
+from pubsub.log import read_one
 from tremula.errors import Compacted, HistoryChanged
 from tremula.events import ancestry
 from tremula.events.event import Event
@@ -61,8 +62,7 @@ def read(
 
 def get(context: ReadContext, revision: int) -> Event | None:
     """`events.get` -> the event, or nil if it does not exist yet or any more."""
-    found = context.node.read_events(revision, 1, READ_BYTES_MAX)
-    return found[0] if found and found[0].revision == revision else None
+    return read_one(context.node.read_events, revision)
 
 
 def kept_from(context: ReadContext, first: int, pattern: str | None) -> int:

@@ -31,8 +31,8 @@ from cluster.core.server.node import ServedNode
 from pubsub.consumer_groups import competing, packing
 from pubsub.consumer_groups.competing import FetchState
 from pubsub.consumer_groups.idle_floors import Idle
-from pubsub.consumption import read_one
 from pubsub.group_state.job_tables import event_of, is_queue
+from pubsub.log import read_one
 from tremula.errors import NoLeader, Stopping, TremulaError
 from tremula.events.addressing import ADDRESSED, is_for_group, resolve
 from tremula.events.event import JOB_SUBMITTED as _JOB_SUBMITTED
@@ -407,7 +407,7 @@ class Fetches:
             elif event.topic not in ADDRESSED:
                 response.append([attempt, event])
             else:
-                resolved = resolve(event, partial(read_one, self._node))
+                resolved = resolve(event, partial(read_one, self._node.read_events))
                 if resolved is None:
                     response.append([attempt, revision])
                 else:

@@ -12,8 +12,8 @@ import trio
 
 from cluster.core.machine.operations import pack
 from cluster.core.server import idle_groups
-from pubsub import groups
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
+from tests.pubsub.floors import floor_min
 from tests.waiting import until
 from tremula.client import Client
 from tremula.client.consumer import Consumer
@@ -75,7 +75,7 @@ async def test_idle_floors_advance_without_requests(
     async with idle_consumers(mode) as (cluster, client, consumers):
         await client.publish("other", b"")
         last = cluster.node.machine.revision
-        await until(lambda: groups.floor_min(cluster.node.machine.connection) == last)
+        await until(lambda: floor_min(cluster.node.machine.connection) == last)
         assert count_of(cluster, "group.checkpoint") == count_of(cluster, "group.fetch") == 0
         await client.publish("t.1", b"")
         assert (await anext(consumers[1])).revision == last + 1

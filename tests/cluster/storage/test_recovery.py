@@ -14,10 +14,10 @@ from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir, DataDirError
 from cluster.core.storage.recovery import Plan, preview, recover
 from cluster.core.storage.storage import Storage
-from pubsub import groups
 from pubsub import log as event_log
 from tests.cluster.entries import put
 from tests.hooks.webhooks.test_state import arguments
+from tests.pubsub.floors import floor_min
 
 FOUNDERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 KEYS = 9
@@ -64,7 +64,7 @@ def test_the_event_of_a_recovery_wakes_a_sleeping_webhook(copy: Path) -> None:
     log.close()
     recovered = recover(directory, PLAN)
     with state.connected(directory.state_path) as connection:
-        floor = groups.floor_min(connection)
+        floor = floor_min(connection)
     directory.close()
     assert floor is not None
     assert floor <= recovered.source.revision + recovered.margin

@@ -17,6 +17,7 @@ from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import add, arguments
+from tests.pubsub.floors import floor_min
 from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX
 from tremula.values.rejection import Rejection
 
@@ -55,11 +56,11 @@ def test_only_a_matching_event_wakes_it_even_after_a_restart(tmp_path: Path) -> 
     driver.reopen()
     other = publish(driver, "refunds.paid")
     assert (is_awake(driver), floor(driver)) == (False, other)
-    assert groups.floor_min(driver.connection) is None
+    assert floor_min(driver.connection) is None
     publish(driver, "orders.paid")
     publish(driver, "orders.sent")
     assert (is_awake(driver), floor(driver)) == (True, other)
-    assert groups.floor_min(driver.connection) == other
+    assert floor_min(driver.connection) == other
 
 
 def test_it_sleeps_when_its_last_member_leaves_and_fences_that_member() -> None:
@@ -226,7 +227,7 @@ def test_a_file_handler_that_replaces_it_misses_no_event() -> None:
     driver.do("group.leave", "a/1")
     waiting = publish(driver, "refunds.paid")
     assert floor(driver) < waiting
-    assert groups.floor_min(driver.connection) == floor(driver)
+    assert floor_min(driver.connection) == floor(driver)
 
 
 def test_a_file_handler_with_other_partitions_does_not_replace_it() -> None:

@@ -7,6 +7,7 @@ import pytest
 from pubsub import groups
 from pubsub.consumer_groups import checkpoint, membership
 from pubsub.groups import Assignment
+from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
 from tremula.limits import events as limits
 from tremula.values.rejection import Rejection
@@ -135,11 +136,11 @@ def test_a_removed_group_leaves_nothing(machine: SmallMachine) -> None:
     (first, *_) = owned(machine, "a")
     item = [first.partition, first.token, 0, [2, 3], False, 2, [[3, 5, "no"]]]
     assert machine.do(checkpoint.checkpoint, "g", "a", [item], []) == []
-    assert groups.floor_min(machine.connection) == 0
+    assert floor_min(machine.connection) == 0
 
     assert machine.do(groups.delete_group, "g") is True
 
-    assert groups.floor_min(machine.connection) is None
+    assert floor_min(machine.connection) is None
     assert groups.names(machine.connection) == []
     assert owned(machine, "a") == []
     assert code(machine.do(groups.delete_group, "g")) == "unknown_group"

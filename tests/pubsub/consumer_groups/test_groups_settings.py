@@ -8,6 +8,7 @@ from pubsub import groups
 from pubsub.consumer_groups import checkpoint, competing, group_control, membership
 from pubsub.group_state import group_settings
 from pubsub.groups import Assignment
+from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
 from tremula.limits import events as limits
@@ -120,12 +121,12 @@ def test_the_mode_cannot_change(machine: SmallMachine) -> None:
 def test_retention_waits_for_protected_groups_only(machine: SmallMachine) -> None:
     """Only protected groups hold back retention, each with its pattern and lowest floor."""
     define(machine, {"protected": False})
-    assert groups.floor_min(machine.connection) is None
+    assert floor_min(machine.connection) is None
     machine.do(groups.define, "h", ">", 4, 3, 1)
     machine.do(groups.define, "c", "a.*", 1, "latest", 1, COMPETING)
 
     assert group_settings.protected_floors(machine.connection) == [("c", "a.*", 3), ("h", ">", 2)]
-    assert groups.floor_min(machine.connection) == 2
+    assert floor_min(machine.connection) == 2
 
 
 @pytest.mark.parametrize(("wall_ms", "floor"), [(0, 0), (1, 3), (100, 3), (101, 4), (9_999, 4)])

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from pubsub import groups, log, retention
 from pubsub.apply import Apply
 from pubsub.consumer_groups import replays
+from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
 from tremula.events import addressing
 from tremula.limits import events as limits
@@ -57,7 +58,7 @@ def code(result: object) -> str:
 
 def test_a_replay_redelivers_without_moving_the_floor(machine: SmallMachine) -> None:
     """A replay sends matching events to the group as addressed events without moving its floor."""
-    floor = groups.floor_min(machine.connection)
+    floor = floor_min(machine.connection)
     assert machine.do(replays.start, "g", 1, None, None, meta=["ann"]) == 1
 
     run(machine)
@@ -76,7 +77,7 @@ def test_a_replay_redelivers_without_moving_the_floor(machine: SmallMachine) -> 
     )
     assert found is not None
     assert found == (log.event_at(machine.connection, 1), True, 0)
-    assert groups.floor_min(machine.connection) == floor
+    assert floor_min(machine.connection) == floor
     assert listed(machine, "id", "group", "state", "emitted", "next_revision", "actor") == [
         (1, "g", "done", 4, 7, "ann")
     ]
