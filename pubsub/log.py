@@ -10,6 +10,7 @@ alone determines the next revision, and an empty read means that the reader is a
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -61,20 +62,16 @@ class Compacted(NamedTuple):
     first_revision: int  # from here on nothing is missing
 
 
+@dataclass(slots=True, repr=False)
 class Batch:
     """The events of one Raft entry, decoded on demand."""
 
-    __slots__ = ("_events", "blob", "count", "first_revision", "log_index", "wall_ms")
-
-    def __init__(
-        self, first_revision: int, count: int, log_index: int, wall_ms: int, blob: bytes
-    ) -> None:
-        self.first_revision = first_revision
-        self.count = count
-        self.log_index = log_index
-        self.wall_ms = wall_ms
-        self.blob = blob
-        self._events: list[Event] | None = None
+    first_revision: int
+    count: int
+    log_index: int
+    wall_ms: int
+    blob: bytes
+    _events: list[Event] | None = field(default=None, init=False, compare=False)
 
     @classmethod
     def from_packed(
@@ -89,9 +86,6 @@ class Batch:
         count = len(packed_events) if count is None else count
         blob = b"".join((array_header(count), *packed_events))
         return cls(first_revision, count, log_index, wall_ms, blob)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Batch) and self.to_row() == other.to_row()
 
     def to_row(self) -> tuple[int, int, int, int, bytes]:
         """Return the batch as a table row."""

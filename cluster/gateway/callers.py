@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
@@ -81,26 +82,19 @@ class Caller:
             return None
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class CallerLease:
     """Holds a caller's client for one request or stream.
 
     Entering raises Unauthorized if the nodes refuse the token.
     """
 
-    __slots__ = ("_caller", "_callers", "_certificate", "_key", "_refused", "_token")
-
-    def __init__(
-        self,
-        callers: Callers,
-        token: str,
-        refused: Callable[[], None] | None,
-        certificate: Certificate,
-    ) -> None:
-        self._callers = callers
-        self._token = token
-        self._refused = refused
-        self._certificate = certificate
-        self._key = _key(token, certificate)
+    _callers: Callers
+    _key: bytes
+    _token: str
+    _refused: Callable[[], None] | None
+    _certificate: Certificate
+    _caller: Caller = field(init=False)
 
     async def __aenter__(self) -> Caller:
         try:
@@ -153,7 +147,7 @@ class Callers:
         self, token: str, refused: Callable[[], None] | None = None, certificate: Certificate = None
     ) -> CallerLease:
         """Lease the client for a token. `refused` is called if the nodes refuse the token."""
-        return CallerLease(self, token, refused, certificate)
+        return CallerLease(self, _key(token, certificate), token, refused, certificate)
 
     def find(self, key: bytes) -> Caller | None:
         """Return a cached caller, or raise Unauthorized if its token was just refused."""

@@ -10,6 +10,7 @@ library's. Everything else falls back to the library. Pure code, no I/O.
 import operator
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
@@ -43,34 +44,17 @@ _DECIMAL: Final = re.compile("0|[1-9][0-9]{0,17}")
 _QUOTED: Final = re.compile("[rR]?[\"']")
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Comparison:
     """A comparison of a field with a literal."""
 
-    __slots__ = (
-        "_expected",
-        "_field",
-        "_is_supported",
-        "_kind",
-        "_predicate",
-        "_value",
-        "_variable",
-    )
-
-    def __init__(
-        self,
-        reference: tuple[str, str],
-        kind: type,
-        predicate: _Predicate,
-        value: _Value,
-        expected: bool,
-    ) -> None:
-        """`expected` is the result of `predicate` that satisfies the clause: False after a `!`."""
-        self._variable, self._field = reference
-        self._kind = kind
-        self._is_supported = _SUPPORTED[kind]
-        self._predicate = predicate
-        self._value = value
-        self._expected = expected
+    _variable: str
+    _field: str
+    _kind: type
+    _is_supported: Callable[[Any], bool]
+    _predicate: _Predicate
+    _value: _Value
+    _expected: bool  # the result of the predicate that satisfies the clause: False after a `!`
 
     def decide(self, variables: Variables) -> bool | None:
         """Evaluate the comparison, or return None if the library is needed. Hot path."""
@@ -135,7 +119,7 @@ def _parse_comparison(tokens: Sequence[str], literal: Callable[[str], str]) -> C
             return None
     if variable not in VARIABLES or value is None:
         return None
-    return Comparison((variable, field), kind, predicate, value, expected)
+    return Comparison(variable, field, kind, _SUPPORTED[kind], predicate, value, expected)
 
 
 def _compare_size(predicate: _Predicate, text: str, size: int) -> bool:

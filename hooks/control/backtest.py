@@ -10,6 +10,7 @@ owner ever has. Anything that a handler does other than return effects still hap
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
@@ -84,25 +85,19 @@ async def run_backtest(
     return await trial.run(max(1, first), newest if last is None else min(last, newest))
 
 
+@dataclass(eq=False, repr=False)
 class Backtest:
     """The state of one back-test call."""
 
-    def __init__(
-        self,
-        service: HookService,
-        definition: HandlerDefinition,
-        own_groups: Sequence[str],
-        runner: Runner | None,
-        limits: HookLimits,
-        results_max: int,
-    ) -> None:
-        self._service = service
-        self._definition = definition
-        self._own_groups = own_groups
-        self._runner = runner
-        self._limits = limits
-        self._results_max = results_max
-        self._topics = publish_topics(service)
+    _service: HookService
+    _definition: HandlerDefinition
+    _own_groups: Sequence[str]
+    _runner: Runner | None
+    _limits: HookLimits
+    _results_max: int
+
+    def __post_init__(self) -> None:
+        self._topics = publish_topics(self._service)
         self._counts: Counter[str] = Counter()
         self._examined = 0
         self._replayed = 0

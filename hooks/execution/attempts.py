@@ -1,7 +1,7 @@
 """Start, limit and stop the attempts that run on a node."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -33,25 +33,19 @@ _RECORD_OVERHEAD_BYTES: Final = 64  # the size allowed for a record's numeric fi
 _ERROR_BYTES: Final = 512  # the limit on an error in a webhook's delivery history
 
 
+@dataclass(eq=False, repr=False)
 class Attempts:
     """Runs the attempts for all handlers of one hook service."""
 
-    def __init__(
-        self,
-        port: ClusterPort,
-        runners: Mapping[HandlerType, Runner],
-        limits: HookLimits,
-        history: History,
-        on_end: Callable[[str], None],
-    ) -> None:
-        """`on_end` gets the handler's name after each attempt, as another one may then start."""
-        self._port = port
-        self._runners = runners
-        self._limits = limits
-        self._history = history
-        self._on_end = on_end
-        self.failure_reporter = FailureReporter(port)
-        self._slots = Slots(limits.attempts_in_flight_max)
+    _port: ClusterPort
+    _runners: Mapping[HandlerType, Runner]
+    _limits: HookLimits
+    _history: History
+    _on_end: Callable[[str], None]  # gets the handler's name after an attempt: another may start
+
+    def __post_init__(self) -> None:
+        self.failure_reporter = FailureReporter(self._port)
+        self._slots = Slots(self._limits.attempts_in_flight_max)
 
     @property
     def in_flight(self) -> int:

@@ -1,6 +1,7 @@
 """Send checkpoints, retry them until there is a definite result, and handle rejections."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import trio
@@ -16,29 +17,17 @@ from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
 from tremula.values.rejection import Rejection
 
 
+@dataclass(eq=False, repr=False)
 class Checkpoints:
     """Sends the checkpoints of one member."""
 
-    def __init__(
-        self,
-        port: ClusterPort,
-        member: str,
-        limits: HookLimits,
-        history: History,
-        *,
-        on_fenced: Callable[[], None],
-        on_response: Callable[[str], None],
-    ) -> None:
-        """`on_fenced` must reread the assignments immediately.
-
-        `on_response` gets the handler's name after each result.
-        """
-        self._port = port
-        self._member = member
-        self._limits = limits
-        self._history = history
-        self._on_fenced = on_fenced
-        self._on_response = on_response
+    _port: ClusterPort
+    _member: str
+    _limits: HookLimits
+    _history: History
+    _: KW_ONLY
+    on_fenced: Callable[[], None]  # must reread the assignments immediately
+    on_response: Callable[[str], None]  # gets the handler's name after each result
 
     def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
         """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
@@ -68,7 +57,7 @@ class Checkpoints:
             if is_repeated:
                 refused += self._find_rejected_effects(lane.placement.group, checkpoint)
             self._confirm(progress, checkpoint, refused)
-        self._on_response(lane.name)
+        self.on_response(lane.name)
 
     def _find_rejected_effects(self, group: str, checkpoint: Checkpoint) -> list[tuple[int, str]]:
         """Find the effects that were rejected when a checkpoint's first response was lost.
@@ -119,7 +108,7 @@ class Checkpoints:
         """Stop partitions that have a new owner, then sleep to avoid a tight loop of rejections."""
         if refusal.code == "fenced":
             work.metrics.checkpoints_fenced += 1
-            self._on_fenced()
+            self.on_fenced()
             await trio.sleep(self._limits.assignments_poll_ms / 1000)
             return
         work.metrics.checkpoints_refused += 1

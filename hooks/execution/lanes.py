@@ -1,6 +1,7 @@
 """Join and leave the consumer groups for the handlers of one hook service."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -29,40 +30,32 @@ _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webho
 the lane joins again with the current definition."""
 
 
+@dataclass(eq=False, repr=False)
 class Lanes:
-    """Keeps a lane for each handler that this node has code for."""
+    """Keeps a lane for each handler that this node has code for.
 
-    def __init__(
-        self,
-        port: ClusterPort,
-        session: MemberSession,
-        handlers: Sequence[HandlerDefinition],
-        problems: Mapping[str, str],
-        limits: HookLimits,
-        history: History,
-        reader: EventReader,
-        on_change: Callable[[], None],
-        decide_filter: DecideFilter,
-    ) -> None:
-        """`problems` has the reason for each handler that can never run on this node.
+    `problems` has the reason for each handler that can never run on this node.
 
-        `on_change` is called when the partitions that a lane may work on can have changed.
-        """
+    `on_change` is called when the partitions that a lane may work on can have changed.
+    """
+
+    _port: ClusterPort
+    _session: MemberSession
+    handlers: Sequence[HandlerDefinition]
+    _problems: Mapping[str, str]
+    _limits: HookLimits
+    _history: History
+    _reader: EventReader
+    _on_change: Callable[[], None]
+    _decide_filter: DecideFilter
+
+    def __post_init__(self) -> None:
         self.by_name: dict[str, Lane] = {}
         self.resident: dict[str, Lane] = {}  # those that are not on demand
         self.problems: dict[str, str] = {}  # why resident lanes do not run, as of their last visit
         self.agenda = Agenda()
         self.may_join = False  # set once the cluster's registrations are known
         self.is_retired = False  # another service is replacing this one, so join no more groups
-        self._port = port
-        self._session = session
-        self.handlers = handlers
-        self._problems = problems
-        self._limits = limits
-        self._history = history
-        self._reader = reader
-        self._on_change = on_change
-        self._decide_filter = decide_filter
         self._is_leader = False
         self._to_redefine: list[HandlerDefinition] = []  # their groups still have an old pattern
 

@@ -48,25 +48,18 @@ class _Opened:
     check_ms: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class OnDemandLanes:
     """Decides which of the webhooks whose groups may sleep have a lane on this node."""
 
-    def __init__(
-        self,
-        port: ClusterPort,
-        lanes: Lanes,
-        webhooks: StoredWebhookHandlers,
-        history: History,
-        limits: HookLimits,
-        predecessor: str | None,
-    ) -> None:
-        """`predecessor` is the member whose groups this service takes over."""
-        self._port = port
-        self._lanes = lanes
-        self._webhooks = webhooks
-        self._history = history
-        self._limits = limits
-        self._predecessor = predecessor
+    _port: ClusterPort
+    _lanes: Lanes
+    _webhooks: StoredWebhookHandlers
+    _history: History
+    _limits: HookLimits
+    _predecessor: str | None  # the member whose groups this service takes over
+
+    def __post_init__(self) -> None:
         self._changed: dict[str, None] = {}  # groups to examine
         self._wanted: dict[str, None] = {}  # groups to join, as long as they have no members
         self._shared: dict[str, None] = {}  # groups to join even if they have members

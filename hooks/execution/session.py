@@ -8,6 +8,7 @@ time, but the fencing token rejects its checkpoints.
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
 import trio
@@ -23,37 +24,24 @@ from tremula.values.rejection import Rejection
 RESIDENT_JOINS_MAX: Final = 32  # in flight: an entry takes 0.5 ms for each
 
 
+@dataclass(eq=False, repr=False)
 class MemberSession:
     """The session of one member in the groups of its handlers."""
 
-    def __init__(
-        self,
-        port: ClusterPort,
-        member: str,
-        limits: HookLimits,
-        *,
-        predecessor: str | None,
-        on_lease_end: Callable[[], None],
-        on_session_end: Callable[[Sequence[str]], None],
-        on_change: Callable[[], None],
-    ) -> None:
-        """`predecessor` is the member that this one replaces.
+    _port: ClusterPort
+    member: str
+    _limits: HookLimits
+    _: KW_ONLY
+    predecessor: str | None  # the member that this one replaces
+    on_lease_end: Callable[[], None]  # must stop the running attempts, which may resume later
+    on_session_end: Callable[[Sequence[str]], None]  # gets the groups whose partitions were lost
+    on_change: Callable[[], None]  # the assignments or the lease should be rechecked
 
-        - `on_lease_end` must stop the running attempts, which may resume later.
-        - `on_session_end` receives the groups in which this member lost its partitions.
-        - `on_change` is called when the assignments or the lease should be rechecked.
-        """
-        self.member = member
-        self._port = port
-        self._limits = limits
-        self.predecessor = predecessor
-        self._on_lease_end = on_lease_end
-        self._on_session_end = on_session_end
-        self._on_change = on_change
+    def __post_init__(self) -> None:
         self._groups: dict[str, None] = {}
         self._memberships = 0  # counts joins, to recognize a stale keepalive rejection
         self._has_sent_join = False  # whether a join was ever sent
-        self._lease = MemberLease(limits.member_ttl_ms - limits.lease_margin_ms)
+        self._lease = MemberLease(self._limits.member_ttl_ms - self._limits.lease_margin_ms)
         self._renewed = trio.Event()
         self._joins = trio.Semaphore(RESIDENT_JOINS_MAX)
         self._scope = trio.CancelScope()
@@ -176,18 +164,18 @@ class MemberSession:
                 self._port.log.warning("hook membership lost", member=self.member, groups=lost)
                 for group in lost:
                     del self._groups[group]
-                self._on_session_end(lost)
+                self.on_session_end(lost)
         elif self._groups and memberships == self._memberships:
             self._port.log.warning("hook session lost", member=self.member)
             lost = list(self._groups)
             self._groups.clear()
             self._lease.end()
-            self._on_session_end(lost)
+            self.on_session_end(lost)
 
     def _renew(self, sent_ms: int) -> None:
         self._lease.renew(sent_ms)
         self._renewed.set()
-        self._on_change()
+        self.on_change()
 
     async def _watch_lease(self) -> None:
         """Stop the attempts when the lease expires."""
@@ -201,7 +189,7 @@ class MemberSession:
                 await self._renewed.wait()
             if not self.is_valid() and self._groups:
                 self._port.log.warning("hook lease ended", member=self.member)
-                self._on_lease_end()
+                self.on_lease_end()
 
 
 def _now_ms() -> int:

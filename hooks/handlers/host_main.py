@@ -18,6 +18,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from pkgutil import resolve_name
@@ -160,16 +161,13 @@ class _ResultBuffer:
             self._pipes.write(b"".join(results))
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class _PipeLog:
     """The logger in a handler's context, which forwards lines to the node's log."""
 
-    __slots__ = ("_attempt_id", "_handler", "_pipes")
-
-    def __init__(self, pipes: _Pipes, handler: str, attempt_id: int) -> None:
-        """`attempt_id` is the attempt that these lines belong to."""
-        self._pipes = pipes
-        self._handler = handler
-        self._attempt_id = attempt_id
+    _pipes: _Pipes
+    _handler: str
+    _attempt_id: int  # of the attempt that these lines belong to
 
     def debug(self, message: str, /, **fields: object) -> None:
         self._send("debug", message, fields)
@@ -190,15 +188,13 @@ class _PipeLog:
         self._pipes.send(frames.LOG, level, text, named, self._attempt_id)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class _PipeJobChannel:
     """Implements `JobChannel`."""
 
-    __slots__ = ("_attempt_id", "_pipes", "is_cancelled")
-
-    def __init__(self, pipes: _Pipes, attempt_id: int) -> None:
-        self._pipes = pipes
-        self._attempt_id = attempt_id
-        self.is_cancelled = False
+    _pipes: _Pipes
+    _attempt_id: int
+    is_cancelled: bool = False
 
     def report(self, text: str, percent: int | None) -> None:
         self._pipes.send(frames.JOB_OUTPUT, self._attempt_id, keep_tail(text, _READ_BYTES), percent)

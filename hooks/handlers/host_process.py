@@ -7,6 +7,7 @@ flight is an attempt that is currently in the process, even if its caller has ab
 import os
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from subprocess import PIPE
@@ -52,29 +53,17 @@ OnResult = Callable[[Outcome | Interrupted], None]
 """Called with an attempt's result, unless the attempt was abandoned."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class HostCall:
     """An attempt that is running in the host process."""
 
-    __slots__ = (
-        "_on_result",
-        "attempt_id",
-        "handler_id",
-        "is_abandoned",
-        "job_output",
-        "output",
-        "overdue_at",
-    )  # fmt: skip
-
-    def __init__(
-        self, attempt_id: int, handler_id: str, overdue_at: float, on_result: OnResult
-    ) -> None:
-        self.attempt_id = attempt_id
-        self.handler_id = handler_id
-        self.overdue_at = overdue_at
-        self.is_abandoned = False  # its caller is no longer waiting
-        self._on_result = on_result
-        self.job_output: JobOutput | None = None  # jobs only
-        self.output = ""  # the tail of its log
+    attempt_id: int
+    handler_id: str
+    overdue_at: float
+    _on_result: OnResult
+    job_output: JobOutput | None  # jobs only
+    is_abandoned: bool = False  # its caller is no longer waiting
+    output: str = ""  # the tail of its log
 
     def finish(self, result: Outcome | Interrupted) -> None:
         """Deliver the result, unless the attempt was abandoned. Hot path."""
@@ -193,8 +182,7 @@ class HostProcess:
         handler_id = handler_id_of(attempt)
         grace = self._limits.host_grace_ms / 1000
         overdue_at = trio.current_time() + attempt.timeout_seconds + grace
-        call = HostCall(attempt_id, handler_id, overdue_at, on_result)
-        call.job_output = attempt.job_output
+        call = HostCall(attempt_id, handler_id, overdue_at, on_result, attempt.job_output)
         self._calls[attempt_id] = call
         if call.overdue_at < self._watched_until:
             self._wake_watcher.set()

@@ -14,6 +14,7 @@ import os
 import shutil
 from codecs import getincrementaldecoder
 from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
 
 import trio
@@ -49,35 +50,22 @@ HANDLER_VARIABLE: Final = "TREMULA_HOOK_HANDLER"
 KEEP_VARIABLE: Final = "TREMULA_HOOK_KEEP_BACKGROUND"  # exempts a command from `orphans`
 
 
+@dataclass(eq=False, repr=False)
 class ShellRunner(Runner):
     """Runs the attempts of shell handlers."""
 
-    def __init__(
-        self,
-        environment: Mapping[str, str],
-        log: Log,
-        *,
-        rules: ShellRules | None = None,
-        limits: HookLimits = DEFAULT_LIMITS,
-        spawn: Spawn = trio.lowlevel.open_process,
-        watchdog: Watchdog | None = None,
-        on_end: OnCommand | None = None,
-    ) -> None:
-        """`environment` is the node's, and supplies the values for a handler's allow list.
-
-        `on_end` is called after each command.
-        """
-        self._on_end = on_end
-        self._environment = environment
-        self._log = log
-        self._rules = rules or ShellRules()
-        self._limits = limits
-        self._spawn = spawn
-        self._watchdog = watchdog
+    _environment: Mapping[str, str]  # the node's, which supplies the values of an allow list
+    _log: Log
+    _: KW_ONLY
+    rules: ShellRules = field(default_factory=ShellRules)
+    limits: HookLimits = DEFAULT_LIMITS
+    spawn: Spawn = trio.lowlevel.open_process
+    watchdog: Watchdog | None = None
+    on_end: OnCommand | None = None  # called after each command
 
     async def execute(self, attempt: Attempt) -> Outcome:
         settings = ShellSettings.of(attempt.handler.settings)
-        if refusal := self._rules.refusal(settings):
+        if refusal := self.rules.refusal(settings):
             return Failed(FailureKind.ERROR, refusal, final=True)
         started_at = trio.current_time()
         command = Command(
@@ -85,9 +73,9 @@ class ShellRunner(Runner):
             environment(attempt, self._environment),
             working_dir=settings.working_dir,
             keep_background=settings.keep_background,
-            grace_s=self._limits.shell_grace_ms / 1000,
-            spawn=self._spawn,
-            watchdog=self._watchdog,
+            grace_s=self.limits.shell_grace_ms / 1000,
+            spawn=self.spawn,
+            watchdog=self.watchdog,
         )
         try:
             await command.start()
@@ -112,7 +100,7 @@ class ShellRunner(Runner):
         printed: "OutputTail",
         errors: "OutputTail",
     ) -> Outcome:
-        output = keep_tail(_joined(printed, errors), self._limits.output_shown_bytes_max)
+        output = keep_tail(_joined(printed, errors), self.limits.output_shown_bytes_max)
         if stopped:
             timeout_ms = attempt.handler.timeout_ms
             how = f"stopped at its timeout of {timeout_ms} ms ({describe_status(status)})"
@@ -131,7 +119,7 @@ class ShellRunner(Runner):
                 await command.process.wait()
         if command.process.returncode is not None:
             return False
-        await command.stop(self._limits.shell_grace_ms / 1000)
+        await command.stop(self.limits.shell_grace_ms / 1000)
         return True
 
     def _audit(
@@ -161,9 +149,9 @@ class ShellRunner(Runner):
             stdout_bytes=printed.total,
             stderr_bytes=errors.total,
         )
-        if self._on_end is not None:
+        if self.on_end is not None:
             event, failed = attempt.delivery.event, process.returncode != 0
-            self._on_end(attempt.handler.name, attempt.delivery.topic, event.hops, failed=failed)
+            self.on_end(attempt.handler.name, attempt.delivery.topic, event.hops, failed=failed)
         if printed.total or errors.total:
             self._log.debug(
                 "command printed", **fields, stdout=printed.text(), stderr=errors.text()
@@ -179,7 +167,7 @@ class ShellRunner(Runner):
     ) -> Failed:
         stderr = errors.text().strip() if errors else ""
         text = f"{what}: {stderr}" if stderr else what
-        error = keep_tail(text, self._limits.error_bytes_max)
+        error = keep_tail(text, self.limits.error_bytes_max)
         return Failed(kind, error, final, output, quoted=stderr)
 
 

@@ -10,7 +10,7 @@ is stopped, or is missing   is returned to the queue; the attempt does not count
 
 import json
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import trio
@@ -31,20 +31,14 @@ NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""
 
 
+@dataclass(eq=False, repr=False)
 class JobAttempts:
     """Runs the jobs that one node has taken."""
 
-    def __init__(
-        self,
-        port: ClusterPort,
-        runners: Mapping[HandlerType, Runner],
-        limits: HookLimits,
-        history: History,
-    ) -> None:
-        self._port = port
-        self._runners = runners
-        self._limits = limits
-        self._history = history
+    _port: ClusterPort
+    _runners: Mapping[HandlerType, Runner]
+    _limits: HookLimits
+    _history: History
 
     async def run(
         self,

@@ -7,6 +7,7 @@ its response was lost: it is not applied twice.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgpack
@@ -207,17 +208,13 @@ def _fenced(apply: Apply, revision: int, token: int) -> list[Any]:
     ]
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class _Lease:
     """A lease row while its events are being settled."""
 
-    __slots__ = ("deadline_ms", "events", "id")
-
-    def __init__(
-        self, lease_id: int | None, deadline_ms: int, events: dict[int, PendingEvent]
-    ) -> None:
-        self.id = lease_id  # None: not written yet
-        self.deadline_ms = deadline_ms
-        self.events = events
+    id: int | None  # None: not written yet
+    deadline_ms: int
+    events: dict[int, PendingEvent]
 
 
 class _Leases:
