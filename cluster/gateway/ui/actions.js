@@ -2,6 +2,7 @@
 // the equivalent command, and reports the result.
 
 import { h, render } from "./dom.js";
+import { inline } from "./layout.js";
 import { notify } from "./notices.js";
 import { commandLine, copyable } from "./components.js";
 
@@ -158,9 +159,7 @@ function checkboxGroup({ name, label, options }, values, onChange) {
     "fieldset",
     {},
     h("legend", {}, label),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       options.map((item) =>
         h(
           "label",
@@ -186,9 +185,7 @@ function input(field, values, onChange) {
     onChange();
   };
   if (kind === "checkbox") {
-    return h(
-      "div",
-      { class: "row" },
+    return inline(
       h(
         "label",
         {},

@@ -1,6 +1,7 @@
 // Components that several screens share.
 
 import { h } from "./dom.js";
+import { inline, remark, spacer, titleBar } from "./layout.js";
 import { notify } from "./notices.js";
 import { firstMissing, principal } from "./identity.js";
 import { formatTime } from "./text.js";
@@ -58,11 +59,11 @@ export function actionButton(label, needs, onclick, kind) {
 /** A screen with a list, which is null while it loads, and the details of the selected row. */
 export function screenLayout({ title, action, problem, list, detail }) {
   return [
-    h("div", { class: "title" }, h("h1", {}, title), h("span", { class: "spacer" }), action),
+    titleBar(h("h1", {}, title), spacer(), action),
     problem && errorAlert(problem),
     list
       ? h("div", { key: "list", class: `split ${detail ? "open" : ""}` }, list, detail || null)
-      : !problem && h("p", { class: "quiet" }, "Loading …"),
+      : !problem && remark("Loading …"),
   ];
 }
 
@@ -81,6 +82,29 @@ export function tabs(view, name, values, changes) {
         value ?? "all",
       ),
     ),
+  );
+}
+
+/** A form with one text field, which sets the URL parameter `name`. `state.draft` is its input. */
+export function parameterForm(view, state, { name, value, label, placeholder }, ...buttons) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    view.navigate({ [name]: state.draft ?? value });
+  };
+  return h(
+    "form",
+    { class: "row", role: "search", onsubmit },
+    h("input", {
+      "aria-label": label,
+      class: "mono",
+      placeholder,
+      value: state.draft ?? value ?? "",
+      oninput: (event) => {
+        state.draft = event.target.value;
+      },
+      spellcheck: "false",
+    }),
+    buttons,
   );
 }
 
@@ -215,11 +239,9 @@ export function missingGrant(grants) {
 
 /** The header of a detail panel, with a link that closes it. */
 export function detailHeader(title, close) {
-  return h(
-    "div",
-    { class: "row" },
+  return inline(
     h("h2", { class: "breaks" }, title),
-    h("span", { class: "spacer" }),
+    spacer(),
     h("a", { class: "button", href: close, "aria-label": "Close the details" }, "Close"),
   );
 }

@@ -3,6 +3,7 @@
 import { openActionDialog } from "./actions.js";
 import { request, path } from "./api.js";
 import { h } from "./dom.js";
+import { inline } from "./layout.js";
 import { actionButton, table } from "./components.js";
 import { PagedList } from "./lists.js";
 import { command, count, formatTime, number, truncate } from "./text.js";
@@ -44,9 +45,7 @@ export function letterGroup(view, group, { error, letters }, { needs, onChange, 
       " × ",
       error || "no error message",
     ),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       actionButton(
         `Redrive ${number(letters.length)} …`,
         needs,

@@ -3,6 +3,7 @@
 import { Problem, get, path } from "./api.js";
 import { badge, definitionList, errorAlert, errorText, table } from "./components.js";
 import { h } from "./dom.js";
+import { remark } from "./layout.js";
 import { firstMissing, principal } from "./identity.js";
 import { ago, count, duration, formatTime, number, prettyJson, size } from "./text.js";
 
@@ -114,13 +115,12 @@ export function exchange(delivery, webhook) {
     request instanceof Problem
       ? errorAlert(request)
       : request && message(`POST ${delivery.url ?? ""}`, request.headers, request.body),
-    request?.bytes !== undefined &&
-      h("p", { class: "quiet" }, rebuiltNote(request, delivery.bytes)),
-    !request && h("p", { class: "quiet" }, "None was sent."),
+    request?.bytes !== undefined && remark(rebuiltNote(request, delivery.bytes)),
+    !request && remark("None was sent."),
     h("h3", {}, "Response"),
     status
       ? message(`HTTP ${status}`, delivery.headers, typeof answer === "string" ? answer : "")
-      : h("p", { class: "quiet" }, "None."),
+      : remark("None."),
     status && answer instanceof Problem && errorAlert(answer),
   ];
 }

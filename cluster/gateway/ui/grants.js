@@ -1,6 +1,7 @@
 // Display and input of grants.
 
 import { h } from "./dom.js";
+import { remark } from "./layout.js";
 
 /** Return the distinct grants of a token and its roles. */
 export function effectiveGrants({ roles, grants }, allRoles) {
@@ -12,7 +13,7 @@ export function effectiveGrants({ roles, grants }, allRoles) {
 
 /** Render a list of grants. */
 export function grantList(grants) {
-  if (!grants.length) return h("p", { class: "quiet" }, "Nothing.");
+  if (!grants.length) return remark("Nothing.");
   return h(
     "ul",
     { class: "grants" },

@@ -3,6 +3,7 @@
 import { get, getAll } from "./api.js";
 import { emptyState } from "./components.js";
 import { h } from "./dom.js";
+import { spacer } from "./layout.js";
 import { isGranted, scopes } from "./identity.js";
 import { number } from "./text.js";
 
@@ -162,7 +163,7 @@ export class PagedList {
       "div",
       { key: `pages ${this.#prefix}`, class: "row" },
       h("span", { class: "quiet" }, position),
-      h("span", { class: "spacer" }),
+      spacer(),
       !isFirst && link("First", null),
       previousPages.has(id(this.after)) && link("Previous", previousPages.get(id(this.after))),
       next !== false && link("Next", next),

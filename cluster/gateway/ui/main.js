@@ -2,6 +2,7 @@
 
 import { connection, get, reportConnection } from "./api.js";
 import { h, render } from "./dom.js";
+import { card, spacer } from "./layout.js";
 import { notify } from "./notices.js";
 import { missingGrant, badge } from "./components.js";
 import { showSignIn } from "./sign_in.js";
@@ -51,7 +52,7 @@ function drawHeader() {
     header,
     h("a", { class: "brand", href: "#/" }, h("img", { src: "icon.svg", alt: "" }), "Tremula"),
     status && h("span", { class: "cluster" }, status.cluster_name),
-    h("span", { class: "spacer" }),
+    spacer(),
     lost
       ? h("span", { class: "pill bad", title: lost }, "reconnecting …")
       : status &&
@@ -180,11 +181,7 @@ function route() {
   drawNavigation();
   view = new View(name, content, parameters);
   if (identity.can(...requiredGrants)) screen(view);
-  else
-    view.show(
-      h("h1", {}, title),
-      h("section", { class: "card" }, missingGrant(requiredGrants), ownGrants()),
-    );
+  else view.show(h("h1", {}, title), card(missingGrant(requiredGrants), ownGrants()));
   scrollTo(0, 0);
 }
 

@@ -3,6 +3,7 @@
 import { openActionDialog } from "./actions.js";
 import { request, get, path } from "./api.js";
 import { h } from "./dom.js";
+import { inline } from "./layout.js";
 import { actionButton, badge } from "./components.js";
 import { manageGroupNeed } from "./identity.js";
 import { command, count, formatTime, number } from "./text.js";
@@ -23,9 +24,7 @@ function replayItem(replay, onChange) {
   return h(
     "div",
     { key: `replay ${id}`, class: "entry" },
-    h(
-      "div",
-      { class: "row" },
+    inline(
       badge(replay.state),
       h("span", {}, summary),
       h("span", { class: "quiet" }, formatTime(replay.wall_ms)),

@@ -3,6 +3,7 @@
 import { openActionDialog } from "./actions.js";
 import { request, path } from "./api.js";
 import { h } from "./dom.js";
+import { detailCard, inline } from "./layout.js";
 import { grantList, grantField, parseGrants } from "./grants.js";
 import { commandLine, detailHeader, definitionList, table } from "./components.js";
 import { PagedList } from "./lists.js";
@@ -42,9 +43,8 @@ export function roleDetail(view, role, { holders: tokens, roles }, onChange) {
   const { name, grants } = role;
   const holders = tokens.map((token) => token.name);
   const others = holders.length - HOLDERS_SHOWN_MAX;
-  return h(
-    "section",
-    { class: "card detail", key: `role ${name}`, "aria-label": `Role ${name}` },
+  return detailCard(
+    { key: `role ${name}`, label: `Role ${name}` },
     detailHeader(name, view.link({ role: null })),
     definitionList([
       [
@@ -58,9 +58,7 @@ export function roleDetail(view, role, { holders: tokens, roles }, onChange) {
     ]),
     grantList(grants),
     !role.built_in &&
-      h(
-        "div",
-        { class: "row" },
+      inline(
         h("button", { onclick: () => setRole(roles, onChange, role, holders) }, "Change …"),
         h("button", { class: "danger", onclick: () => remove(view, name, onChange) }, "Remove …"),
       ),

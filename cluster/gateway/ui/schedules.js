@@ -3,6 +3,7 @@
 import { openActionDialog } from "./actions.js";
 import { request, get, path } from "./api.js";
 import { h } from "./dom.js";
+import { detailCard, inline } from "./layout.js";
 import {
   actionButton,
   commandLine,
@@ -59,9 +60,8 @@ export function scheduleTable(schedules, selected, link) {
 export function scheduleDetail(view, { schedule, next, problem }, onChange) {
   const { name } = schedule;
   const need = `schedules.write:${name}`;
-  return h(
-    "section",
-    { class: "card detail", key: `schedule ${name}`, "aria-label": `Schedule ${name}` },
+  return detailCard(
+    { key: `schedule ${name}`, label: `Schedule ${name}` },
     detailHeader(name, view.link({ schedule: null })),
     problem && errorAlert(problem),
     definitionList([
@@ -75,9 +75,7 @@ export function scheduleDetail(view, { schedule, next, problem }, onChange) {
       ["defined in", schedule.files?.join(", ")],
     ]),
     schedule.error && errorText(schedule.error),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       actionButton("Run now …", [need, ...schedule.definition.effects.flatMap(effectNeeds)], () =>
         run(name, onChange),
       ),

@@ -2,6 +2,7 @@
 
 import { Problem, request } from "./api.js";
 import { h, render } from "./dom.js";
+import { inline, remark } from "./layout.js";
 import { commandLine, errorAlert } from "./components.js";
 import { command } from "./text.js";
 import { setToken } from "./token.js";
@@ -57,9 +58,7 @@ export function showSignIn(container, reason, onSignedIn) {
           }),
         ),
         state.problem && errorAlert(state.problem),
-        h(
-          "div",
-          { class: "row" },
+        inline(
           h(
             "button",
             { class: "main", disabled: state.isBusy },
@@ -71,9 +70,7 @@ export function showSignIn(container, reason, onSignedIn) {
             "The token is kept until you close this tab.",
           ),
         ),
-        h(
-          "p",
-          { class: "quiet" },
+        remark(
           "cluster init --gateway writes the first one to admin/token. An administrator can create another:",
         ),
         commandLine(command("token", "create", "me", "--role", "reader")),

@@ -60,6 +60,18 @@ export class View {
     return run;
   }
 
+  /** Return a function that runs `action` after `ms`, once for all calls until then. */
+  throttle(ms, action) {
+    let timer = 0;
+    this.onLeave(() => clearTimeout(timer));
+    return () => {
+      timer ||= setTimeout(() => {
+        timer = 0;
+        action();
+      }, ms);
+    };
+  }
+
   /**
    * Poll and redraw. `load(parameters, update, options)` fills `update`, which is merged into
    * `state` unless the URL has changed meanwhile. Return a function that polls immediately.

@@ -2,6 +2,7 @@
 
 import { get } from "../api.js";
 import { h } from "../dom.js";
+import { card, remark, titleBar } from "../layout.js";
 import { follow } from "../live.js";
 import { commandLine, emptyState, errorAlert, badge, table } from "../components.js";
 import { command, count, formatTime, truncate } from "../text.js";
@@ -26,7 +27,6 @@ const SINCE_OPTIONS = [
 export function audit(view) {
   const state = { rows: null, cursor: null, isLive: false, problem: null };
   let unsubscribe = () => {};
-  let drawTimer = 0;
 
   const load = async () => {
     unsubscribe();
@@ -61,12 +61,7 @@ export function audit(view) {
     draw();
   };
 
-  const scheduleDraw = () => {
-    drawTimer ||= setTimeout(() => {
-      drawTimer = 0;
-      draw();
-    }, REDRAW_MS);
-  };
+  const scheduleDraw = view.throttle(REDRAW_MS, () => draw());
 
   const loadOlder = async () => {
     const result = await fetchEntries(view.parameters, state.cursor, view.signal);
@@ -77,9 +72,7 @@ export function audit(view) {
 
   const draw = () =>
     view.show(
-      h(
-        "div",
-        { class: "title" },
+      titleBar(
         h("h1", {}, "Audit"),
         state.rows &&
           badge(state.isLive ? "live" : "connecting", state.isLive ? "good" : "warning"),
@@ -87,10 +80,8 @@ export function audit(view) {
       filterForm(view),
       state.problem && errorAlert(state.problem),
       state.rows === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
-        : h(
-            "section",
-            { class: "card" },
+        ? !state.problem && remark("Loading …")
+        : card(
             list(state.rows),
             state.cursor && h("button", { onclick: loadOlder }, "Load older entries"),
             commandLine(command("event", "query", "--pattern", patternOf(view.parameters))),
@@ -98,10 +89,7 @@ export function audit(view) {
     );
 
   view.onNavigate(load);
-  view.onLeave(() => {
-    unsubscribe();
-    clearTimeout(drawTimer);
-  });
+  view.onLeave(() => unsubscribe());
   load();
 }
 

@@ -4,6 +4,7 @@ import { openActionDialog } from "../actions.js";
 import { Problem, request, get, path, catchForbidden } from "../api.js";
 import { stageTable } from "../attempts.js";
 import { h } from "../dom.js";
+import { card, detailCard, remark, spacer, titleBar } from "../layout.js";
 import { PagedList } from "../lists.js";
 import { follow } from "../live.js";
 import {
@@ -14,6 +15,7 @@ import {
   definitionList,
   errorAlert,
   badge,
+  parameterForm,
   table,
 } from "../components.js";
 import { command, count, formatTime, number, prettyJson, truncate } from "../text.js";
@@ -44,7 +46,6 @@ export function events(view) {
     cache: new WeakMap(),
   };
   let unsubscribe = () => {};
-  let drawTimer = 0;
 
   const load = async () => {
     unsubscribe();
@@ -94,12 +95,7 @@ export function events(view) {
     scheduleDraw();
   };
 
-  const scheduleDraw = () => {
-    drawTimer ||= setTimeout(() => {
-      drawTimer = 0;
-      draw();
-    }, REDRAW_MS);
-  };
+  const scheduleDraw = view.throttle(REDRAW_MS, () => draw());
 
   const togglePause = () => {
     if (state.isPaused) {
@@ -140,9 +136,7 @@ export function events(view) {
 
   const draw = () =>
     view.show(
-      h(
-        "div",
-        { class: "title" },
+      titleBar(
         h("h1", {}, "Events"),
         state.isPaused
           ? badge("paused")
@@ -150,7 +144,7 @@ export function events(view) {
               state.connection === "live" ? "live" : "connecting",
               state.connection === "live" ? "good" : "warning",
             ),
-        h("span", { class: "spacer" }),
+        spacer(),
         h(
           "button",
           { onclick: togglePause },
@@ -165,9 +159,7 @@ export function events(view) {
       h(
         "div",
         { class: `split ${state.detail ? "open" : ""}` },
-        h(
-          "section",
-          { class: "card" },
+        card(
           list(view, state),
           state.cursor && h("button", { onclick: loadOlder }, "Older events"),
           commandLine(command("sub", state.pattern ?? ">")),
@@ -181,10 +173,7 @@ export function events(view) {
     if (Number(view.parameters.get("event") ?? 0) !== (state.detail?.revision ?? 0)) openDetail();
     else draw();
   });
-  view.onLeave(() => {
-    unsubscribe();
-    clearTimeout(drawTimer);
-  });
+  view.onLeave(() => unsubscribe());
   load();
   openDetail();
 }
@@ -196,23 +185,10 @@ function currentPattern(view) {
 }
 
 function filterForm(view, state) {
-  const onSubmit = (event) => {
-    event.preventDefault();
-    view.navigate({ pattern: state.draft ?? state.pattern });
-  };
-  return h(
-    "form",
-    { class: "row", onsubmit: onSubmit, role: "search" },
-    h("input", {
-      "aria-label": "Topic pattern",
-      class: "mono",
-      placeholder: "orders.>",
-      value: state.draft ?? state.pattern ?? "",
-      oninput: (event) => {
-        state.draft = event.target.value;
-      },
-      spellcheck: "false",
-    }),
+  return parameterForm(
+    view,
+    state,
+    { name: "pattern", value: state.pattern, label: "Topic pattern", placeholder: "orders.>" },
     h("button", {}, "Filter"),
     (canReadLog() ? PRESETS : scopes("topics.read").map((item) => [item, item])).map(
       ([title, pattern]) =>
@@ -285,9 +261,8 @@ function detail(view, { revision, event, trace, handlers, problem }) {
   const matching = handlers?.handlers.filter((item) => item.decision === "match") ?? [];
   const others = handlers?.handlers.filter((item) => item.decision !== "match") ?? [];
   const data = event?.data ?? {};
-  return h(
-    "section",
-    { class: "card detail", "aria-label": `Event ${revision}` },
+  return detailCard(
+    { label: `Event ${revision}` },
     detailHeader(event?.topic ?? `Event ${revision}`, view.link({ event: null })),
     problem && errorAlert(problem),
     event &&
@@ -319,12 +294,7 @@ function detail(view, { revision, event, trace, handlers, problem }) {
     trace && h("h3", {}, trace.events.length > 1 ? "Trace" : "It caused no other event."),
     trace?.events.length > 1 &&
       traceTree(trace.events, revision, (item) => view.link({ event: item.revision })),
-    trace?.more &&
-      h(
-        "p",
-        { class: "quiet" },
-        `Only the first ${count(trace.events.length, "event")} are shown.`,
-      ),
+    trace?.more && remark(`Only the first ${count(trace.events.length, "event")} are shown.`),
     trace?.events.length > 1 &&
       commandLine(command("event", "trace", event.correlation_id ?? revision)),
   );

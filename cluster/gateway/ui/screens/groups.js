@@ -3,6 +3,7 @@
 import { openActionDialog } from "../actions.js";
 import { Problem, getAll, getIfExists, request, get, path, catchForbidden } from "../api.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, remark } from "../layout.js";
 import { groupByError, discard, letterGroup, redrive } from "../dead_letters.js";
 import { PagedList } from "../lists.js";
 import { pauseButton } from "../pause_button.js";
@@ -65,9 +66,7 @@ export function groups(view) {
         problem: state.problem,
         list:
           state.page &&
-          h(
-            "section",
-            { class: "card" },
+          card(
             list.render(state.page, {
               table: (rows) => groupTable(view, rows, state.group?.name),
               empty: emptyState(
@@ -138,9 +137,8 @@ function detail(view, group, state, onChange, onEdit) {
     ...["event", "replay", name, "--from", from || "earliest"],
     ...(to ? ["--to", to] : []),
   ];
-  return h(
-    "section",
-    { class: "card detail", key: name, "aria-label": `Group ${name}` },
+  return detailCard(
+    { key: name, label: `Group ${name}` },
     detailHeader(name, view.link({ group: null, letter: null })),
     state.letter
       ? letterDetail(view, name, state.letter, needs, onEdit)
@@ -153,9 +151,7 @@ function detail(view, group, state, onChange, onEdit) {
             ["completed", number(group.completed)],
             ["in flight", group.competing && number(group.competing.in_flight)],
           ]),
-          h(
-            "div",
-            { class: "row" },
+          inline(
             pauseButton(
               {
                 kind: "group",
@@ -238,11 +234,9 @@ function letterDetail(view, group, letter, needs, onEdit) {
           { tabindex: 0 },
           payload === undefined ? JSON.stringify(event.data, null, 2) : prettyJson(payload),
         )
-      : h("p", { class: "quiet" }, "Retention has removed its event, so it can only be discarded."),
+      : remark("Retention has removed its event, so it can only be discarded."),
     failedAttempts(letter.failures),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       event &&
         actionButton(
           "Redrive …",

@@ -5,6 +5,7 @@ import { Problem, request, get, getIfExists, path, catchForbidden } from "../api
 import { attemptTable } from "../attempts.js";
 import { healthBadge } from "../deliveries.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, remark } from "../layout.js";
 import {
   actionButton,
   commandLine,
@@ -55,9 +56,7 @@ export function handlers(view) {
         problem: state.problem,
         list:
           state.page &&
-          h(
-            "section",
-            { class: "card" },
+          card(
             list.render(state.page, {
               table: (rows) => handlerTable(view, rows, state.handler?.handler),
               empty: emptyState(
@@ -115,9 +114,8 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
   const lastFailure = history?.attempts?.find((item) => item.error);
   const group = handler.queue ? `job.${handler.queue}` : `hook.${name}`;
   const lettersUrl = `#/groups?${new URLSearchParams({ group })}`;
-  return h(
-    "section",
-    { class: "card detail", key: name, "aria-label": `Handler ${name}` },
+  return detailCard(
+    { key: name, label: `Handler ${name}` },
     detailHeader(name, view.link({ handler: null })),
     handler.problem && h("p", { class: "problem" }, handler.problem),
     definitionList([
@@ -145,9 +143,7 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
       ],
     ]),
     lastFailure && [h("h3", {}, "Last error"), errorText(lastFailure.error)],
-    h(
-      "div",
-      { class: "row" },
+    inline(
       enabled
         ? actionButton("Disable …", ["handlers"], () => disable(name, onChange))
         : actionButton("Enable …", ["handlers"], () => enable(name, onChange), "main"),
@@ -166,19 +162,17 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
 }
 
 function attemptHistory(history) {
-  if (history === null) return h("p", { class: "quiet" }, "Querying the nodes …");
+  if (history === null) return remark("Querying the nodes …");
   if (history instanceof Problem) return errorAlert(history);
   const unresponsive = history.nodes_asked - history.nodes_answered;
   return [
     history.attempts.length
       ? attemptTable(history.attempts)
-      : h("p", { class: "quiet" }, "No recent attempts. Nodes keep them only until they restart."),
+      : remark("No recent attempts. Nodes keep them only until they restart."),
     history.attempts.length === ATTEMPTS_MAX &&
-      h("p", { class: "quiet" }, `Only the newest ${ATTEMPTS_MAX} attempts are shown.`),
+      remark(`Only the newest ${ATTEMPTS_MAX} attempts are shown.`),
     unresponsive > 0 &&
-      h(
-        "p",
-        { class: "quiet" },
+      remark(
         `${unresponsive} of ${history.nodes_asked} nodes did not respond, so their attempts are missing.`,
       ),
   ];

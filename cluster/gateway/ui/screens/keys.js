@@ -4,6 +4,7 @@ import { openActionDialog } from "../actions.js";
 import { request, get } from "../api.js";
 import { detectFormat, formatValue } from "../bytes.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, remark, spacer, titleBar } from "../layout.js";
 import { listFolder } from "../folders.js";
 import {
   actionButton,
@@ -12,6 +13,7 @@ import {
   emptyState,
   definitionList,
   errorAlert,
+  parameterForm,
   table,
 } from "../components.js";
 import { ago, command, formatTime, number, truncate } from "../text.js";
@@ -66,11 +68,9 @@ export function keys(view) {
   const draw = () => {
     const prefix = view.parameters.get("prefix") ?? "";
     view.show(
-      h(
-        "div",
-        { class: "title" },
+      titleBar(
         h("h1", {}, "Keys"),
-        h("span", { class: "spacer" }),
+        spacer(),
         actionButton("New key …", ["keys.write"], () =>
           write({ key: prefix, value: "" }, view, refresh),
         ),
@@ -78,13 +78,11 @@ export function keys(view) {
       searchForm(view, state, prefix),
       state.problem && errorAlert(state.problem),
       state.rows === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
+        ? !state.problem && remark("Loading …")
         : h(
             "div",
             { class: `split ${state.entry ? "open" : ""}` },
-            h(
-              "section",
-              { class: "card" },
+            card(
               breadcrumbs(view, prefix),
               list(view, state.rows, prefix, state.entry?.key),
               state.after && h("button", { onclick: loadMore }, "More keys"),
@@ -119,23 +117,10 @@ async function listFirstPage(prefix, options) {
 }
 
 function searchForm(view, state, prefix) {
-  const onSubmit = (event) => {
-    event.preventDefault();
-    view.navigate({ prefix: state.draft ?? prefix });
-  };
-  return h(
-    "form",
-    { class: "row", role: "search", onsubmit: onSubmit },
-    h("input", {
-      "aria-label": "Key prefix",
-      class: "mono",
-      placeholder: "config/",
-      value: state.draft ?? prefix,
-      oninput: (event) => {
-        state.draft = event.target.value;
-      },
-      spellcheck: "false",
-    }),
+  return parameterForm(
+    view,
+    state,
+    { name: "prefix", value: prefix, label: "Key prefix", placeholder: "config/" },
     h("button", {}, "Show"),
   );
 }
@@ -193,9 +178,8 @@ function detail(view, entry, history, historyLinks, onChange) {
   const needs = [`keys.write:${key}`];
   const exists = entry.value !== undefined;
   const format = exists && (view.parameters.get("as") ?? detectFormat(entry));
-  return h(
-    "section",
-    { class: "card detail", key: `key ${key}`, "aria-label": `Key ${key}` },
+  return detailCard(
+    { key: `key ${key}`, label: `Key ${key}` },
     detailHeader(h("code", {}, key), view.link({ key: null, as: null })),
     exists
       ? [
@@ -227,15 +211,13 @@ function detail(view, entry, history, historyLinks, onChange) {
             { tabindex: 0, class: format === "hex" && "columns" },
             formatValue(entry, format) || "(empty)",
           ),
-          h(
-            "div",
-            { class: "row" },
+          inline(
             entry.value_encoding === "utf-8" &&
               actionButton("Edit …", needs, () => write(entry, view, onChange), "main"),
             actionButton("Delete …", needs, () => remove(entry, onChange), "danger"),
           ),
         ]
-      : h("p", { class: "quiet" }, "This key does not exist now."),
+      : remark("This key does not exist now."),
     commandLine(command("kv", "get", key)),
     h("h3", {}, "History from the event log"),
     history.length
@@ -270,7 +252,7 @@ function detail(view, entry, history, historyLinks, onChange) {
           history,
           { key: (event) => event.revision, label: `History of ${key}` },
         )
-      : h("p", { class: "quiet" }, "Removed by retention."),
+      : remark("Removed by retention."),
     historyLinks,
   );
 }

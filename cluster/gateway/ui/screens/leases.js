@@ -3,6 +3,7 @@
 import { openActionDialog } from "../actions.js";
 import { request, get, getIfExists, path } from "../api.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, remark } from "../layout.js";
 import {
   actionButton,
   commandLine,
@@ -37,9 +38,7 @@ export function leases(view) {
         problem: state.problem,
         list:
           state.page &&
-          h(
-            "section",
-            { class: "card" },
+          card(
             list.render(state.page, {
               hint: "Exact id",
               table: (rows) => leaseTable(view, rows, state.lease?.id),
@@ -89,9 +88,8 @@ function detail(view, lease, onChange) {
   const list = new PagedList(view, "keys", String, "keys_");
   const isOwn = lease.owner === principal() && can("leases.use");
   const keyLink = (key) => h("a", { href: `#/keys?${new URLSearchParams({ key })}` }, key);
-  return h(
-    "section",
-    { class: "card detail", key: `lease ${id}`, "aria-label": `Lease ${id}` },
+  return detailCard(
+    { key: `lease ${id}`, label: `Lease ${id}` },
     detailHeader(h("code", {}, id), view.link({ lease: null })),
     keys
       ? [
@@ -113,14 +111,10 @@ function detail(view, lease, onChange) {
             },
           ),
           keys.length < lease.key_count &&
-            h(
-              "p",
-              { class: "quiet" },
+            remark(
               `${count(lease.key_count - keys.length, "key")} may not be read with this token.`,
             ),
-          h(
-            "div",
-            { class: "row" },
+          inline(
             actionButton(
               "Revoke …",
               isOwn ? [] : ["leases.manage"],
@@ -129,7 +123,7 @@ function detail(view, lease, onChange) {
             ),
           ),
         ]
-      : h("p", { class: "quiet" }, "This lease has expired or was revoked."),
+      : remark("This lease has expired or was revoked."),
     commandLine(command("lease", "show", id)),
   );
 }

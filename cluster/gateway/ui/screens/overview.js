@@ -3,6 +3,7 @@
 import { get } from "../api.js";
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
+import { card, remark, spacer, titleBar } from "../layout.js";
 import { commandLine, badge, table } from "../components.js";
 import { SPAN_MS, fetchPastRevisions, rates } from "../rates.js";
 import { command, count, duration, number } from "../text.js";
@@ -55,7 +56,7 @@ export function overview(view) {
     );
   };
 
-  view.show(h("p", { class: "quiet" }, "Querying the nodes …"));
+  view.show(remark("Querying the nodes …"));
   view.every(POLL_MS, poll);
 }
 
@@ -187,16 +188,8 @@ function nodeTable({ nodes }, now) {
   );
   const nameOf = ({ endpoint }) =>
     addresses.find(([, address]) => address === endpoint)?.[0] ?? endpoint;
-  return h(
-    "section",
-    { class: "card" },
-    h(
-      "div",
-      { class: "title" },
-      h("h2", {}, "Nodes"),
-      h("span", { class: "spacer" }),
-      commandLine(command("status")),
-    ),
+  return card(
+    titleBar(h("h2", {}, "Nodes"), spacer(), commandLine(command("status"))),
     table(
       [
         ["node", (node) => node.node ?? nameOf(node)],

@@ -3,6 +3,7 @@
 import { openActionDialog } from "../actions.js";
 import { getAll, getIfExists, request, get, path } from "../api.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, spacer, titleBar } from "../layout.js";
 import {
   commandLine,
   detailHeader,
@@ -84,9 +85,7 @@ export function tokens(view) {
 }
 
 function tokenCard(view, list, { page, token }) {
-  return h(
-    "section",
-    { class: "card" },
+  return card(
     h("h2", {}, "Tokens"),
     list.render(page, {
       hint: "Name, role or grant",
@@ -101,14 +100,10 @@ function tokenCard(view, list, { page, token }) {
 }
 
 function roleCard(view, roles, role, onChange) {
-  return h(
-    "section",
-    { class: "card" },
-    h(
-      "div",
-      { class: "title" },
+  return card(
+    titleBar(
       h("h2", {}, "Roles"),
-      h("span", { class: "spacer" }),
+      spacer(),
       h("button", { onclick: () => setRole(roles, onChange) }, "New role …"),
     ),
     roleList(view, roles, role?.name),
@@ -152,9 +147,8 @@ function quotaUse({ quota_bytes: quota, used_bytes: used }) {
 function detail(view, token, roles, onChange) {
   const { name, kind } = token;
   const isToken = kind === "token";
-  return h(
-    "section",
-    { class: "card detail", key: `token ${name}`, "aria-label": `${kind} ${name}` },
+  return detailCard(
+    { key: `token ${name}`, label: `${kind} ${name}` },
     detailHeader(name, view.link({ token: null })),
     definitionList([
       ["state", badge(token.state)],
@@ -176,9 +170,7 @@ function detail(view, token, roles, onChange) {
     h("h3", {}, "Effective grants, including those of its roles"),
     grantList(effectiveGrants(token, roles)),
     token.state !== "revoked" &&
-      h(
-        "div",
-        { class: "row" },
+      inline(
         h("button", { onclick: () => change(token, roles, onChange) }, "Change …"),
         isToken && h("button", { onclick: () => rotate(token, onChange) }, "Rotate …"),
         h("button", { class: "danger", onclick: () => revoke(token, onChange) }, "Revoke …"),

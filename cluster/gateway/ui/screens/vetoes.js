@@ -14,6 +14,7 @@ import {
   table,
 } from "../components.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline } from "../layout.js";
 import { PagedList } from "../lists.js";
 import { ago, command, formatTime, number } from "../text.js";
 
@@ -48,9 +49,7 @@ export function vetoes(view) {
         problem: state.problem,
         list:
           rules &&
-          h(
-            "section",
-            { class: "card" },
+          card(
             list.render(list.slice(rules, textsOf), {
               hint: "Name, scope or check",
               table: (rows) => ruleTable(view, rows, rule?.name),
@@ -101,9 +100,8 @@ function ruleTable(view, rows, selected) {
 function detail(view, rule, onChange) {
   const { name, last } = rule;
   const files = rule.nodes.length > 0 && `the files of ${rule.nodes.join(", ")}`;
-  return h(
-    "section",
-    { class: "card detail", key: name, "aria-label": `Veto rule ${name}` },
+  return detailCard(
+    { key: name, label: `Veto rule ${name}` },
     detailHeader(name, view.link({ rule: null })),
     rule.differing.length > 0 &&
       h(
@@ -123,9 +121,7 @@ function detail(view, rule, onChange) {
       ["defined by", [rule.by_request && "a request", files].filter(Boolean).join(" and ")],
     ]),
     checkOf(rule) !== "" && h("pre", { tabindex: 0 }, checkOf(rule)),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       rule.by_request &&
         rule.type in CHECK_KEYS &&
         actionButton("Edit …", NEEDS, () => setRule(view, [], onChange, rule)),

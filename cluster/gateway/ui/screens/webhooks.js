@@ -25,6 +25,7 @@ import {
   nextRetry,
 } from "../deliveries.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, remark } from "../layout.js";
 import { isPortal } from "../identity.js";
 import { PagedList } from "../lists.js";
 import { ago, command, count, duration, formatTime, number } from "../text.js";
@@ -69,9 +70,7 @@ export function webhooks(view) {
         problem: state.problem,
         list:
           page &&
-          h(
-            "section",
-            { class: "card" },
+          card(
             list.render(page, {
               hint: isPortal() ? "Id, URL or events" : "Id, URL, events or owner",
               table: (rows) => webhookTable(rows, webhook?.webhook, link),
@@ -139,9 +138,8 @@ function detail(view, webhook, deliveries, onChange) {
   const { webhook: name, last, gap } = webhook;
   const [manage, change] = [actions.manageNeeds(webhook), actions.changeNeeds(webhook)];
   const oldSecretUntil = webhook.secrets.secret_file?.findLast(Boolean);
-  return h(
-    "section",
-    { class: "card detail", key: name, "aria-label": `Webhook ${name}` },
+  return detailCard(
+    { key: name, label: `Webhook ${name}` },
     detailHeader(name, view.link({ webhook: null })),
     definitionList([
       ["health", [healthBadge(webhook), " ", healthOf(webhook)[2]]],
@@ -166,9 +164,7 @@ function detail(view, webhook, deliveries, onChange) {
         { class: "problem" },
         `While it was disabled, retention deleted undelivered events between revisions ${number(gap.from_revision)} and ${number(gap.to_revision)}.`,
       ),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       actionButton("Test …", [...manage, ...actions.contentNeeds(webhook)], () =>
         actions.test(webhook),
       ),
@@ -192,7 +188,7 @@ function detail(view, webhook, deliveries, onChange) {
 }
 
 function deliveryList(view, history, { webhook, deliveries: page }) {
-  if (!page) return h("p", { class: "quiet" }, "Loading …");
+  if (!page) return remark("Loading …");
   const show = view.parameters.get("show");
   return [
     tabs(view, "show", ["failed", "succeeded"], { deliveries_after: null }),
@@ -203,20 +199,17 @@ function deliveryList(view, history, { webhook, deliveries: page }) {
     }),
     !page.hasMore &&
       history.after &&
-      h("p", { class: "quiet" }, "The history keeps the last 1,000 attempts, for 30 days."),
+      remark("The history keeps the last 1,000 attempts, for 30 days."),
   ];
 }
 
 function deliveryDetail(view, webhook, delivery) {
   const back = () => view.navigate({ delivery: null });
   const title = `Delivery ${delivery.number} of ${webhook.webhook}`;
-  return h(
-    "section",
-    { class: "card detail", key: title, "aria-label": title },
+  return detailCard(
+    { key: title, label: title },
     detailHeader(title, view.link({ delivery: null })),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       actionButton("Resend …", actions.changeNeeds(webhook), () =>
         actions.resend(webhook, delivery.revision, back),
       ),
