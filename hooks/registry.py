@@ -21,7 +21,7 @@ __all__ = [
 Function = Callable[..., object] | Callable[..., Awaitable[object]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class RegisteredFunction:
     """A decorated function that the handler host found."""
 
@@ -100,9 +100,7 @@ class Registry:
         if not _takes_a_context(function):
             raise ValueError(f"{where} takes no event: a handler has one argument, the context")
         self.functions[handler_id] = function
-        self._found[handler_id] = RegisteredFunction(
-            handler_id=handler_id, where=where, pattern=pattern, options=options
-        )
+        self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options)
         if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:
             self.add(starter, where)  # the handler of events that submits this function's jobs
 

@@ -49,6 +49,7 @@ SHARED_FROM_EVENTS: Final = 64
 _SHARED_BYTES_MAX: Final = 256 * 1024
 _SHARED_BATCHES_MAX: Final = 16
 _revision_of: Final = attrgetter("revision")
+_first_revision: Final = attrgetter("first_revision")
 _size_of: Final = attrgetter("size_bytes")
 _NIL: Final = b"\xc0"
 _TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # packed size
@@ -515,7 +516,3 @@ class _EventCollector:
             self.bytes_left -= event.size_bytes
             events.append(event)
         return len(events) < self.events_max and self.bytes_left > 0
-
-
-def _first_revision(batch: Batch) -> int:
-    return batch.first_revision

@@ -148,13 +148,8 @@ class _CostWalker:
             below = [self.cost(each, f"{pointer}/{key}{at}") for at, each in subschemas]
             cost.add(below, are_disjoint=key == "properties")
         if isinstance(reference := schema.get("$ref"), str):
-            cost.add(
-                [
-                    self.cost(
-                        self._resolve_reference(reference, f"{pointer}/$ref"), f"{pointer}/$ref"
-                    )
-                ]
-            )
+            at = f"{pointer}/$ref"
+            cost.add([self.cost(self._resolve_reference(reference, at), at)])
         if "unevaluatedItems" in schema or "unevaluatedProperties" in schema:
             cost.add([cost] * (_UNEVALUATED_FACTOR - 1))
         return cost

@@ -1,7 +1,7 @@
 """Join and leave the consumer groups for the handlers of one hook service."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -23,7 +23,6 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.history import is_paused
-from tremula.values.rejection import Rejection
 
 _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
 """Refusals of a join whose handler was changed or deleted meanwhile. If the handler still exists,
@@ -73,12 +72,7 @@ class Lanes:
         for handler in self._in_join_order():
             placement = placement_of(handler, active, node_info)
             if problem := self._problems.get(handler.name):
-                placement = Placement(
-                    definition=placement.definition,
-                    group=placement.group,
-                    is_member=False,
-                    problem=problem,
-                )
+                placement = replace(placement, is_member=False, runs_jobs=False, problem=problem)
             if (lane := lanes.pop(handler.name, None)) is not None:
                 self.place(lane, placement)
             elif (lane := self.by_name.get(handler.name)) is not None:
@@ -249,7 +243,7 @@ class Lanes:
             lane.membership = Membership.OUT
         else:
             lane.membership = Membership.OUT
-            lane.refusal = _describe_refusal(refusal)
+            lane.refusal = f"{refusal.code}: {refusal.detail}"
             self._port.log.error(
                 "handler does not run on this node", handler=lane.name, reason=refusal.detail
             )
@@ -313,7 +307,3 @@ class Lanes:
             lane.rivals_since_ms = None
             return None
         return due_ms
-
-
-def _describe_refusal(refusal: Rejection) -> str:
-    return f"{refusal.code}: {refusal.detail}"

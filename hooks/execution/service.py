@@ -208,7 +208,7 @@ class HookService:
         lane = self.lane_of(name)
         if lane is None or lane.is_on_demand:
             return 0 if lane is None else lane.work.running
-        return lane.work.running + self._workers.running()[name]
+        return lane.work.running + self._workers.running_of(name)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until stopped or cancelled."""

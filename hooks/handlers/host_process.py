@@ -324,12 +324,7 @@ class HostProcess:
             self._loading = f": it was at {message[1]}"
             self._problem = _NO_MESSAGE + self._loading
         elif kind == frames.READY:
-            self.functions = [
-                RegisteredFunction(
-                    handler_id=found[0], where=found[1], pattern=found[2], options=found[3]
-                )
-                for found in message[1]
-            ]
+            self.functions = [RegisteredFunction(*found) for found in message[1]]
             self.problems = [
                 LoadProblem(name=name, text=text, suggestion=suggestion)
                 for name, text, suggestion in message[2]

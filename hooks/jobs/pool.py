@@ -69,10 +69,6 @@ class Pool:
         finally:
             self.ended.set()
 
-    def running(self) -> dict[str, int]:
-        """Return the number of running jobs per handler, across all pools."""
-        return {name: limiter.borrowed_tokens for name, limiter in self._limiters.items()}
-
     def retire(self) -> None:
         """Stop taking jobs."""
         self._retired.set()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 
 import trio
@@ -43,15 +42,10 @@ class Workers:
         """The number of jobs in flight."""
         return sum(len(pool.in_flight) for pool in self._pools)
 
-    def running(self) -> Counter[str]:
-        """Return the number of running jobs per handler, including idle handlers."""
-        found = Counter(
-            {each.name: 0 for queue_handlers in self._wanted.values() for each in queue_handlers}
-        )
-        for pool in self._pools:
-            for name, count in pool.running().items():
-                found[name] = count
-        return found
+    def running_of(self, name: str) -> int:
+        """Return the number of a handler's running jobs."""
+        has_pool = any(each.name == name for pool in self._pools for each in pool.handlers)
+        return self._limiters[name].borrowed_tokens if has_pool else 0
 
     def set_handlers(self, handlers: Iterable[HandlerDefinition], nursery: trio.Nursery) -> None:
         """Switch to these handlers. Running jobs finish with their old definition."""
