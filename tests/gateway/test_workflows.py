@@ -64,6 +64,7 @@ def wait_for_decision(live: LiveGateway, job: int) -> Any:
 
 
 def test_a_run_over_http(live: LiveGateway) -> None:
+    """A run starts once per id, is paged, signalled and retried, and bad input is refused."""
     api, url = live.api, "/queues/orders/runs/fulfil%2Fa%2F1"
     start = {"name": "fulfil", "id": "a/1", "input": "7"}
     first, second = (api("POST", "/queues/orders/runs", start) for _ in range(2))
@@ -93,6 +94,8 @@ def test_a_run_over_http(live: LiveGateway) -> None:
 
 
 def test_a_run_on_the_command_line(live: LiveGateway) -> None:
+    """The commands accept a job ID or NAME/ID, and `show` prints the whole timeline."""
+
     def workflow(verb: str, *words: str) -> CommandResult:
         environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}
         return run("workflow", verb, "orders", *words, environment=environment)
@@ -125,6 +128,7 @@ def test_a_run_on_the_command_line(live: LiveGateway) -> None:
 
 @pytest.mark.slow
 def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
+    """The timeline links to children, shows user text as text, and signals and retries."""
     page, dashboard = browser, Dashboard(browser, live.api.port)
     handle = live.client.start_workflow("orders/fulfil", MARKUP, id="d")
     wait_for_decision(live, handle.id)

@@ -46,6 +46,7 @@ async def fulfil(run: Run) -> None:
 
 @pytest.mark.parametrize(("crash_steps", "times"), [(False, 1), (True, 2)])
 def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) -> None:
+    """Async steps, sync steps and child jobs repeat, and a module's memory does not prevent it."""
     calls: list[str] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -61,6 +62,7 @@ def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) ->
 
 @pytest.mark.slow
 def test_the_order_flow_passes_its_test_with_crashes() -> None:
+    """The option adds a second run of the example's test."""
     folder = Path(__file__).parents[2] / "examples/order_flow"
     code, output = run_pytest(folder, "--tremula-seeds", "1", "--tremula-crash-steps")
     assert code == 0, output

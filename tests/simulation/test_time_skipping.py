@@ -19,6 +19,8 @@ async def hold_lock(client: Client) -> None:
 
 
 def test_idle_days_are_skipped_and_disturb_nothing() -> None:
+    """Three days take a few simulated seconds, and the leader, locks and handlers stay."""
+
     @hook("ping")
     def pong(context: HookContext) -> None: ...
 
@@ -41,6 +43,7 @@ def test_idle_days_are_skipped_and_disturb_nothing() -> None:
 
 
 def test_timers_of_all_kinds_fire_in_order() -> None:
+    """Each timer fires at its own time, and skipped time does not count toward `within_s`."""
     fired: list[tuple[str, float]] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -77,6 +80,8 @@ def test_timers_of_all_kinds_fire_in_order() -> None:
 
 
 def test_redeliveries_and_message_ids_follow_the_skipped_time() -> None:
+    """These use the elapsed clock, which a jump does not move."""
+
     async def scenario(cluster: Cluster) -> None:
         hours = []
 
@@ -98,6 +103,8 @@ def test_redeliveries_and_message_ids_follow_the_skipped_time() -> None:
 
 
 def test_time_passes_for_crashed_programs_and_nodes() -> None:
+    """A dead program's lock expires after its TTL, and time also passes without any node."""
+
     async def scenario(cluster: Cluster) -> None:
         cluster.spawn("holder", hold_lock)
         await cluster.eventually(lambda: cluster.events("hooks.lock.acquired"))

@@ -17,7 +17,7 @@ import trio
 
 from tests.cleanup import scratch_folder
 from tests.peers.peer_cluster import HOST, PeerNotInstalled
-from tests.peers.queues.servers import PostgresServer, RedisServer, tree_cpu_seconds
+from tests.peers.queues.servers import PostgresServer, RedisServer
 from tests.peers.rows import describe_fsync_cost
 from tests.peers.workflows.systems import Programs, TemporalServer, open_programs
 from tests.real.processes import RealCluster
@@ -25,7 +25,7 @@ from tests.real.processes import RealCluster
 OURS = "tremula"
 SERVERS = {"dbos": PostgresServer, "temporal": TemporalServer, "celery": RedisServer}
 CONCURRENCY = 64
-PUTS = 1000
+PUTS = 150
 
 
 class Benchmark:
@@ -91,7 +91,7 @@ class Benchmark:
             with _our_programs(few, 1), _our_programs(many, 1) as ours:
                 (before,) = ours.call("suspend", count // 20)  # fills the worker's buffers
                 (after,) = ours.call("suspend", count - count // 20)
-                ratios = [await _put_cpu_s(many) / await _put_cpu_s(few) for _ in range(7)]
+                ratios = [await _put_cpu_s(many) / await _put_cpu_s(few) for _ in range(11)]
         self._target(f"CPU per put with {count:,} waiting runs, to none", median(ratios), most=1.1)
         self._target(f"worker's memory, to that with {count // 20:,}", after / before, most=1.1)
 
@@ -136,10 +136,16 @@ def _longest_apply_ms(cluster: RealCluster) -> float:
 async def _put_cpu_s(cluster: RealCluster) -> float:
     """Return the CPU time of all nodes for sequential puts on the leader."""
     async with cluster.client(await cluster.leader()) as client:
-        before = sum(tree_cpu_seconds(node.pid) for node in cluster.nodes.values())
+        before = _cpu_s(cluster)
         for number in range(PUTS):
             await client.put(f"unrelated/{number}", b"x" * 100)
-        return sum(tree_cpu_seconds(node.pid) for node in cluster.nodes.values()) - before
+        return _cpu_s(cluster) - before
+
+
+def _cpu_s(cluster: RealCluster) -> float:
+    """Return the CPU time of the nodes' event loops, which is more precise than clock ticks."""
+    files = (Path(f"/proc/{node.pid}/schedstat") for node in cluster.nodes.values())
+    return sum(int(file.read_text().split()[0]) for file in files) / 1e9
 
 
 def main() -> int:
