@@ -10,6 +10,7 @@ from tremula.client.proxy import (
     BlockingForm,
     Caller,
     Proxy,
+    SharedAttribute,
     SharedMethod,
     wait_for_result,
 )
@@ -24,6 +25,28 @@ class JobFacade(Proxy[Job]):
     give_up = SharedMethod(Job.give_up)
     progress = SharedMethod(Job.progress)
     request = SharedMethod(Job.request)
+    id = SharedAttribute[int]()
+    """The job ID, for `client.job(queue, id)`."""
+    queue = SharedAttribute[str]()
+    """The name of its queue."""
+    name = SharedAttribute[str]()
+    """The job name."""
+    attempt = SharedAttribute[int]()
+    """The attempt number, starting at 1."""
+    fencing_token = SharedAttribute[int]()
+    """A number that is higher than that of any earlier attempt in this queue."""
+    key = SharedAttribute[str | None]()
+    """Its ordering key."""
+    headers = SharedAttribute[dict[str, str]]()
+    """The headers given at submission."""
+    traceparent = SharedAttribute[str | None]()
+    """The W3C trace context for the work that this attempt causes."""
+    data = SharedAttribute[bytes]()
+    """The payload as it was sent."""
+    content_type = SharedAttribute[str | None]()
+    """The content type of the payload."""
+    cancelled = SharedAttribute[bool]()
+    """Whether to stop: the job was cancelled, or another worker may have it by now."""
 
     def __init__(self, lifetime: object, portal: Caller, target: Job) -> None:
         self._lifetime = lifetime  # keeps the client open
@@ -35,61 +58,6 @@ class JobFacade(Proxy[Job]):
 
     def __repr__(self) -> str:
         return repr(self._target)
-
-    @property
-    def id(self) -> int:
-        """The job ID, for `client.job(queue, id)`."""
-        return self._target.id
-
-    @property
-    def queue(self) -> str:
-        """The name of its queue."""
-        return self._target.queue
-
-    @property
-    def name(self) -> str:
-        """The job name."""
-        return self._target.name
-
-    @property
-    def attempt(self) -> int:
-        """The attempt number, starting at 1."""
-        return self._target.attempt
-
-    @property
-    def fencing_token(self) -> int:
-        """A number that is higher than that of any earlier attempt in this queue."""
-        return self._target.fencing_token
-
-    @property
-    def key(self) -> str | None:
-        """Its ordering key."""
-        return self._target.key
-
-    @property
-    def headers(self) -> dict[str, str]:
-        """The headers given at submission."""
-        return self._target.headers
-
-    @property
-    def traceparent(self) -> str | None:
-        """The W3C trace context for the work that this attempt causes."""
-        return self._target.traceparent
-
-    @property
-    def data(self) -> bytes:
-        """The payload as it was sent."""
-        return self._target.data
-
-    @property
-    def content_type(self) -> str | None:
-        """The content type of the payload."""
-        return self._target.content_type
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether to stop: the job was cancelled, or another worker may have it by now."""
-        return self._target.cancelled
 
     def content(self) -> Any:
         """Return the submitted data, decoded as by `HookContext.content`."""

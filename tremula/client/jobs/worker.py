@@ -22,7 +22,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -53,7 +53,6 @@ from tremula.values.units import format_duration
 
 __all__ = ["Stopped", "on_stop_signal", "work"]
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 Functions = Function | Mapping[str, Function]
@@ -339,14 +338,28 @@ class _Thread:
         self.on_finished()
 
 
+class _TrioCaller:
+    """A `Caller` for the current trio loop, to be used from a function's thread."""
+
+    def __init__(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+
+    def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
+        future: Future[T] = Future()
+        try:
+            future.set_result(trio.from_thread.run(function, trio_token=self._token))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+
 class _JobInThread(BlockingJob):
     """A job for a function in a thread. Its calls run in the client's trio loop."""
 
     _async_job: Any = None
 
     def __init__(self, job: Job) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-        self._target = job
+        super().__init__(None, _TrioCaller(), job)
 
     def resume(self, awaitable: Awaitable[object], async_job: Any) -> Awaitable[object]:
         """Take over the attributes of `async_job`, and return `awaitable`.
@@ -368,20 +381,6 @@ class _JobInThread(BlockingJob):
 
     async def __aexit__(self, *error: object) -> Any:
         return await self._async_job.__aexit__(*error)
-
-    def _begin(
-        self,
-        method: Callable[Concatenate[Job, P], Awaitable[T]],
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> Future[T]:
-        future: Future[T] = Future()
-        try:
-            call = partial(method, self._target, *args, **kwargs)
-            future.set_result(trio.from_thread.run(call, trio_token=self._token))
-        except Exception as error:
-            future.set_exception(error)
-        return future
 
 
 async def work(
