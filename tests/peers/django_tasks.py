@@ -18,6 +18,7 @@ from statistics import median
 from typing import Any
 
 import django
+from django.db import connection
 
 from tests.cleanup import kill_at_exit
 from tests.databases import Postgres
@@ -35,6 +36,7 @@ def measure(task: Any, options: argparse.Namespace) -> tuple[float, float, float
     with ThreadPoolExecutor(options.threads) as pool:
         results = list(pool.map(task.enqueue, ["1"] * options.tasks))
     enqueue_s = time.perf_counter() - started
+    connection.cursor().execute("ANALYZE")  # a database in production has statistics
     command = [sys.executable, "-m", "django", *WORKERS[task.backend], "--verbosity=0"]
     workers = [
         subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
