@@ -19,8 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cluster.core.api.schema import REFERENCE, Schema, description_of, type_name
-from cluster.gateway import openapi, pages
-from cluster.gateway import request_reference as reference
+from cluster.gateway import grant_text, openapi, pages
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
 from cluster.gateway.html_head import html_head
@@ -90,7 +89,7 @@ def grant_of(route: Route) -> str:
     """Return the grant that the caller needs, as `cluster token create --grant` takes it."""
     if route.path.startswith("/queues/") and route.permission == "group.work()":
         return "jobs.work:QUEUE"
-    return reference.grant_of(route.permission)
+    return grant_text.grant_of(route.permission)
 
 
 def _part(route: Route) -> str:
@@ -112,7 +111,7 @@ def _route(route: Route) -> str:
     if route.request.also:
         needs += ", and grants for the state it refers to"
     if route.request.for_owner:
-        needs += f"; or <code>{reference.owner_grant_of(route.request)}</code>"
+        needs += f"; or <code>{grant_text.owner_grant_of(route.request)}</code>"
     details = [("response", _result(route)), ("permission", needs)]
     if own:
         details.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))

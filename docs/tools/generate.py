@@ -10,11 +10,11 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from cluster.core.config.reference import render_reference
-from cluster.gateway.request_reference import render_markdown
 from docs.tools import sections, typescript
 from docs.tools.commands import render_commands
+from docs.tools.configuration import render_reference
 from docs.tools.limits import render_limits
+from docs.tools.request_reference import render_markdown
 from tremula.errors import DefiniteError, OutcomeUnknown
 from tremula.events.catalogue import CATALOGUE
 

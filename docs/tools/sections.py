@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.core.metrics.registry import Counts, NodeMetrics, sampled_metrics
+from docs.tools.job_transitions import TRANSITIONS
 from docs.tools.tables import code_list, escape, table
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events.catalogue import CATALOGUE
-from tremula.jobs.states import NAMES, TRANSITIONS
+from tremula.jobs.states import NAMES
 
 ROOT = Path(__file__).parents[2]
 _REASONS = Path(__file__).with_name("rejection_reasons.toml")

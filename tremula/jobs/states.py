@@ -1,7 +1,6 @@
-"""The states of a job and the transitions between them, which are the source of the table in the
-docs."""
+"""The states and priorities of a job."""
 
-from typing import Final, NamedTuple
+from typing import Final
 
 SCHEDULED: Final = 0
 READY: Final = 1
@@ -27,33 +26,3 @@ def rank_of(priority: str | int) -> int:
 def priority_of(rank: int) -> str | int:
     """Return the priority of a rank: its name if it has one, or else its number."""
     return PRIORITIES[rank] if 0 <= rank < len(PRIORITIES) else _NORMAL_RANK - rank
-
-
-class Transition(NamedTuple):
-    """A change of a job's state, and its cause."""
-
-    before: int | None  # None for a new job
-    after: int
-    reason: str
-
-
-TRANSITIONS: Final = (
-    Transition(None, READY, "submitted"),
-    Transition(None, SCHEDULED, "submitted with a delay"),
-    Transition(SCHEDULED, READY, "its start time is reached"),
-    Transition(READY, HELD, "another job with its key is ahead"),
-    Transition(HELD, READY, "its key is free"),
-    Transition(READY, RUNNING, "a worker claims it"),
-    Transition(RUNNING, COMPLETED, "the worker completes it"),
-    Transition(RUNNING, SCHEDULED, "it fails or is snoozed, and runs again later"),
-    Transition(RUNNING, READY, "the worker returns it, or it is retried immediately"),
-    Transition(RUNNING, DEAD, "its last attempt fails"),
-    Transition(RUNNING, CANCELLED, "a caller cancels it"),
-    Transition(SCHEDULED, CANCELLED, "a caller cancels it"),
-    Transition(READY, CANCELLED, "a caller cancels it"),
-    Transition(HELD, CANCELLED, "a caller cancels it"),
-    Transition(DEAD, READY, "it is retried or redriven"),
-    Transition(SCHEDULED, SCHEDULED, "it is rescheduled"),
-    Transition(READY, SCHEDULED, "it is rescheduled"),
-    Transition(HELD, SCHEDULED, "it is rescheduled"),
-)

@@ -1,93 +1,21 @@
-"""Generate the configuration reference from the declarations of the keys."""
+"""All keys of a configuration file, for the reference and for comparing releases."""
 
-import inspect
-import json
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING
-from typing import Any, Final
+from typing import Final
 
 from cluster.core.config.models import NODE_SECTIONS
 from hooks.configuration.config import SECTION_KEYS
-from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
-from hooks.configuration.keys import KEYS
-from hooks.configuration.tables import Key, describe_range, keys_of, table
-from tremula.limits.events import INTEGER_MAX
-from tremula.net.address import Address
-from tremula.values.units import format_duration
+from hooks.configuration.tables import Key, table
 
-_INTRODUCTION: Final = """\
-A node reads one TOML file. `cluster config check FILE` reports all of its problems at once.
-
-- **Durations** are strings such as `"500ms"`, `"5s"` or `"1h30m"`. Where a key has a second name
-  with `_ms`, that name takes whole milliseconds.
-- **Relative paths** start at the directory of the file that contains them.
-- **Environment variables** override single keys: `TREMULA__RAFT__HEARTBEAT=100ms`. Write strings
-  without quotes, and other values as TOML. A key of a nested section is
-  `TREMULA__HOOKS__WEBHOOKS__OPEN_NETWORKS`.
-- **`include = "hooks.toml"`**, before all sections, adds the sections of another file.
-- **Ranges** of handler keys are those under the default `[limits.hooks]`.
-"""
-_FILE_KEYS: Final[Mapping[str, Key]] = {
+FILE_KEYS: Final[Mapping[str, Key]] = {
     **NODE_SECTIONS,
     "hooks": Key(table(dict, SECTION_KEYS), "Handlers, schedules and veto rules."),
 }
 
 
-def render_reference() -> str:
-    """Return the reference for all keys as Markdown, without a title."""
-    return "\n".join([_INTRODUCTION, *_render_sections(_FILE_KEYS, "")])
-
-
-def key_paths(keys: Mapping[str, Key] = _FILE_KEYS, prefix: str = "") -> Iterator[str]:
+def key_paths(keys: Mapping[str, Key] = FILE_KEYS, prefix: str = "") -> Iterator[str]:
     """Yield the dotted path of every table and key, including duration spellings."""
     yield from (prefix + name for name in (*keys, *without_unit(keys)))
     for name, key in keys.items():
         yield from key_paths(key.parser.keys or {}, f"{prefix}{name}.")
-
-
-def _render_sections(keys: Mapping[str, Key], prefix: str) -> Iterator[str]:
-    for name, key in keys.items():
-        if (inner := key.parser.keys) is None:
-            continue
-        path = prefix + name
-        rows = keys_of(HandlerDefinition) if inner is KEYS else inner
-        if plain := {name: each for name, each in rows.items() if each.parser.keys is None}:
-            header = f"[{path}]" if key.parser.type == "table" else f"[[{path}]]"
-            yield f"## `{header}`\n\n{key.description}\n\n{_render_table(plain)}"
-        for kind in HandlerType if inner is KEYS else ():
-            settings = kind.settings
-            summary = f"{inspect.getdoc(settings)} `{settings.required_key}` is required."
-            yield f'### `type = "{kind}"`\n\n{summary}\n\n{_render_table(keys_of(settings))}'
-        yield from _render_sections(inner, f"{path}.")
-
-
-def _render_table(keys: Mapping[str, Key]) -> str:
-    durations = {key: name for name, key in without_unit(keys).items()}
-    lines = ["| Key | Type | Default | Description |", "|---|---|---|---|"]
-    for name, key in keys.items():
-        names, kind = f"`{name}`", key.parser.type
-        if name in durations:
-            names, kind = f"`{durations[name]}`, `{name}`", "duration"
-        default = _render_default(key.default, "duration" in kind)
-        minimum, maximum = key.parser.bounds or (0, None)
-        maximum = None if maximum == INTEGER_MAX else maximum
-        if minimum or maximum:
-            show = format_duration if name in durations else str
-            kind += f" {describe_range(minimum, maximum, show)}"
-        lines.append(f"| {names} | {kind} | {default} | {key.description} |")
-    return "\n".join(lines) + "\n"
-
-
-def _render_default(default: Any, is_duration: bool) -> str:
-    if default is MISSING:
-        return "required"
-    if default in (None, (), {}, ""):
-        return "none"
-    if isinstance(default, Address):
-        default = str(default)
-    elif is_duration and isinstance(default, tuple):
-        default = [format_duration(each) for each in default]
-    elif is_duration:
-        default = format_duration(default)
-    return f"`{json.dumps(default)}`"

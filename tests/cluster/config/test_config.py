@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from cluster.core.config import ConfigError, NodeConfig, load
 from cluster.core.config.gateway import Settings, settings_of
 from cluster.core.config.models import SECTIONS
-from cluster.core.config.reference import key_paths, render_reference
+from cluster.core.config.reference import key_paths
+from docs.tools.configuration import render_reference
 from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.toml_lines import key_lines, line_of

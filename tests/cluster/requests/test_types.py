@@ -10,7 +10,7 @@ import pytest
 
 from cluster.core.api.schema import schemas_of
 from cluster.core.server.arguments import checked
-from cluster.gateway.request_reference import render_markdown
+from docs.tools.request_reference import render_markdown
 from tests.fuzz.session import CALLERS, Session, open_session
 from tests.strict_schema import StrictSchemas
 from tests.waiting import until

@@ -1,0 +1,35 @@
+"""The transitions between job states. The manual lists them, and the model test checks them."""
+
+from typing import Final, NamedTuple
+
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, RUNNING, SCHEDULED
+
+
+class Transition(NamedTuple):
+    """A change of a job's state, and its cause."""
+
+    before: int | None  # None for a new job
+    after: int
+    reason: str
+
+
+TRANSITIONS: Final = (
+    Transition(None, READY, "submitted"),
+    Transition(None, SCHEDULED, "submitted with a delay"),
+    Transition(SCHEDULED, READY, "its start time is reached"),
+    Transition(READY, HELD, "another job with its key is ahead"),
+    Transition(HELD, READY, "its key is free"),
+    Transition(READY, RUNNING, "a worker claims it"),
+    Transition(RUNNING, COMPLETED, "the worker completes it"),
+    Transition(RUNNING, SCHEDULED, "it fails or is snoozed, and runs again later"),
+    Transition(RUNNING, READY, "the worker returns it, or it is retried immediately"),
+    Transition(RUNNING, DEAD, "its last attempt fails"),
+    Transition(RUNNING, CANCELLED, "a caller cancels it"),
+    Transition(SCHEDULED, CANCELLED, "a caller cancels it"),
+    Transition(READY, CANCELLED, "a caller cancels it"),
+    Transition(HELD, CANCELLED, "a caller cancels it"),
+    Transition(DEAD, READY, "it is retried or redriven"),
+    Transition(SCHEDULED, SCHEDULED, "it is rescheduled"),
+    Transition(READY, SCHEDULED, "it is rescheduled"),
+    Transition(HELD, SCHEDULED, "it is rescheduled"),
+)
