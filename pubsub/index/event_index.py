@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.index.event_terms import REVISION_MASK, RecentIndex
+from pubsub.index.event_terms import REVISION_MASK, RecentIndex, Term
 from tremula.limits.events import INDEX_RUN_TOPICS_BYTES_MAX, INDEX_RUN_TOPICS_MAX
 
 FORMAT: Final = 3
@@ -140,93 +140,94 @@ def runs(connection: apsw.Connection, first: int = 0, last: int = 1 << 62) -> li
     return [Run.from_row(row) for row in rows]
 
 
-def topics(connection: apsw.Connection, run: Run) -> list[str] | None:
-    """Return the sorted topics of a run's events, or None if there are too many to list."""
-    packed = connection.execute("SELECT topics FROM runs WHERE id = ?", (run.id,)).get
-    return None if packed is None else list(msgpack.unpackb(packed))
+class RunSource:
+    """A run on disk."""
 
+    def __init__(self, connection: apsw.Connection, run: Run) -> None:
+        self.first_revision = run.first_revision
+        self.last_revision = run.last_revision
+        self._connection = connection
+        self._run = run
 
-def revisions(
-    connection: apsw.Connection,
-    run: Run,
-    number: int,
-    low: int,
-    high: int,
-    limit: int,
-    *,
-    descending: bool = False,
-) -> list[int]:
-    """Return the revisions from `low` to `high` that may have the term with hash `number`.
+    def topics(self) -> list[str] | None:
+        """Return the sorted topics of the events, or None if there are too many to list."""
+        query = "SELECT topics FROM runs WHERE id = ?"
+        packed = self._connection.execute(query, (self._run.id,)).get
+        return None if packed is None else list(msgpack.unpackb(packed))
 
-    The result is in the requested order. It has at least `limit` items if that many exist, and at
-    most one block more.
-    """
-    low, high = max(low, run.first_revision), min(high, run.last_revision)
-    if low > high:
-        return []
-    prefix = number << 32
-    begin, end = prefix | low & REVISION_MASK, prefix | high & REVISION_MASK
-    at = block_of(connection, run, end if descending else begin)
-    found: list[int] = []
-    while 0 <= at < run.blocks and len(found) < limit:
-        block = read_block(connection, run.id, at)
-        left, right = bisect_left(block, begin), bisect_right(block, end)
-        part = block[left:right]
-        if descending:
-            part.reverse()
-        found += part
-        if left > 0 if descending else right < len(block):
-            break
-        at += -1 if descending else 1
-    base = run.first_revision & ~REVISION_MASK
-    found = [base | posting & REVISION_MASK for posting in found]
-    known = run.covered_ranges(number, low, high)
-    if known:  # the first `limit` revisions of each stretch include the first `limit` overall
-        few = slice(-limit, None) if descending else slice(limit)
-        found += [revision for each in known for revision in each[few]]
-        found.sort(reverse=descending)
-        del found[limit:]
-    return found
+    def revisions(
+        self, term: Term, low: int, high: int, limit: int, *, descending: bool = False
+    ) -> list[int]:
+        """Return the revisions from `low` to `high` that may have the term.
 
+        The result is in the requested order. It has at least `limit` items if that many exist, and
+        at most one block more.
+        """
+        connection, run, number = self._connection, self._run, term.hash
+        low, high = max(low, run.first_revision), min(high, run.last_revision)
+        if low > high:
+            return []
+        prefix = number << 32
+        begin, end = prefix | low & REVISION_MASK, prefix | high & REVISION_MASK
+        at = block_of(connection, run, end if descending else begin)
+        found: list[int] = []
+        while 0 <= at < run.blocks and len(found) < limit:
+            block = read_block(connection, run.id, at)
+            left, right = bisect_left(block, begin), bisect_right(block, end)
+            part = block[left:right]
+            if descending:
+                part.reverse()
+            found += part
+            if left > 0 if descending else right < len(block):
+                break
+            at += -1 if descending else 1
+        base = run.first_revision & ~REVISION_MASK
+        found = [base | posting & REVISION_MASK for posting in found]
+        known = run.covered_ranges(number, low, high)
+        if known:  # the first `limit` revisions of each stretch include the first `limit` overall
+            few = slice(-limit, None) if descending else slice(limit)
+            found += [revision for each in known for revision in each[few]]
+            found.sort(reverse=descending)
+            del found[limit:]
+        return found
 
-def among(
-    connection: apsw.Connection, run: Run, number: int, candidates: Sequence[int]
-) -> list[int]:
-    """Return the candidates that may have the term. They must be ascending and within the run."""
-    low, high = candidates[0], candidates[-1]
-    every = estimate(connection, run, number, low, high)
-    if every <= _DENSE * len(candidates):  # one range read is cheaper than single lookups
-        matching = frozenset(revisions(connection, run, number, low, high, every + BLOCK_POSTINGS))
-        return [revision for revision in candidates if revision in matching]
-    known = run.covered_ranges(number, run.first_revision, run.last_revision)
-    prefix = number << 32
-    block = array("q")
-    found: list[int] = []
-    for revision in candidates:
-        if any(revision in each for each in known):
-            found.append(revision)
-            continue
-        posting = prefix | revision & REVISION_MASK
-        if not block or posting > block[-1]:
-            if not run.blocks:
+    def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
+        """Return the candidates that may have the term. They must ascend within the run."""
+        connection, run, number = self._connection, self._run, term.hash
+        low, high = candidates[0], candidates[-1]
+        every = self.estimate(term, low, high)
+        if every <= _DENSE * len(candidates):  # one range read is cheaper than single lookups
+            matching = frozenset(self.revisions(term, low, high, every + BLOCK_POSTINGS))
+            return [revision for revision in candidates if revision in matching]
+        known = run.covered_ranges(number, run.first_revision, run.last_revision)
+        prefix = number << 32
+        block = array("q")
+        found: list[int] = []
+        for revision in candidates:
+            if any(revision in each for each in known):
+                found.append(revision)
                 continue
-            block = read_block(connection, run.id, block_of(connection, run, posting))
-        at = bisect_left(block, posting)
-        if at < len(block) and block[at] == posting:
-            found.append(revision)
-    return found
+            posting = prefix | revision & REVISION_MASK
+            if not block or posting > block[-1]:
+                if not run.blocks:
+                    continue
+                block = read_block(connection, run.id, block_of(connection, run, posting))
+            at = bisect_left(block, posting)
+            if at < len(block) and block[at] == posting:
+                found.append(revision)
+        return found
 
-
-def estimate(connection: apsw.Connection, run: Run, number: int, low: int, high: int) -> int:
-    """Estimate how many revisions `revisions` would find, without reading them."""
-    low, high = max(low, run.first_revision), min(high, run.last_revision)
-    if low > high:
-        return 0
-    known = sum(map(len, run.covered_ranges(number, low, high)))
-    prefix = number << 32
-    begin = block_of(connection, run, prefix | low & REVISION_MASK)
-    blocks = block_of(connection, run, prefix | high & REVISION_MASK) - begin
-    return known + blocks * BLOCK_POSTINGS
+    def estimate(self, term: Term, low: int, high: int) -> int:
+        """Estimate how many revisions `revisions` would find, without reading them."""
+        connection, run, number = self._connection, self._run, term.hash
+        low, high = max(low, run.first_revision), min(high, run.last_revision)
+        if low > high:
+            return 0
+        known = sum(map(len, run.covered_ranges(number, low, high)))
+        prefix = number << 32
+        begin = block_of(connection, run, prefix | low & REVISION_MASK)
+        blocks = block_of(connection, run, prefix | high & REVISION_MASK) - begin
+        return known + blocks * BLOCK_POSTINGS
 
 
 def flush(connection: apsw.Connection, recent: RecentIndex) -> int:

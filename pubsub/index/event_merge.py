@@ -119,7 +119,7 @@ class Merger:
     def _begin(self, inputs: list[Run]) -> _Merge:
         listed: set[str] | None = set()
         for run in inputs:
-            known = event_index.topics(self._connection, run)
+            known = event_index.RunSource(self._connection, run).topics()
             listed = None if listed is None or known is None else listed.union(known)
         first, last = inputs[0].first_revision, inputs[-1].last_revision
         topics = None if listed is None else event_index.pack_topics(listed)

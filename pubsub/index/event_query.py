@@ -18,7 +18,7 @@ import apsw
 
 from pubsub import log
 from pubsub.index import event_index
-from pubsub.index.event_index import Run
+from pubsub.index.event_index import RunSource
 from pubsub.index.event_terms import ACTOR, CAUSATION, CORRELATION, KEY, TOPIC, RecentIndex, Term
 from tremula.events.event import Event, Identifier
 from tremula.events.topics import Pattern
@@ -83,39 +83,13 @@ class Source(Protocol):
     def revisions(
         self, term: Term, low: int, high: int, limit: int, *, descending: bool
     ) -> list[int]:
-        """See `event_index.revisions`."""
+        """See `RunSource.revisions`."""
 
     def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
-        """See `event_index.among`."""
+        """See `RunSource.among`."""
 
     def estimate(self, term: Term, low: int, high: int) -> int:
-        """See `event_index.estimate`."""
-
-
-class RunSource:
-    """A run on disk."""
-
-    def __init__(self, connection: apsw.Connection, run: Run) -> None:
-        self.first_revision = run.first_revision
-        self.last_revision = run.last_revision
-        self._connection = connection
-        self._run = run
-
-    def topics(self) -> list[str] | None:
-        return event_index.topics(self._connection, self._run)
-
-    def revisions(
-        self, term: Term, low: int, high: int, limit: int, *, descending: bool
-    ) -> list[int]:
-        return event_index.revisions(
-            self._connection, self._run, term.hash, low, high, limit, descending=descending
-        )
-
-    def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
-        return event_index.among(self._connection, self._run, term.hash, candidates)
-
-    def estimate(self, term: Term, low: int, high: int) -> int:
-        return event_index.estimate(self._connection, self._run, term.hash, low, high)
+        """See `RunSource.estimate`."""
 
 
 class RecentSource:
@@ -395,14 +369,11 @@ def _next_size(size: int, events: Sequence[Event]) -> int:
     return min(2 * size, _CHUNK_MAX) if is_small else max(size // 2, 1)
 
 
-def _between(
-    state: apsw.Connection, low: int, high: int, events_max: int | None = None
-) -> list[Event]:
-    """Return the events from `low` to `high`, at most `events_max` of them."""
+def _between(state: apsw.Connection, low: int, high: int) -> list[Event]:
+    """Return the events from `low` to `high`."""
     events: list[Event] = []
-    most = high - low + 1 if events_max is None else events_max
-    while low <= high and len(events) < most:
-        found = log.read(state, low, min(most, high - low + 1), READ_BYTES_MAX, high)
+    while low <= high:
+        found = log.read(state, low, high - low + 1, READ_BYTES_MAX, high)
         if not found:
             break
         events += [event for event in found if event.revision <= high]

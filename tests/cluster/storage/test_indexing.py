@@ -21,7 +21,8 @@ from cluster.core.storage.indexing import POLL_INTERVAL_S, RETRY_S, EventIndex
 from cluster.core.system.logs import NodeLog
 from pubsub import log
 from pubsub.index import event_index, event_query
-from pubsub.index.event_query import Filter, RecentSource, RunSource
+from pubsub.index.event_index import RunSource
+from pubsub.index.event_query import Filter, RecentSource
 from pubsub.index.event_terms import RUN_EVENTS, RecentIndex
 from pubsub.log import Columns
 from tests.waiting import until

@@ -328,7 +328,9 @@ def test_a_run_with_too_many_topics_is_scanned(monkeypatch: pytest.MonkeyPatch) 
     indexed = IndexedLog()
     indexed.append([[f"many.{number}", None, None, None, None] for number in range(100)])
     indexed.index(300)
-    known = [event_index.topics(indexed.disk, run) for run in event_index.runs(indexed.disk)]
+    known = [
+        event_index.RunSource(indexed.disk, run).topics() for run in event_index.runs(indexed.disk)
+    ]
     assert None in known
     assert indexed.query(Filter(pattern=Pattern("many.*")), 1, 50) == list(range(1, 51))
     assert indexed.query(Filter(pattern=Pattern("many.17"))) == [18]
