@@ -445,17 +445,9 @@ def _decode_rows(rows: Iterable[Any]) -> list[Schedule]:
 
 
 def _schedule(row: Any) -> Schedule:
-    name, definition, actor, slot_ms, due_ms, local_ms, is_paused, *rest = row
-    return Schedule(
-        name,
-        msgpack.unpackb(definition, strict_map_key=False),
-        actor,
-        slot_ms,
-        due_ms,
-        local_ms,
-        bool(is_paused),
-        *rest,
-    )
+    stored = Schedule(*row)
+    definition = msgpack.unpackb(stored.definition, strict_map_key=False)
+    return stored._replace(definition=definition, is_paused=bool(stored.is_paused))
 
 
 def _is_definition(value: Any) -> bool:

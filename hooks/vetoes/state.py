@@ -19,14 +19,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import apsw
 import msgpack
 
 from hooks.limits import VETO_BYTES_MAX, VETO_EVENT_INTERVAL_MS, VETO_REASON_BYTES_MAX, VETOES_MAX
 from hooks.vetoes.rule import DEFINING_FIELDS, LOCAL_TYPES, Mode, Rule, rule_of
-from tremula.events.event import VETO_CHANGED, VETO_REFUSED, Meta
+from pubsub.apply import Apply
+from tremula.events.event import VETO_CHANGED, VETO_REFUSED
 from tremula.events.topics import did_you_mean, validate_name
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
@@ -89,17 +90,6 @@ class RuleStatus(NamedTuple):
     differing: tuple[str, ...]  # those whose definition differs from the active one
 
 
-class VetoContext(Protocol):
-    """The parts of the entry being applied that the operations use."""
-
-    connection: apsw.Connection
-    meta: Meta | None
-    steady_ms: int
-    elapsed_ms: int
-
-    def emit(self, topic: int | str, key: str | None, data: object, meta: Meta | None) -> int: ...
-
-
 def load(connection: apsw.Connection) -> ActiveRules | None:
     """Return the active rules, or None if there never were any, so writes can skip the check."""
     version = connection.execute("SELECT version FROM veto_state").get
@@ -144,7 +134,7 @@ def declared(connection: apsw.Connection, node: str) -> list[dict[str, Any]]:
 # --- operations ---
 
 
-def define(apply: VetoContext, table: Any) -> bool | Rejection:
+def define(apply: Apply, table: Any) -> bool | Rejection:
     """Apply `veto.define`, and return whether the active rule changed.
 
     Rules with code are rejected, because code comes only from configuration files.
@@ -162,7 +152,7 @@ def define(apply: VetoContext, table: Any) -> bool | Rejection:
     return _add_source(apply, BY_REQUEST, rule)
 
 
-def remove(apply: VetoContext, name: Any) -> bool | Rejection:
+def remove(apply: Apply, name: Any) -> bool | Rejection:
     """Apply `veto.remove` to a rule that was defined by a request."""
     unknown = _reject_if_unknown(apply.connection, name)
     if unknown is not None:
@@ -179,17 +169,17 @@ def remove(apply: VetoContext, name: Any) -> bool | Rejection:
     return True
 
 
-def enable(apply: VetoContext, name: Any) -> bool | Rejection:
+def enable(apply: Apply, name: Any) -> bool | Rejection:
     """Apply `veto.enable`, and return whether that changed anything."""
     return _set_enabled(apply, name, True)
 
 
-def disable(apply: VetoContext, name: Any) -> bool | Rejection:
+def disable(apply: Apply, name: Any) -> bool | Rejection:
     """Apply `veto.disable`. The rule is not evaluated until it is enabled again."""
     return _set_enabled(apply, name, False)
 
 
-def declare(apply: VetoContext, node: Any, tables: Any) -> list[str] | Rejection:
+def declare(apply: Apply, node: Any, tables: Any) -> list[str] | Rejection:
     """Apply `veto.declare`: replace all rules from a node's configuration file.
 
     Return the names of the rules for which a different definition is active.
@@ -219,7 +209,7 @@ def declare(apply: VetoContext, node: Any, tables: Any) -> list[str] | Rejection
     return [name for name in rules if node in active[name].differing]
 
 
-def forget_node(apply: VetoContext, node: str) -> None:
+def forget_node(apply: Apply, node: str) -> None:
     """Drop the rule definitions of a member that was removed."""
     rows = apply.connection.execute("SELECT name FROM veto_sources WHERE node = ?", (node,))
     names = sorted(str(name) for (name,) in rows)
@@ -229,7 +219,7 @@ def forget_node(apply: VetoContext, node: str) -> None:
         _advance_version(apply)
 
 
-def refuse(apply: VetoContext, rule: Any, operation: Any, about: Any, reason: Any) -> Rejection:
+def refuse(apply: Apply, rule: Any, operation: Any, about: Any, reason: Any) -> Rejection:
     """Apply `veto.refuse`, which a node proposes in place of a request that a rule rejected.
 
     The rejection goes through the log, so that a retry of an already applied request gets its
@@ -252,13 +242,13 @@ def objection_of(values: Any) -> Objection | None:
     return Objection(rule, operation, about, cut(reason))
 
 
-def record_objections(apply: VetoContext, objections: Sequence[tuple[str, Objection]]) -> None:
+def record_objections(apply: Apply, objections: Sequence[tuple[str, Objection]]) -> None:
     """Count the objections of rules in warn or audit mode."""
     for mode, objection in objections:
         record_objection(apply, objection, mode)
 
 
-def record_objection(apply: VetoContext, objection: Objection, mode: str) -> None:
+def record_objection(apply: Apply, objection: Objection, mode: str) -> None:
     """Count an objection and emit a rate-limited event, unless the rule no longer exists."""
     connection = apply.connection
     row = connection.execute(
@@ -303,7 +293,7 @@ def _evaluation_order(rule: Rule) -> tuple[bool, int, bool]:
     return not rule.transform, rule.priority, rule.type not in LOCAL_TYPES
 
 
-def _add_source(apply: VetoContext, node: str, rule: Rule) -> bool:
+def _add_source(apply: Apply, node: str, rule: Rule) -> bool:
     """Record a source's definition, activate it if it is new, and return whether it was."""
     connection, packed = apply.connection, _packed(rule)
     before = connection.execute(
@@ -329,7 +319,7 @@ def _add_source(apply: VetoContext, node: str, rule: Rule) -> bool:
     return True
 
 
-def _remove_source(apply: VetoContext, node: str, name: str) -> None:
+def _remove_source(apply: Apply, node: str, name: str) -> None:
     """Remove a source's definition of a rule.
 
     If no source has the active definition any more, activate the remaining one with the highest
@@ -356,7 +346,7 @@ def _activate(connection: apsw.Connection, rule: Rule) -> None:
     )
 
 
-def _set_enabled(apply: VetoContext, name: Any, enabled: bool) -> bool | Rejection:
+def _set_enabled(apply: Apply, name: Any, enabled: bool) -> bool | Rejection:
     unknown = _reject_if_unknown(apply.connection, name)
     if unknown is not None:
         return unknown
@@ -399,11 +389,11 @@ def _active_rule(connection: apsw.Connection, name: str) -> object:
     return connection.execute("SELECT rule FROM veto_rules WHERE name = ?", (name,)).get
 
 
-def _emit_change(apply: VetoContext, name: str, change: str, node: str) -> None:
+def _emit_change(apply: Apply, name: str, change: str, node: str) -> None:
     apply.emit(VETO_CHANGED, None, (name, change, node or None), apply.meta)
 
 
-def _advance_version(apply: VetoContext) -> None:
+def _advance_version(apply: Apply) -> None:
     """Increment the version, so that the rules are reloaded and earlier verdicts are outdated."""
     apply.connection.execute(
         "INSERT INTO veto_state VALUES(0, 1) ON CONFLICT(id) DO UPDATE SET version = version + 1"

@@ -12,7 +12,6 @@ Pure code that never raises for bad input.
 
 from __future__ import annotations
 
-from enum import Enum
 from typing import Any, Final
 
 import apsw
@@ -52,38 +51,18 @@ def apply_report(
         "SELECT since_ms, warned_ms FROM failing_handlers WHERE name = ?", (handler,)
     ).fetchone()
     since_ms, warned_ms = row or (now_ms, None)
-    step = _step(since_ms, warned_ms, now_ms, limit_ms)
-    if step is _Step.DISABLE:
+    notice_ms = limit_ms // WARNING_SHARE
+    if warned_ms is not None and now_ms - warned_ms >= notice_ms:
         return switches.disable(apply, handler, switches.FAILED_FOR_LONG + error)
-    if step is _Step.WARN:
+    # The first failure only starts the period, however short that is.
+    if warned_ms is None and now_ms > since_ms and now_ms - since_ms >= limit_ms - notice_ms:
         warned_ms = now_ms
-        since, until = apply.wall_ms - (now_ms - since_ms), apply.wall_ms + _notice_ms(limit_ms)
+        since, until = apply.wall_ms - (now_ms - since_ms), apply.wall_ms + notice_ms
         apply.emit(WEBHOOK_DISABLING, None, (handler, since, until, error), apply.meta)
     connection.execute(
         "INSERT OR REPLACE INTO failing_handlers VALUES(?, ?, ?)", (handler, since_ms, warned_ms)
     )
     return False
-
-
-class _Step(Enum):
-    """The consequence of a reported failure."""
-
-    COUNT = "count"
-    WARN = "warn"
-    DISABLE = "disable"
-
-
-def _step(since_ms: int, warned_ms: int | None, now_ms: int, limit_ms: int) -> _Step:
-    notice_ms = _notice_ms(limit_ms)
-    if warned_ms is not None:
-        return _Step.DISABLE if now_ms - warned_ms >= notice_ms else _Step.COUNT
-    # The first failure only starts the period, however short that is.
-    is_late = now_ms > since_ms and now_ms - since_ms >= limit_ms - notice_ms
-    return _Step.WARN if is_late else _Step.COUNT
-
-
-def _notice_ms(limit_ms: int) -> int:
-    return limit_ms // WARNING_SHARE
 
 
 def is_failing(connection: apsw.Connection, handler: str) -> bool:

@@ -213,7 +213,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "the_warning_gives_no_time",
-            failure_state._step,
+            failure_state.apply_report,
             "now_ms - warned_ms >= notice_ms",
             "True",
         ),
