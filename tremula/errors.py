@@ -35,6 +35,7 @@ class TremulaError(Exception):
     """The base class of all errors that Tremula's interfaces raise."""
 
     kind: ClassVar[str]
+    _template: ClassVar[str]  # the message, unless the class overrides `message`
 
     @property
     def code(self) -> str:
@@ -43,7 +44,7 @@ class TremulaError(Exception):
 
     def message(self) -> str:
         """Build a human-readable message from the fields."""
-        raise NotImplementedError
+        return self._template.format_map(vars(self))
 
     def __str__(self) -> str:
         return self.message()
@@ -101,9 +102,7 @@ class NoMajority(DefiniteError):
 
     kind = "no_majority"
     timeout_ms: int
-
-    def message(self) -> str:
-        return f"no majority of the cluster answered within {self.timeout_ms} ms; nothing was sent"
+    _template = "no majority of the cluster answered within {timeout_ms} ms; nothing was sent"
 
 
 @dataclass(eq=False)
@@ -209,9 +208,7 @@ class Vetoed(DefiniteError):
     kind = "vetoed"
     rule: str
     reason: str
-
-    def message(self) -> str:
-        return f'the veto rule "{self.rule}" refuses it: {self.reason}'
+    _template = 'the veto rule "{rule}" refuses it: {reason}'
 
 
 @dataclass(eq=False)
@@ -234,9 +231,7 @@ class Malformed(DefiniteError):
 
     kind = "malformed"
     detail: str
-
-    def message(self) -> str:
-        return f"malformed: {self.detail}"
+    _template = "malformed: {detail}"
 
 
 @dataclass(eq=False)
@@ -258,9 +253,7 @@ class Compacted(DefiniteError):
 
     kind = "compacted"
     first_revision: int
-
-    def message(self) -> str:
-        return f"events below revision {self.first_revision} were removed by retention"
+    _template = "events below revision {first_revision} were removed by retention"
 
 
 @dataclass(eq=False)
@@ -270,13 +263,11 @@ class HistoryChanged(Compacted):
 
     kind = "history_changed"
     restored_revision: int
-
-    def message(self) -> str:
-        return (
-            f"the history changed: the cluster was restored to revision {self.restored_revision}, "
-            "and the events that followed it are lost; read the current state again, or resume "
-            f"at revision {self.first_revision}"
-        )
+    _template = (
+        "the history changed: the cluster was restored to revision {restored_revision}, "
+        "and the events that followed it are lost; read the current state again, or resume "
+        "at revision {first_revision}"
+    )
 
 
 @dataclass(eq=False)
@@ -285,9 +276,7 @@ class Unauthorized(DefiniteError):
 
     kind = "unauthorized"
     detail: str
-
-    def message(self) -> str:
-        return f"not authorised: {self.detail}"
+    _template = "not authorised: {detail}"
 
 
 @dataclass(eq=False)
@@ -297,9 +286,7 @@ class Forbidden(DefiniteError):
     kind = "forbidden"
     principal: str
     grant: str
-
-    def message(self) -> str:
-        return f"{self.principal} lacks the grant {self.grant}"
+    _template = "{principal} lacks the grant {grant}"
 
 
 @dataclass(eq=False)
@@ -307,9 +294,7 @@ class Stopping(DefiniteError):
     """The node is shutting down and accepts no new requests. Use another node."""
 
     kind = "stopping"
-
-    def message(self) -> str:
-        return "the node is shutting down"
+    _template = "the node is shutting down"
 
 
 @dataclass(eq=False)
@@ -319,9 +304,7 @@ class VersionMismatch(DefiniteError):
     kind = "version_mismatch"
     ours: list[int]
     theirs: list[int]
-
-    def message(self) -> str:
-        return f"no common protocol version: ours {self.ours}, theirs {self.theirs}"
+    _template = "no common protocol version: ours {ours}, theirs {theirs}"
 
 
 @dataclass(eq=False)
@@ -361,12 +344,10 @@ class Fenced(DefiniteError):
     kind = "fenced"
     group: str
     revision: int
-
-    def message(self) -> str:
-        return (
-            f'event {self.revision} of group "{self.group}" no longer belongs to this consumer; '
-            "it is delivered again"
-        )
+    _template = (
+        'event {revision} of group "{group}" no longer belongs to this consumer; '
+        "it is delivered again"
+    )
 
 
 @dataclass(eq=False)
@@ -391,9 +372,7 @@ class LeaseLost(DefiniteError):
     kind = "lease_lost"
     lease: str
     detail: str
-
-    def message(self) -> str:
-        return f"lease {self.lease} is lost: {self.detail}"
+    _template = "lease {lease} is lost: {detail}"
 
 
 @dataclass(eq=False)
@@ -402,9 +381,7 @@ class LockLost(LeaseLost):
 
     kind = "lock_lost"
     name: str
-
-    def message(self) -> str:
-        return f'lock "{self.name}" is lost: {self.detail}'
+    _template = 'lock "{name}" is lost: {detail}'
 
 
 @dataclass(eq=False)
@@ -426,9 +403,7 @@ class NodeFault(DefiniteError):
 
     kind = "node_fault"
     request: str
-
-    def message(self) -> str:
-        return f"{self.request} hit a bug in the node; its log has the details: please report it"
+    _template = "{request} hit a bug in the node; its log has the details: please report it"
 
 
 @dataclass(eq=False)
@@ -437,12 +412,10 @@ class ActionFault(OutcomeUnknown):
 
     kind = "action_fault"
     request: str
-
-    def message(self) -> str:
-        return (
-            f"{self.request} hit a bug in the node and may have taken effect; the node's log has "
-            "the details: please report it"
-        )
+    _template = (
+        "{request} hit a bug in the node and may have taken effect; the node's log has "
+        "the details: please report it"
+    )
 
 
 @dataclass(eq=False)
@@ -451,9 +424,7 @@ class Timeout(OutcomeUnknown):
 
     kind = "timeout"
     timeout_ms: int
-
-    def message(self) -> str:
-        return f"no answer within {self.timeout_ms} ms; the request may still happen"
+    _template = "no answer within {timeout_ms} ms; the request may still happen"
 
 
 @dataclass(eq=False)
@@ -461,9 +432,7 @@ class LeaderChanged(OutcomeUnknown):
     """The leader changed while the request was in flight."""
 
     kind = "leader_changed"
-
-    def message(self) -> str:
-        return "the leader changed while the request was in flight; it may have happened"
+    _template = "the leader changed while the request was in flight; it may have happened"
 
 
 @dataclass(eq=False)
@@ -485,9 +454,7 @@ class RetryRefused(OutcomeUnknown):
     kind = "retry_refused"
     reason: str
     detail: str = ""
-
-    def message(self) -> str:
-        return f"the retry was refused ({self.reason}); an earlier attempt may have happened"
+    _template = "the retry was refused ({reason}); an earlier attempt may have happened"
 
 
 @dataclass(eq=False)
@@ -497,9 +464,7 @@ class PartlyApplied(OutcomeUnknown):
     kind = "partly_applied"
     reason: str
     detail: str = ""
-
-    def message(self) -> str:
-        return f"the request was applied only in part ({self.reason}: {self.detail}); send it again"
+    _template = "the request was applied only in part ({reason}: {detail}); send it again"
 
 
 @contextmanager
@@ -521,9 +486,7 @@ class OtherDefinite(DefiniteError):
     kind = "other_definite"
     name: str
     text: str
-
-    def message(self) -> str:
-        return f"{self.name}: {self.text}"
+    _template = "{name}: {text}"
 
 
 @dataclass(eq=False)
@@ -533,9 +496,7 @@ class OtherUnknown(OutcomeUnknown):
     kind = "other_unknown"
     name: str
     text: str
-
-    def message(self) -> str:
-        return f"{self.name}: {self.text}"
+    _template = "{name}: {text}"
 
 
 REGISTRY: dict[str, type[TremulaError]] = {
