@@ -149,6 +149,9 @@ function errorMessage(problem) {
     : problem.message;
 }
 
+const checkbox = (label, checked, onchange) =>
+  h("label", { key: label }, h("input", { type: "checkbox", checked, onchange }), label);
+
 function checkboxGroup({ name, label, options }, values, onChange) {
   const onInput = (option) => (event) => {
     const others = values[name].filter((item) => item !== option);
@@ -159,20 +162,7 @@ function checkboxGroup({ name, label, options }, values, onChange) {
     "fieldset",
     {},
     h("legend", {}, label),
-    inline(
-      options.map((item) =>
-        h(
-          "label",
-          { key: item },
-          h("input", {
-            type: "checkbox",
-            checked: values[name].includes(item),
-            onchange: onInput(item),
-          }),
-          item,
-        ),
-      ),
-    ),
+    inline(options.map((item) => checkbox(item, values[name].includes(item), onInput(item)))),
   );
 }
 
@@ -184,16 +174,7 @@ function input(field, values, onChange) {
     values[name] = kind === "checkbox" ? field.checked : field.value;
     onChange();
   };
-  if (kind === "checkbox") {
-    return inline(
-      h(
-        "label",
-        {},
-        h("input", { type: "checkbox", checked: values[name], onchange: onInput }),
-        label,
-      ),
-    );
-  }
+  if (kind === "checkbox") return inline(checkbox(label, values[name], onInput));
   return h(
     "label",
     {},

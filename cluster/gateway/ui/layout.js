@@ -8,6 +8,9 @@ export const card = (...children) => h("section", { class: "card" }, children);
 export const detailCard = ({ key, label }, ...children) =>
   h("section", { class: "card detail", key, "aria-label": label }, children);
 
+/** Cards one below the other. */
+export const stack = (...children) => h("div", { class: "stack" }, children);
+
 /** Buttons or labels side by side. */
 export const inline = (...children) => h("div", { class: "row" }, children);
 

@@ -4,6 +4,7 @@ import { openActionDialog } from "./actions.js";
 import { get, path, request } from "./api.js";
 import { badge, commandLine, definitionList, errorText, table } from "./components.js";
 import { h } from "./dom.js";
+import { inline, spacer } from "./layout.js";
 import { ago, command, count, duration, formatTime, number, prettyJson, truncate } from "./text.js";
 
 const PAGE_SIZE = 50;
@@ -44,12 +45,10 @@ function entryItem(view, run, entry) {
   return h(
     "li",
     { key: entry.number, class: "entry" },
-    h(
-      "div",
-      { class: "row" },
+    inline(
       h("strong", { class: "breaks" }, entry.name),
       badge(state, TONES[state]),
-      h("span", { class: "spacer" }),
+      spacer(),
       h(
         "span",
         { class: "quiet" },
@@ -117,7 +116,7 @@ function pageLinks(view, noun, last) {
   const link = (label, after) =>
     h("a", { class: "button", href: view.link({ [name]: after }) }, `${label} ${noun}`);
   const links = [view.parameters.has(name) && link("First", null), last && link("Next", last)];
-  return links.some(Boolean) && h("div", { class: "row" }, links);
+  return links.some(Boolean) && inline(links);
 }
 
 export function sendSignal({ queue, id, name: workflow, entries }, onChange) {

@@ -4,6 +4,7 @@ import { openActionDialog } from "../actions.js";
 import { getAll, getIfExists, request, get, path } from "../api.js";
 import { detectFormat, formatValue } from "../bytes.js";
 import { h } from "../dom.js";
+import { card, detailCard, inline, remark, stack } from "../layout.js";
 import {
   actionButton,
   failedAttempts,
@@ -120,12 +121,8 @@ function listCards(view, lists, state) {
       ...lists.jobs.cleared,
       ...selection,
     });
-  return h(
-    "div",
-    { class: "stack" },
-    h(
-      "section",
-      { class: "card" },
+  return stack(
+    card(
       h("h2", {}, "Queues"),
       can(...QUEUE_GRANTS)
         ? lists.queues.render(state.queues, {
@@ -138,9 +135,7 @@ function listCards(view, lists, state) {
         : missingGrant(QUEUE_GRANTS),
       commandLine(command("queue", "list")),
     ),
-    h(
-      "section",
-      { class: "card" },
+    card(
       h("h2", {}, "Schedules"),
       can("schedules.read")
         ? lists.schedules.render(state.schedules, {
@@ -193,13 +188,10 @@ function queueTable(queues, selected, link) {
 function queueDetail(view, list, { queue: { queue, paused, dead }, jobs: page, group }, onChange) {
   const stateFilter = view.parameters.get("state");
   const need = `jobs.manage:${queue}`;
-  return h(
-    "section",
-    { class: "card detail", key: `queue ${queue}`, "aria-label": `Queue ${queue}` },
+  return detailCard(
+    { key: `queue ${queue}`, label: `Queue ${queue}` },
     detailHeader(queue, view.link({ queue: null, state: null })),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       pauseButton(
         {
           kind: "queue",
@@ -232,7 +224,7 @@ function queueDetail(view, list, { queue: { queue, paused, dead }, jobs: page, g
 
 /** Render the members of a queue's group. A group has at most 100. */
 function workerList({ members, competing }) {
-  if (!members.length) return h("p", { class: "quiet" }, "No worker is connected.");
+  if (!members.length) return remark("No worker is connected.");
   const running = new Map(competing.leases.map(({ member, events }) => [member, events]));
   return h(
     "details",
@@ -306,13 +298,10 @@ function jobDetail(view, job, run, onChange) {
   const needs = [`jobs.manage:${queue}`];
   const payload = { value: job.payload, value_encoding: job.payload_encoding };
   const isFinished = ["completed", "cancelled", "dead"].includes(job.state);
-  return h(
-    "section",
-    { class: "card detail", key: `job ${id}`, "aria-label": `Job ${id}` },
+  return detailCard(
+    { key: `job ${id}`, label: `Job ${id}` },
     detailHeader(`${job.name} ${id}`, view.link({ ...NO_TIMELINE, job: null })),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       stateBadge(job.state, job.due_ms),
       run.is_cancelling && badge("is being cancelled", "warning"),
       job.progress !== null && h("span", { class: "quiet" }, `${job.progress} %`),
@@ -338,9 +327,7 @@ function jobDetail(view, job, run, onChange) {
       ["restarts", run.restarts > 0 && number(run.restarts)],
       ["buffered signals", signals.join(", ")],
     ]),
-    h(
-      "div",
-      { class: "row" },
+    inline(
       (job.state === "dead" || isDelayed) &&
         actionButton(
           job.state === "dead" ? "Retry …" : "Start now …",

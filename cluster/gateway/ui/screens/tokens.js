@@ -3,7 +3,7 @@
 import { openActionDialog } from "../actions.js";
 import { getAll, getIfExists, request, get, path } from "../api.js";
 import { h } from "../dom.js";
-import { card, detailCard, inline, spacer, titleBar } from "../layout.js";
+import { card, detailCard, inline, spacer, stack, titleBar } from "../layout.js";
 import {
   commandLine,
   detailHeader,
@@ -61,14 +61,7 @@ export function tokens(view) {
           "New token …",
         ),
         problem: state.problem,
-        list:
-          page &&
-          h(
-            "div",
-            { class: "stack" },
-            tokenCard(view, list, state),
-            roleCard(view, roles, role, refresh),
-          ),
+        list: page && stack(tokenCard(view, list, state), roleCard(view, roles, role, refresh)),
         detail: token
           ? detail(view, token, roles, refresh)
           : role && state.holders && roleDetail(view, role, state, refresh),
