@@ -16,24 +16,18 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups.losses import LossCounter
 from pubsub.log import Batch, EventLocation
 from pubsub.retention_rules import (
-    SCHEMA,
     ProtectedGroup,
     Rule,
     blocking_group,
-    compacted,
-    delete_rule,
-    listing,
     load,
     overlaps,
     protected_groups,
     record_trim,
     reported_lagging_groups,
-    set_cap,
-    set_rule,
     store,
     store_lagging_groups,
-    trimmed_to,
 )
+from pubsub.retention_rules import compacted as compacted
 from tremula.events.addressing import ADDRESSED
 from tremula.events.event import SYSTEM_RETENTION_CAPPED
 from tremula.events.topics import Pattern
@@ -44,21 +38,6 @@ from tremula.limits.events import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
-
-__all__ = [
-    "SCHEMA",
-    "compacted",
-    "delete_rule",
-    "held_back",
-    "is_due",
-    "listing",
-    "record_resized",
-    "reported_lagging_groups",
-    "set_cap",
-    "set_rule",
-    "trim",
-    "trimmed_to",
-]
 
 
 def is_due(connection: apsw.Connection, steady_ms: int, last: int | None = None) -> bool:

@@ -23,7 +23,7 @@ from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import groups, log, retention
+from pubsub import groups, log, retention_rules
 from pubsub.consumer_groups import dead_letters
 from pubsub.jobs import listing
 from pubsub.publishing import delayed, replies
@@ -143,7 +143,7 @@ def check_groups(machine: Machine) -> None:
     assert recorded == (["too early", "too heavy"] if machine.entry_version >= 7 else [])
     waiting, _ = delayed.page(connection, 0, 10)
     assert "jobs.later" in [event.topic for event in waiting]
-    assert "jobs.>" in [rule["pattern"] for rule in retention.listing(connection)]
+    assert "jobs.>" in [rule["pattern"] for rule in retention_rules.listing(connection)]
 
 
 def check_switches(machine: Machine) -> None:

@@ -25,7 +25,7 @@ from hooks.replicated import (
 from hooks.replicated.trigger import trigger
 from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import groups, history, log, retention
+from pubsub import groups, history, log, retention_rules
 from pubsub.apply import Apply
 from pubsub.consumer_groups import dead_letters, idle_floors, membership, replays
 from pubsub.retention_rules import CAP, record_trim
@@ -48,7 +48,7 @@ class FakeCluster:
             log.SCHEMA,
             history.SCHEMA,
             groups.SCHEMA,
-            retention.SCHEMA,
+            retention_rules.SCHEMA,
             registrations.SCHEMA,
             failure_state.SCHEMA,
             settings.SCHEMA,

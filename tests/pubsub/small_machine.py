@@ -4,7 +4,7 @@ from typing import Any
 
 import apsw
 
-from pubsub import groups, history, log, retention, wall_clock
+from pubsub import groups, history, log, retention_rules, wall_clock
 from pubsub.apply import Apply
 from tremula.events.event import Meta
 from tremula.values.rejection import Rejection
@@ -19,7 +19,7 @@ class SmallMachine:
 
     def __init__(self) -> None:
         self.connection = apsw.Connection(":memory:")
-        modules = log, history, groups, retention, wall_clock
+        modules = log, history, groups, retention_rules, wall_clock
         for schema in (*(each.SCHEMA for each in modules), SCHEMA):
             self.connection.execute(schema).fetchall()
         self._apply = Apply(self.connection, self._run)

@@ -136,7 +136,7 @@ def test_retention_matches_a_naive_model(
     model."""
     machine, model = SmallMachine(), Model()
     if cap is not None:
-        assert machine.do(retention.set_cap, *cap) is True
+        assert machine.do(retention_rules.set_cap, *cap) is True
         model.cap = cap
     for step in [*steps, ("settle", ALL)]:
         _do(machine, model, step, cap is not None)
@@ -157,12 +157,12 @@ def _do(machine: SmallMachine, model: Model, step: Any, capped: bool) -> None:
         case ("set", pattern, *bounds):
             # The model trims all at once, so finish trimming before the rules change.
             _settle(machine, model, ALL)
-            machine.do(retention.set_rule, pattern, *bounds)
+            machine.do(retention_rules.set_rule, pattern, *bounds)
             model.rules[pattern] = tuple(bounds)
             model.rules = {rule: model.rules[rule] for rule in sorted(model.rules, key=specificity)}
         case ("delete", pattern):
             _settle(machine, model, ALL)
-            result = machine.do(retention.delete_rule, pattern)
+            result = machine.do(retention_rules.delete_rule, pattern)
             assert (result is True) == (pattern in model.rules)
             model.rules.pop(pattern, None)
         case ("group", name, pattern, protected):
@@ -197,7 +197,7 @@ def _follow(machine: SmallMachine, model: Model) -> None:
 
 
 def _check_counts(machine: SmallMachine, model: Model) -> None:
-    for rule in retention.listing(machine.connection):
+    for rule in retention_rules.listing(machine.connection):
         if rule["events"] is not None:
             pattern = rule["pattern"]
             matching = [e for e in model.events if pattern is None or model.rule_of(e) == pattern]
@@ -234,7 +234,7 @@ def test_a_topic_belongs_to_its_most_specific_rule(patterns: list[str], topic: s
 
 def test_the_newest_event_stays(machine: SmallMachine) -> None:
     """The newest event is never deleted, because the next revision is derived from it."""
-    machine.do(retention.set_rule, ">", 1, 1)
+    machine.do(retention_rules.set_rule, ">", 1, 1)
     publish(machine, "x", 1, 1, 1)
     machine.wall_ms += 1_000
 
@@ -248,7 +248,7 @@ def test_one_trim_is_bounded_in_batches(machine: SmallMachine) -> None:
     """One trim command scans a limited number of batches, and the next one continues from there."""
     for _ in range(10):
         publish(machine, "x", 1)
-    machine.do(retention.set_rule, "x", None, 1)
+    machine.do(retention_rules.set_rule, "x", None, 1)
 
     assert [machine.do(retention.trim, 3) for _ in range(4)] == [2, 3, 3, 1]
     assert revisions(machine) == [10]
@@ -261,7 +261,7 @@ def test_one_trim_is_bounded_in_bytes(
     monkeypatch.setattr(retention, "RETENTION_SLICE_BYTES_MAX", 2_500)
     for _ in range(6):
         publish(machine, "x", 1_000)
-    machine.do(retention.set_rule, "x", 1)
+    machine.do(retention_rules.set_rule, "x", 1)
     machine.wall_ms += 10
 
     assert machine.do(retention.trim, ALL) == 2
@@ -272,7 +272,7 @@ def test_an_idle_log_is_left_alone(machine: SmallMachine) -> None:
     """No trim is due while nothing changes, even if a group is holding back expired events."""
     publish(machine, "x", 1, 1)
     machine.do(groups.define, "g", "x", 1, "earliest", 1)
-    machine.do(retention.set_rule, "x", 10, 1)
+    machine.do(retention_rules.set_rule, "x", 10, 1)
     machine.wall_ms += 100
     settle(machine)
 
@@ -284,14 +284,14 @@ def test_retention_follows_a_protected_group(machine: SmallMachine) -> None:
     """Only the events that a protected group has passed are deleted."""
     publish(machine, "x", 1, 1, 1, 1)
     machine.do(groups.define, "g", "x", 1, "earliest", 1)
-    machine.do(retention.set_rule, ">", 10)
+    machine.do(retention_rules.set_rule, ">", 10)
     machine.wall_ms += 100
     machine.do(groups.seek, "g", 3)
 
     settle(machine)
 
     assert revisions(machine) == [3, 4]
-    listed = retention.listing(machine.connection)[0]
+    listed = retention_rules.listing(machine.connection)[0]
     assert (listed["holder"], listed["holder_floor"], listed["trimmed_to"]) == ("g", 2, 2)
 
 
@@ -300,7 +300,7 @@ def test_other_groups_hold_nothing(machine: SmallMachine) -> None:
     publish(machine, "x", 1, 1, 1)
     machine.do(groups.define, "g", "y.>", 1, "earliest", 1)
     machine.do(groups.define, "h", "x", 1, "earliest", 1, {"protected": False})
-    machine.do(retention.set_rule, "x", None, 1)
+    machine.do(retention_rules.set_rule, "x", None, 1)
 
     settle(machine)
 
@@ -311,7 +311,7 @@ def test_protected_groups_hold_addressed_events(machine: SmallMachine) -> None:
     """A protected group holds back replay events even though its pattern does not match them."""
     publish(machine, "hooks.group.event_replayed", 1, 1)
     machine.do(groups.define, "g", "orders.>", 1, "earliest", 1)
-    machine.do(retention.set_rule, "hooks.group.*", None, 1)
+    machine.do(retention_rules.set_rule, "hooks.group.*", None, 1)
 
     settle(machine)
 
@@ -322,7 +322,7 @@ def test_the_cap_overrides_groups_and_reports_it_once(machine: SmallMachine) -> 
     """The cap overrides groups and reports those that lost events, once until they catch up."""
     machine.do(groups.define, "g", "x", 1, "earliest", 1)
     machine.do(groups.define, "h", "y", 1, "earliest", 1)
-    machine.do(retention.set_cap, 3)
+    machine.do(retention_rules.set_cap, 3)
     cap_events: Callable[[], list[tuple[int, Any]]] = lambda: [  # noqa: E731
         (event.revision, event.data)
         for event in events(machine)
@@ -345,12 +345,12 @@ def test_the_cap_overrides_groups_and_reports_it_once(machine: SmallMachine) -> 
 
 def test_a_cap_can_be_removed(machine: SmallMachine) -> None:
     """Setting both limits to None removes the cap."""
-    machine.do(retention.set_cap, 1)
-    assert machine.do(retention.set_cap, None) is True
+    machine.do(retention_rules.set_cap, 1)
+    assert machine.do(retention_rules.set_cap, None) is True
     publish(machine, "x", 1, 1)
 
     assert settle(machine) == 0
-    assert retention.listing(machine.connection) == []
+    assert retention_rules.listing(machine.connection) == []
 
 
 def test_a_rule_without_limits_keeps_events_forever(machine: SmallMachine) -> None:
@@ -358,8 +358,8 @@ def test_a_rule_without_limits_keeps_events_forever(machine: SmallMachine) -> No
     publish(machine, "logs.audit", 1)
     publish(machine, "logs.debug", 1)
     publish(machine, "x", 1)
-    machine.do(retention.set_rule, "logs.audit", None)
-    machine.do(retention.set_rule, "logs.>", None, None, 1)
+    machine.do(retention_rules.set_rule, "logs.audit", None)
+    machine.do(retention_rules.set_rule, "logs.>", None, None, 1)
     settle(machine)
 
     assert revisions(machine) == [1, 3]
@@ -371,10 +371,10 @@ def test_a_rule_without_limits_keeps_events_forever(machine: SmallMachine) -> No
 def test_a_new_rule_does_not_hide_earlier_deletions(machine: SmallMachine) -> None:
     """Readers are still notified of earlier deletions after a new rule protects the topic."""
     publish(machine, "logs.audit", 1, 1, 1)
-    machine.do(retention.set_rule, "logs.>", None, 1)
+    machine.do(retention_rules.set_rule, "logs.>", None, 1)
     settle(machine)
-    machine.do(retention.delete_rule, "logs.>")
-    machine.do(retention.set_rule, "logs.audit", None)
+    machine.do(retention_rules.delete_rule, "logs.>")
+    machine.do(retention_rules.set_rule, "logs.audit", None)
 
     assert retention.compacted(machine.connection, "logs.audit", 1) == Compacted(3)
 
@@ -396,26 +396,26 @@ def test_the_trim_history_is_bounded(
 
 def test_rules_are_bounded(machine: SmallMachine) -> None:
     """At the rule limit, which excludes the cap, new rules are rejected but updates succeed."""
-    machine.do(retention.set_cap, 5)
+    machine.do(retention_rules.set_cap, 5)
     for number in range(limits.RETENTION_RULES_MAX):
-        assert machine.do(retention.set_rule, f"t{number}", 5) is True
+        assert machine.do(retention_rules.set_rule, f"t{number}", 5) is True
 
-    assert code(machine.do(retention.set_rule, "new", 5)) == "limit_exceeded"
-    assert machine.do(retention.set_rule, "t0", 6) is False
+    assert code(machine.do(retention_rules.set_rule, "new", 5)) == "limit_exceeded"
+    assert machine.do(retention_rules.set_rule, "t0", 6) is False
 
 
 @pytest.mark.parametrize(
     ("operation", "arguments", "expected"),
     [
-        (retention.set_rule, ("a..b", 1), "malformed"),
-        (retention.set_rule, ("", 1), "malformed"),
-        (retention.set_rule, ("a", 0), "malformed"),
-        (retention.set_rule, ("a", None, "5"), "malformed"),
-        (retention.set_rule, ("a", None, None, True), "malformed"),
-        (retention.set_cap, (0,), "malformed"),
-        (retention.set_cap, (None, -1), "malformed"),
-        (retention.delete_rule, ("",), "unknown_rule"),
-        (retention.delete_rule, (5,), "malformed"),
+        (retention_rules.set_rule, ("a..b", 1), "malformed"),
+        (retention_rules.set_rule, ("", 1), "malformed"),
+        (retention_rules.set_rule, ("a", 0), "malformed"),
+        (retention_rules.set_rule, ("a", None, "5"), "malformed"),
+        (retention_rules.set_rule, ("a", None, None, True), "malformed"),
+        (retention_rules.set_cap, (0,), "malformed"),
+        (retention_rules.set_cap, (None, -1), "malformed"),
+        (retention_rules.delete_rule, ("",), "unknown_rule"),
+        (retention_rules.delete_rule, (5,), "malformed"),
         (retention.trim, (0,), "malformed"),
         (retention.trim, (None,), "malformed"),
     ],
@@ -424,7 +424,7 @@ def test_bad_arguments_change_nothing(
     machine: SmallMachine, operation: Any, arguments: Any, expected: str
 ) -> None:
     """Invalid arguments are rejected and leave the state unchanged."""
-    machine.do(retention.set_cap, 5)
+    machine.do(retention_rules.set_cap, 5)
     before = machine.dump()
 
     assert code(machine.do(operation, *arguments)) == expected
@@ -433,9 +433,9 @@ def test_bad_arguments_change_nothing(
 
 def test_a_misspelt_rule_gets_a_suggestion(machine: SmallMachine) -> None:
     """The error for an unknown rule suggests the closest existing pattern."""
-    machine.do(retention.set_rule, "orders.>", 5)
+    machine.do(retention_rules.set_rule, "orders.>", 5)
 
-    result = machine.do(retention.delete_rule, "order.>")
+    result = machine.do(retention_rules.delete_rule, "order.>")
 
     assert result == Rejection(
         "unknown_rule", 'there is no retention rule "order.>"; did you mean "orders.>"?'
@@ -445,7 +445,7 @@ def test_a_misspelt_rule_gets_a_suggestion(machine: SmallMachine) -> None:
 def test_an_entry_reports_the_revision_it_trimmed_to(machine: SmallMachine) -> None:
     """`Apply.trimmed_to` holds the newest deleted revision, only in the entry that deleted it."""
     publish(machine, "x", 1, 1, 1)
-    machine.do(retention.set_rule, "x", None, 1)
+    machine.do(retention_rules.set_rule, "x", None, 1)
     seen: list[int] = []
 
     def trim(apply: Apply) -> None:

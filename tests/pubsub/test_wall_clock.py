@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pubsub import log, retention, wall_clock
+from pubsub import log, retention, retention_rules, wall_clock
 from tests.pubsub.small_machine import SmallMachine
 from tremula.events.event import Event
 from tremula.values.rejection import Rejection
@@ -72,7 +72,7 @@ def test_corrections_do_not_expire_events_early(
         patch.setattr(wall_clock, "CLOCK_CORRECTIONS_MAX", 3)
         machine = SmallMachine()
         machine.wall_ms = 10_000
-        machine.do(retention.set_rule, ">", max_age_ms)
+        machine.do(retention_rules.set_rule, ">", max_age_ms)
         published_ms: dict[int, int] = {}
         shown_ms = 0
         for name, number in script:

@@ -10,7 +10,7 @@ import trio
 
 from cluster.core.machine import initial_settings
 from cluster.core.node import initialization
-from pubsub import log, retention
+from pubsub import log, retention_rules
 from simulation.node.machine import Machine
 from simulation.node.world import World
 from tests.simulation.mutant import Plant, edit
@@ -51,7 +51,7 @@ class FirstStart(Scripted):
             for machine in self.machines.values():
                 if machine.is_up and machine.has_core and machine.node and machine.node.readiness:
                     connection = machine.node.machine.connection
-                    assert retention.listing(connection), "a node serves without the settings"
+                    assert retention_rules.listing(connection), "a node serves without the settings"
                     events = log.read(connection, 1, 1000, 1 << 20)
                     applied = [e for e in events if initial_settings.OPERATION in e.data]
                     assert len(applied) == 1, "the settings were applied twice"

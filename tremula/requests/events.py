@@ -270,7 +270,7 @@ def reply_expire(steady_ms: Count) -> int:
     """Remove expired requests, and return their number."""
 
 
-@Request("retention.set", MUTATION, "pubsub.retention:set_rule", "admin", BOUNDED)
+@Request("retention.set", MUTATION, "pubsub.retention_rules:set_rule", "admin", BOUNDED)
 def retention_set(
     pattern: str,
     max_age_ms: Count | None,
@@ -280,12 +280,12 @@ def retention_set(
     """Set the retention rule for a topic pattern. The log's newest event is never removed."""
 
 
-@Request("retention.delete", MUTATION, "pubsub.retention:delete_rule", "admin", BOUNDED)
+@Request("retention.delete", MUTATION, "pubsub.retention_rules:delete_rule", "admin", BOUNDED)
 def retention_delete(pattern: str) -> Done:
     """Delete a retention rule."""
 
 
-@Request("retention.cap", MUTATION, "pubsub.retention:set_cap", "admin", BOUNDED)
+@Request("retention.cap", MUTATION, "pubsub.retention_rules:set_cap", "admin", BOUNDED)
 def retention_cap(max_events: Count | None, max_bytes: Count | None = None) -> Done:
     """Limit the size of the whole log."""
 

@@ -16,7 +16,7 @@ from cluster.core.config.initial import ADMINS_MAX, ROLES, TOKEN_HASH, TOKEN_NAM
 from cluster.core.machine.access import state as access
 from cluster.core.machine.access.grants import ADMIN
 from cluster.core.machine.access.secrets import TokenCredentials
-from pubsub import log, retention
+from pubsub import log, retention_rules
 from pubsub.apply import Apply
 from tremula.events.event import AUDIT_CHANGED, SYSTEM_NODE_STARTED, SYSTEM_TOPICS
 from tremula.events.topics import validate_name
@@ -76,8 +76,8 @@ def initialize(
         access.create(apply, TOKEN_NAME, token[1], secret_hash, (), (ADMIN,), TOKEN_LIFETIME_MS)
     access.set_certificate_role(apply, certificate_role)
     if max_age_ms:
-        retention.set_rule(apply, ">", max_age_ms)
+        retention_rules.set_rule(apply, ">", max_age_ms)
     if max_bytes:
-        retention.set_cap(apply, None, max_bytes)
+        retention_rules.set_cap(apply, None, max_bytes)
     apply.emit(AUDIT_CHANGED, None, (None, OPERATION, None), apply.meta)
     return True

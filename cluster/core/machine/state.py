@@ -36,7 +36,7 @@ from cluster.core.machine.plugins import plugins
 from cluster.core.system.private_files import create_private_database
 from hooks import capture
 from hooks.replicated import reports, settings
-from pubsub import groups, history, log, retention, wall_clock
+from pubsub import groups, history, log, retention_rules, wall_clock
 from pubsub.publishing import delayed, message_ids, replies, topic_tails
 
 FORMAT: Final = 2
@@ -89,7 +89,7 @@ _SCHEMAS_ADDED: Final = (
     message_ids.SCHEMA,
     delayed.SCHEMA,
     groups.SCHEMA,
-    retention.SCHEMA,
+    retention_rules.SCHEMA,
     sessions.OWNERS_SCHEMA,
     session_messages.SCHEMA,
     capture.SCHEMA,

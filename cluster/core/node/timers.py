@@ -19,7 +19,7 @@ from cluster.core.machine.access import state as access_state
 from cluster.core.machine.machine import Machine
 from cluster.core.node.clocks import Clocks
 from cluster.core.node.local_client import LocalClient
-from pubsub import retention
+from pubsub import retention, retention_rules
 from pubsub.consumer_groups import competing, membership, purging, replays
 from pubsub.publishing import delayed, message_ids, replies
 from tremula.errors import TremulaError
@@ -220,7 +220,7 @@ class LeaderTimers:
     def _report_lost_events(self) -> None:
         known, self._lost = (
             self._lost,
-            retention.reported_lagging_groups(self._machine().connection),
+            retention_rules.reported_lagging_groups(self._machine().connection),
         )
         if lost := [group for group in self._lost if group not in known]:
             self._report_lost(lost)

@@ -11,9 +11,10 @@ from cluster.core.machine.access import quota_table
 from cluster.core.machine.access import state as access_state
 from cluster.core.server.context import ReadContext
 from hooks import capture
-from pubsub import groups, retention
+from pubsub import groups
 from pubsub.consumer_groups import dead_letters, replays
 from pubsub.publishing import delayed
+from pubsub.retention_rules import listing as list_retention_rules
 from tremula.errors import Rejected
 from tremula.events.topics import did_you_mean
 from tremula.limits.events import GROUPS_MAX, READ_ROWS_MAX
@@ -70,7 +71,7 @@ def replay(context: ReadContext, replay_id: int) -> object:
 
 def retention_rules(context: ReadContext) -> object:
     """`retention.list` -> maps, in the order in which the rules are evaluated."""
-    return retention.listing(context.machine.connection)
+    return list_retention_rules(context.machine.connection)
 
 
 def capture_rules(context: ReadContext) -> list[dict[str, Any]]:

@@ -27,7 +27,7 @@ from cluster.core.server.event_store import check_history
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.idle_groups import IdleGroups
 from cluster.core.server.node import ServedNode
-from pubsub import log, retention
+from pubsub import log, retention_rules
 from pubsub.consumer_groups.split_batches import SplitBatches
 from pubsub.reader_index import ReaderIndex
 from pubsub.subscription import Subscription
@@ -430,7 +430,7 @@ def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
     if type(start) is int and 1 <= start < 2**63:
         return start, start
     connection = node.machine.connection
-    intact_from = retention.trimmed_to(connection) + 1
+    intact_from = retention_rules.trimmed_to(connection) + 1
     if start == EARLIEST:
         return log.first_revision(connection), intact_from
     if isinstance(start, list) and len(start) == 2 and count(start[1]):

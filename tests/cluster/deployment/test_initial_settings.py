@@ -10,7 +10,7 @@ from cluster.core.config.initial import TOKEN_NAME
 from cluster.core.machine import operations
 from cluster.core.machine.access import state as access
 from cluster.core.machine.initial_settings import OPERATION
-from pubsub import retention
+from pubsub import retention_rules
 from tests.cluster.entries import Driver
 from tremula.events.event import SYSTEM_NODE_STARTED
 from tremula.values.rejection import Rejection
@@ -30,7 +30,7 @@ def test_settings_apply_once_and_invalidate_earlier_rights() -> None:
     assert access.certificate_role(driver.connection) == "none"
     (row,) = access.rows(driver.connection)
     assert (row.name, row.roles, row.expires_ms) == ("admin", ("admin",), None)
-    rule, cap = retention.listing(driver.connection)
+    rule, cap = retention_rules.listing(driver.connection)
     assert (rule["pattern"], rule["max_age_ms"], cap["max_bytes"]) == (">", 1000, 4096)
     assert [action for _, action, _ in driver.audit_changes()] == [OPERATION]
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, retention
+from pubsub import groups, retention, retention_rules
 from pubsub.consumer_groups import checkpoint, competing, dead_letters, group_control, membership
 from tests.pubsub.small_machine import SmallMachine
 from tremula.events.event import GROUP_EVENT_REPLAYED
@@ -344,7 +344,7 @@ def test_a_group_overtaken_by_retention_continues() -> None:
     define(machine, "g", protected=False)
     for _ in range(4):
         machine.publish("k")
-    machine.do(retention.set_rule, "orders.>", None, 1)
+    machine.do(retention_rules.set_rule, "orders.>", None, 1)
     while machine.do(retention.trim, 10):
         assert machine.log_index < 100
 

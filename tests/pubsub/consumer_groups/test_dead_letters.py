@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, log, retention
+from pubsub import groups, log, retention, retention_rules
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint, dead_letters, membership
 from pubsub.group_state import dead_letter_copies
@@ -60,7 +60,7 @@ def code(result: object) -> str:
 
 
 def trim_everything(machine: SmallMachine) -> None:
-    machine.do(retention.set_cap, 1)
+    machine.do(retention_rules.set_cap, 1)
     machine.do(retention.trim, 1_000)
 
 

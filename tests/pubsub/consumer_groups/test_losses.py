@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pubsub import groups, retention
+from pubsub import groups, retention, retention_rules
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
 
@@ -41,7 +41,7 @@ def run_retention(machine: SmallMachine) -> None:
 def test_deleted_unread_events_are_counted(pattern: str) -> None:
     """Each deleted unread event that matches the group's pattern is counted once."""
     machine = machine_with_groups()
-    machine.do(retention.set_rule, pattern, 1_000)
+    machine.do(retention_rules.set_rule, pattern, 1_000)
     run_retention(machine)
     assert (lost(machine, "one"), lost(machine, "four")) == (6, 6)
     run_retention(machine)
@@ -60,7 +60,7 @@ def test_completed_events_are_not_counted() -> None:
         "UPDATE group_partitions SET floor = 9 WHERE group_id = 2 AND partition = ?", (partition,)
     )
     in_partition = sum(partition_of(f"k{number}", 4) == partition for number in range(6))
-    machine.do(retention.set_rule, ">", 1_000)
+    machine.do(retention_rules.set_rule, ">", 1_000)
     run_retention(machine)
     assert (lost(machine, "one"), lost(machine, "four")) == (2, 6 - in_partition)
 
@@ -70,6 +70,6 @@ def test_an_older_entry_counts_nothing() -> None:
     state."""
     machine = machine_with_groups()
     machine._apply.version = 3
-    machine.do(retention.set_rule, ">", 1_000)
+    machine.do(retention_rules.set_rule, ">", 1_000)
     run_retention(machine)
     assert lost(machine, "one") == 0

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub import groups, log, retention
+from pubsub import groups, log, retention, retention_rules
 from pubsub.apply import Apply
 from pubsub.consumer_groups import replays
 from tests.pubsub.floors import floor_min
@@ -238,7 +238,7 @@ def test_a_deleted_original_resolves_to_none(machine: SmallMachine) -> None:
     run(machine)
     replay_event = log.event_at(machine.connection, 7)
     assert replay_event is not None
-    machine.do(retention.set_cap, 1)
+    machine.do(retention_rules.set_cap, 1)
     machine.do(retention.trim, 100)
 
     assert addressing.resolve(replay_event, lambda n: log.event_at(machine.connection, n)) is None

@@ -16,7 +16,7 @@ from cluster.core.security.credentials import Credentials
 from cluster.core.server import Server
 from cluster.core.server.counters import LIMIT
 from cluster.core.storage.disk_space import DiskSpace
-from pubsub import log, retention
+from pubsub import log, retention_rules
 from pubsub.publishing import replies
 from tremula.version import VERSION
 
@@ -75,7 +75,7 @@ def publish_state(metrics: NodeMetrics, replica: Replica, disk_space: DiskSpace)
     sample("tremula_log_first_revision", query(log.first_revision))
     sample(
         "tremula_log_lost_groups",
-        query(lambda state: len(retention.reported_lagging_groups(state))),
+        query(lambda state: len(retention_rules.reported_lagging_groups(state))),
     )
     sample("tremula_state_bytes", lambda: {(): replica.directory.state_path.stat().st_size})
     sample("tremula_state_free_bytes", lambda: {(): disk_space.reusable_bytes})
