@@ -160,7 +160,8 @@ async def _add(
     if promote:
         await _join(cli, name, address, wait_s, break_glass, replaces=False)
         return
-    await _change(cli, "member.add", [name, address, break_glass], f"{name} is a learner")
+    result = await cli.request("member.add", [name, address, break_glass])
+    _print_result(cli, "member.add", result, f"{name} is a learner")
     cli.out.note(f"next, once it has caught up: cluster member promote {name}")
 
 
@@ -235,7 +236,8 @@ async def _ok_to_stop(
 
 async def _promote(cli: Cli, name: Name) -> None:
     """Promote a learner that has caught up to a voter."""
-    await _change(cli, "member.promote", [name], f"{name} is a voter")
+    result = await cli.request("member.promote", [name])
+    _print_result(cli, "member.promote", result, f"{name} is a voter")
 
 
 async def _remove(
@@ -274,11 +276,6 @@ async def _transfer(
         result = None if leads else await client.request("leader.transfer", [name])
     sentence = f"{name} is already the leader" if leads else "leadership was transferred"
     _print_result(cli, "leader.transfer", result, sentence)
-
-
-async def _change(cli: Cli, request: str, args: list[object], sentence: str) -> None:
-    result = await cli.request(request, args)
-    _print_result(cli, request, result, sentence)
 
 
 def _print_result(cli: Cli, request: str, result: object, sentence: str) -> None:

@@ -73,7 +73,8 @@ async def _pub(
     break_glass: BreakGlass = None,
 ) -> None:
     """Publish an event, now or after a delay."""
-    _check_event(topic, traceparent)
+    if problem := validate_topic(topic) or (traceparent and validate_traceparent(traceparent)):
+        raise typer.BadParameter(problem)
     data = value_bytes(payload if payload is not None or file else "", file)
     at_ms = None if at is None else _wall_ms(at)
     is_later = at_ms is not None or delay_ms is not None
@@ -100,12 +101,6 @@ async def _pub(
         revision = await client.publish(topic, data, **common)
         fields = {"topic": topic, "revision": revision}
         await finish_write(cli, client, f"revision {revision}", fields, wait_for)
-
-
-def _check_event(topic: str, traceparent: str | None) -> None:
-    problem = validate_topic(topic) or (traceparent and validate_traceparent(traceparent))
-    if problem:
-        raise typer.BadParameter(problem)
 
 
 def _check_delay_options(

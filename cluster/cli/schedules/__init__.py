@@ -261,7 +261,7 @@ def _timing(name: str, when: str, zone: str) -> Timing:
 
 def _print_slots(cli: Cli, timing: Timing, slots: list[int]) -> None:
     rows = [
-        (_format_local_time(slot, timing), _utc(slot), dst_remark(timing, slot) or "")
+        (_format_local_time(slot, timing), _format_time(slot, UTC), dst_remark(timing, slot) or "")
         for slot in slots
     ]
     cli.out.table((timing.zone, "UTC", "note"), rows)
@@ -303,10 +303,6 @@ def _state(found: dict[str, Any]) -> str:
 
 def _format_local_time(instant_ms: int | None, timing: Timing) -> str | None:
     return None if instant_ms is None else _format_time(instant_ms, zone_data.load(timing.zone))
-
-
-def _utc(instant_ms: int) -> str:
-    return _format_time(instant_ms, UTC)
 
 
 def _format_time(instant_ms: int, zone: Any) -> str:
