@@ -228,7 +228,7 @@ function drawMarkers() {
   };
   for (const index of filtered) {
     const [time, actor, kind, description] = moments[index], lane = laneOf(actor), x = xOf(time);
-    if (!isInView(time, time) || description.startsWith("healed: ")) continue;
+    if (!isInView(time, time)) continue;
     if (covered.has(keyOf(lane, time, actor, description))) continue;
     const y = lane.kind === "node" ? lane.middle + BAND / 2 + 9 : lane.middle;
     const markerKey = lane.name + "/" + kind;

@@ -5,10 +5,9 @@ timeline.py renders all of them as a page, with the intervals that `spans` finds
 texts of moments as follows; `who` is a node unless stated otherwise:
 
 - Text that begins with one of `DEATHS`: the node is dead until text that begins with "start".
-  If `who` is not a node and the text ends in "of all", all nodes are dead.
 - An election's "leads term N": the node leads until any node leads a newer term, until its own
   death or next election, or until `until_s`. It may have considered itself the leader for longer.
-- A fault "X": it lasts until a fault "healed: X" of the same `who`, or until `until_s`.
+- A fault lasts until `until_s`.
 - A client's "X" and its next text that begins with X: one operation, whose outcome is the rest of
   that text.
 """
@@ -31,7 +30,6 @@ COLUMN_WIDTHS = (16, 26)  # narrowest and widest
 DEATHS = (
     "kill -9", "power loss", "power cut", "dies", "stops", "SIGTERM", "is wiped", "ends by itself",
 )  # fmt: skip
-HEALED = "healed: "
 
 _LEADS = re.compile(r"leads term (\d+)")
 
@@ -48,7 +46,7 @@ class TraceEntry(NamedTuple):
     until_s: float | None = None
     """When the message arrives, or the fault or operation ends, if that is known.
 
-    Infinity means that a fault lasts until it is healed. A message with None never arrives.
+    Infinity means that a fault outlasts the run. A message with None never arrives.
     """
 
 
@@ -143,8 +141,8 @@ def _downtimes(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float
     dead: dict[str, TraceEntry] = {}
     seen: set[str] = set()
     for moment in moments:
-        for name in _killed(moment, nodes):
-            dead.setdefault(name, moment)
+        if _dies(moment, nodes):
+            dead.setdefault(moment.who, moment)
         if _starts(moment, nodes):
             died = dead.pop(moment.who, None)
             if died is not None:
@@ -156,12 +154,9 @@ def _downtimes(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float
         yield Span(name, "dead", died.now_s, end_s, died.what)
 
 
-def _killed(moment: TraceEntry, nodes: Sequence[str]) -> Sequence[str]:
-    if moment.kind not in ("fault", "node", "world") or not moment.what.startswith(DEATHS):
-        return ()
-    if moment.who in nodes:
-        return (moment.who,)
-    return nodes if moment.what.endswith("of all") else ()
+def _dies(moment: TraceEntry, nodes: Sequence[str]) -> bool:
+    is_death = moment.kind in ("fault", "node", "world") and moment.what.startswith(DEATHS)
+    return is_death and moment.who in nodes
 
 
 def _starts(moment: TraceEntry, nodes: Sequence[str]) -> bool:
@@ -178,9 +173,7 @@ def _leaderships(
     for moment in moments:
         found = _LEADS.search(moment.what) if moment.kind == "election" else None
         term = int(found[1]) if found else None
-        ended = [*_killed(moment, nodes)]
-        if moment.kind == "election":
-            ended.append(moment.who)
+        ended = [moment.who] if moment.kind == "election" or _dies(moment, nodes) else []
         if term is not None:
             ended += [name for name, (older, _) in leading.items() if older < term]
         for name in ended:
@@ -199,19 +192,9 @@ def _leadership(term: int, began: TraceEntry, end_s: float) -> Span:
 
 def _faults(moments: Sequence[TraceEntry], end_s: float) -> Iterator[Span]:
     """Yield the faults whose end is known. The others stay single moments."""
-    healed: dict[tuple[str, str], float] = {}
-    found: list[Span] = []
-    for moment in reversed(moments):
-        if moment.kind != "fault":
-            continue
-        if moment.what.startswith(HEALED):
-            healed[moment.who, moment.what.removeprefix(HEALED)] = moment.now_s
-            continue
-        until_s = healed.pop((moment.who, moment.what), moment.until_s)
-        if until_s is not None:
-            until_s = min(until_s, end_s)
-            found.append(Span(moment.who, "fault", moment.now_s, until_s, moment.what))
-    yield from reversed(found)
+    for moment in moments:
+        if moment.kind == "fault" and moment.until_s is not None:
+            yield Span(moment.who, "fault", moment.now_s, min(moment.until_s, end_s), moment.what)
 
 
 def _operations(

@@ -95,16 +95,16 @@ def test_a_node_is_dead_from_its_kill_to_its_start() -> None:
         TraceEntry(1.1, "n1", "node", "dies"),
         TraceEntry(2.0, "n1", "node", "starts"),
         TraceEntry(3.0, "n3", "node", "start"),
-        TraceEntry(4.0, "world", "fault", "kill -9 of all"),
+        *(TraceEntry(4.0, name, "node", "kill -9") for name in NODES),
         TraceEntry(5.0, "n2", "fault", "starts"),
         TraceEntry(6.0, "n2", "log", "power loss: a word in its log"),
     ]
     assert spans(moments, NODES, 9.0) == [
         Span("n1", "dead", 1.0, 2.0, "kill -9"),
         Span("n3", "dead", 0.0, 3.0, "not started"),
-        Span("n2", "dead", 4.0, 5.0, "kill -9 of all"),
-        Span("n1", "dead", 4.0, 9.0, "kill -9 of all"),
-        Span("n3", "dead", 4.0, 9.0, "kill -9 of all"),
+        Span("n2", "dead", 4.0, 5.0, "kill -9"),
+        Span("n1", "dead", 4.0, 9.0, "kill -9"),
+        Span("n3", "dead", 4.0, 9.0, "kill -9"),
     ]
 
 
@@ -127,12 +127,11 @@ def test_a_leadership_ends_with_the_next_or_with_its_node() -> None:
     ]
 
 
-def test_a_fault_lasts_until_it_is_healed() -> None:
-    """A fault lasts until it is healed or its stated end, and has no span without either."""
+def test_a_fault_lasts_until_its_stated_end() -> None:
+    """A fault lasts until its stated end or the end of the run, and has no span without one."""
     moments = [
-        TraceEntry(1.0, "links", "fault", "a | bc"),
+        TraceEntry(1.0, "links", "fault", "a | bc", None, 2.0),
         TraceEntry(1.5, "n1", "fault", "freeze", None, 2.5),
-        TraceEntry(2.0, "links", "fault", "healed: a | bc"),
         TraceEntry(3.0, "links", "fault", "a | bc", None, math.inf),
         TraceEntry(3.5, "n2", "fault", "clock off by 5 ms"),
         TraceEntry(4.0, "n2", "fault", "slow disk", None, 99.0),
