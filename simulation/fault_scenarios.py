@@ -31,7 +31,7 @@ def late_answers(faults: Faults, random: Random, leader: str) -> Script:
     (RAFT.md, defect G)."""
     stage = faults.stage
     names = list(stage.names)
-    others = random.sample([n for n in names if n != leader], len(names) - 1)
+    others = random.sample(stage.others(leader), len(names) - 1)
     if len(names) > 3 and random.random() < 0.5:
         yield from _acks_for_lost_entries(stage, random, leader, *others)
     else:
@@ -45,11 +45,11 @@ def _acks_for_lost_entries(
 ) -> Script:
     """Deliver acknowledgements of entries that have been overwritten since."""
     stage.cut(keeper, leader)
-    _cut(stage, [leader, keeper], rest)
+    cut_between(stage, [leader, keeper], rest)
     yield random.uniform(0.1, 0.6)  # only the leader and the keeper get these writes
     yield lambda: stage.leader() in rest
     stage.cut(leader, keeper)
-    _heal_between(stage, [leader], rest)
+    heal_between(stage, [leader], rest)
     yield random.uniform(0.3, 1.0)  # the old leader follows; the keeper is cut off
     yield from _transfer(stage, leader)
     for name in rest[1:]:
@@ -64,13 +64,13 @@ def _acks_for_old_rounds(
     """Deliver responses to the read rounds of an earlier term."""
     stage.cut(keeper, leader)
     yield random.uniform(0.1, 0.3)
-    _cut(stage, [leader], rest)
+    cut_between(stage, [leader], rest)
     yield lambda: stage.leader() not in (None, leader)
-    _heal_between(stage, [leader], rest)
+    heal_between(stage, [leader], rest)
     yield from _transfer(stage, rest[0])
     yield from _transfer(stage, leader)
     yield random.uniform(0.0, 0.2)
-    _cut(stage, [leader], (keeper, *rest))
+    cut_between(stage, [leader], (keeper, *rest))
     stage.freeze(leader, 1.0)
     thaws_at = stage.now + 1.0
     yield lambda: stage.leader() not in (None, leader)
@@ -94,7 +94,7 @@ def rivals(faults: Faults, random: Random, leader: str) -> Script:
     faults.restart_later(random, leader, QUICK_RESTART_S)
     for _ in range(random.choice([1, 2])):
         what = random.choice(["request_vote", "response_vote"])
-        faults.arm(_kill_at((what,), None, random.randrange(3)), random)
+        faults.arm(TriggeredFault((what,), "kill_sender", skip=random.randrange(3)), random)
     yield random.uniform(1.0, 3.0)
     for name in names:
         stage.slow_disk(name, None)
@@ -105,10 +105,11 @@ def hurried_requests(faults: Faults, random: Random, leader: str) -> Script:
     response. It must not mistake that for the response to its next request."""
     stage = faults.stage
     stage.slow_disk(leader, (0.25, 0.1))
-    follower = random.choice([n for n in stage.names if n != leader])
+    follower = random.choice(stage.others(leader))
     stage.prefer(follower)
     for _ in range(4):
-        faults.arm(_kill_at((random.choice(["forward", "read_index"]),), follower, 0), random)
+        what = random.choice(["forward", "read_index"])
+        faults.arm(TriggeredFault((what,), "kill_sender", follower), random)
         yield random.uniform(0.5, 1.0)  # the response arrives during the next request
     stage.prefer(None)
     stage.slow_disk(leader, None)
@@ -120,7 +121,7 @@ def deaf_leader(faults: Faults, random: Random, leader: str) -> Script:
     It resumes as a leader and cannot learn that it was replaced.
     """
     stage = faults.stage
-    _cut(stage, [leader], [name for name in stage.names if name != leader])
+    cut_between(stage, [leader], stage.others(leader))
     frozen_s = random.choice([0.0, 1.0, 2.0])
     stage.freeze(leader, frozen_s)
     thaws_at = stage.now + frozen_s
@@ -136,12 +137,11 @@ def deaf_leader(faults: Faults, random: Random, leader: str) -> Script:
 def stale_reader(faults: Faults, random: Random, leader: str) -> Script:
     """Send most clients to a follower that receives nothing while the others make progress."""
     stage = faults.stage
-    follower = random.choice([n for n in stage.names if n != leader])
+    follower = random.choice(stage.others(leader))
     stage.prefer(follower)
     for _ in range(random.choice([1, 3])):
-        for name in stage.names:
-            if name != follower:
-                stage.cut(name, follower)
+        for name in stage.others(follower):
+            stage.cut(name, follower)
         yield random.uniform(0.2, 1.0)
         yield from _heal(stage, list(stage.names))
         yield random.uniform(0.0, 0.2)
@@ -177,17 +177,6 @@ SCRIPTS: dict[str, Callable[[Faults, Random, str], Script]] = {
 }
 
 
-def _kill_at(whats: tuple[str, ...], name: str | None, skip: int) -> TriggeredFault:
-    return TriggeredFault(
-        triggers=whats,
-        action="kill_sender",
-        name=name,
-        skip=skip,
-        restart_s=QUICK_RESTART_S,
-        seconds=0.0,
-    )
-
-
 def _transfer(stage: Stage, target: str) -> Script:
     """Ask the leader to transfer leadership to `target`, and wait for that."""
     if stage.leader() not in (None, target):
@@ -195,14 +184,14 @@ def _transfer(stage: Stage, target: str) -> Script:
     yield lambda: stage.is_leader(target)
 
 
-def _cut(stage: Stage, side: Sequence[str], others: Sequence[str]) -> None:
+def cut_between(stage: Stage, side: Sequence[str], others: Sequence[str]) -> None:
     for one in side:
         for other in others:
             stage.cut(one, other)
             stage.cut(other, one)
 
 
-def _heal_between(stage: Stage, side: Sequence[str], others: Sequence[str]) -> None:
+def heal_between(stage: Stage, side: Sequence[str], others: Sequence[str]) -> None:
     for one in side:
         for other in others:
             stage.heal(one, other)
@@ -211,5 +200,5 @@ def _heal_between(stage: Stage, side: Sequence[str], others: Sequence[str]) -> N
 
 def _heal(stage: Stage, names: list[str]) -> Script:
     for number, one in enumerate(names):
-        _heal_between(stage, [one], names[number + 1 :])
+        heal_between(stage, [one], names[number + 1 :])
     yield 0.0

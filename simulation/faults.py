@@ -70,11 +70,7 @@ class Faults:
         "sleep",
         "transfer",
         "ambush",
-        "late_answers",
-        "rivals",
-        "hurried_requests",
-        "deaf_leader",
-        "stale_reader",
+        *fault_scenarios.SCRIPTS,
     )
 
     def __init__(
@@ -271,7 +267,7 @@ class Faults:
 
     def _majority_off(self, random: Random, leader: str) -> None:
         """Cut the power of a majority that includes the leader."""
-        others = [name for name in self.stage.names if name != leader]
+        others = self.stage.others(leader)
         self._power_off(random, [leader, *random.sample(others, len(others) // 2)])
 
     def _power_off(self, random: Random, names: list[str]) -> None:
@@ -297,8 +293,7 @@ class Faults:
     # --- links ---
 
     def _disconnect(self, random: Random, victim: str) -> None:
-        others = [name for name in self.stage.names if name != victim]
-        if others:
+        if others := self.stage.others(victim):
             self.stage.disconnect(victim, random.choice(others))
 
     def _isolate(self, random: Random, victim: str) -> None:
@@ -313,15 +308,14 @@ class Faults:
 
     def _bridge(self, random: Random, victim: str) -> None:
         """Split the cluster so that only one node reaches both sides."""
-        others = [name for name in self.stage.names if name != victim]
+        others = self.stage.others(victim)
         random.shuffle(others)
         left, right = others[: len(others) // 2], others[len(others) // 2 :]
         pairs = [(a, b) for a in left for b in right]
         self.cut_pairs(pairs, random.random() < 0.5, random.choice([0.5, 2.0]))
 
     def _one_way(self, random: Random, victim: str) -> None:
-        others = [name for name in self.stage.names if name != victim]
-        pairs = [(victim, name) for name in others if random.random() < 0.7]
+        pairs = [(victim, name) for name in self.stage.others(victim) if random.random() < 0.7]
         if random.random() < 0.5:
             pairs = [(b, a) for a, b in pairs]
         for a, b in pairs:
@@ -337,18 +331,13 @@ class Faults:
         names = random.sample(list(self.stage.names), random.randint(1, len(self.stage.names)))
         back = random.sample(names, len(names))
         for turn, (gone, returned) in enumerate(zip(names, back, strict=True)):
-            others = [name for name in self.stage.names if name != gone]
-            apart = partial(
-                self.cut_pairs, [(gone, other) for other in others], False, CONDITION_TIMEOUT_S
-            )
-            self.later(turn * 0.3, apart)
-            others = [name for name in self.stage.names if name != returned]
-            again = partial(self.heal_pairs, [(returned, other) for other in others])
-            self.later((len(names) + turn) * 0.3, again)
+            apart = [(gone, other) for other in self.stage.others(gone)]
+            self.later(turn * 0.3, partial(self.cut_pairs, apart, False, CONDITION_TIMEOUT_S))
+            again = [(returned, other) for other in self.stage.others(returned)]
+            self.later((len(names) + turn) * 0.3, partial(self.heal_pairs, again))
 
     def _slow_link(self, random: Random, victim: str) -> None:
-        others = [name for name in self.stage.names if name != victim]
-        if others:
+        if others := self.stage.others(victim):
             one, other = random.sample([victim, random.choice(others)], 2)
             self.stage.delay(one, other, random.choice([0.05, 0.2]))
             self.later(2.0, partial(self.stage.delay, one, other, 0.0))

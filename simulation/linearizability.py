@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from simulation.history import History, Kind, Operation, Outcome, quoted
+from simulation.violation import Violation
 
 VISITS_MAX = 2_000_000
 """Maximum visits to a call or a response, per key.
@@ -74,6 +75,12 @@ def check(history: History, *, looks_max: int = VISITS_MAX) -> Verdict:
             undecided = undecided or Undecided(key, looks_max)
         orders[key] = tuple(search.order())
     return undecided or Linearizable(orders)
+
+
+def require(history: History) -> None:
+    """Raise Violation unless the history is known to be linearizable."""
+    if not isinstance(verdict := check(history), Linearizable):
+        raise Violation(str(verdict))
 
 
 # -- Register constraints for the operations of one key -------------------------------------------
@@ -228,9 +235,7 @@ class _Search:
         self._window = 0
         self._optional = 0
         self._state = _EMPTY
-        self._state_before_optional = (
-            _NONE  # the state before the last step, if that step was optional
-        )
+        self._pre_optional = _NONE  # the state before the last step, if that step was optional
         self._tried: dict[tuple[int, int, int, int], list[int]] = {}
         self._stack: list[tuple[int, int, int, int, int, int]] = []
         self._longest: list[int] = []
@@ -296,7 +301,7 @@ class _Search:
         """Place step `n` next if the register allows it and the branch is not pruned."""
         step, state = self._steps[n], self._state
         if not _fits(step, state) or (
-            self._state_before_optional != _NONE and _fits(step, self._state_before_optional)
+            self._pre_optional != _NONE and _fits(step, self._pre_optional)
         ):
             return False
         leaves = state if step.leaves == _SAME else step.leaves
@@ -319,10 +324,8 @@ class _Search:
         if any(fewer & ~optional == 0 for fewer in tried):
             return False
         tried.append(optional)
-        self._stack.append(
-            (n, state, self._done, self._window, self._optional, self._state_before_optional)
-        )
-        self._state, self._state_before_optional = leaves, helped
+        self._stack.append((n, state, self._done, self._window, self._optional, self._pre_optional))
+        self._state, self._pre_optional = leaves, helped
         self._done, self._window, self._optional = done, window, optional
         if step.returned is not None:
             if step.needs in self._wanted:
@@ -353,14 +356,7 @@ class _Search:
         """
         while self._stack:
             saved = self._stack.pop()
-            (
-                n,
-                self._state,
-                self._done,
-                self._window,
-                self._optional,
-                self._state_before_optional,
-            ) = saved
+            n, self._state, self._done, self._window, self._optional, self._pre_optional = saved
             if self._steps[n].returned is None:
                 return self._after[_HEAD]  # `_try` rejects the steps already tried from here
             self._unlift(n)

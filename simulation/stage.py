@@ -19,6 +19,9 @@ class Stage(Protocol):
     def names(self) -> Sequence[str]:
         """The names of all nodes, alive or not."""
 
+    def others(self, name: str) -> list[str]:
+        return [other for other in self.names if other != name]
+
     def after(self, delay_s: float, action: Callable[[], None]) -> None: ...
 
     def record(self, what: str, seconds: float | None = None) -> None:
@@ -42,9 +45,6 @@ class Stage(Protocol):
 
     def crash_now(self, name: str, *, power: bool) -> None:
         """Kill a node within its current port call. May raise."""
-
-    def stop(self, name: str) -> None:
-        """Stop a node as SIGTERM does, if the level supports that."""
 
     def freeze(self, name: str, seconds: float) -> None:
         """Suspend a node for `seconds`. 0 resumes it now."""

@@ -41,10 +41,10 @@ class TriggeredFault:
 
     triggers: tuple[str, ...]
     action: str
-    name: str | None
-    skip: int
-    restart_s: tuple[float, ...]
-    seconds: float
+    name: str | None = None
+    skip: int = 0
+    restart_s: tuple[float, ...] = QUICK_RESTART_S
+    seconds: float = 0.0
 
     @classmethod
     def draw(cls, random: Random, victim: str) -> TriggeredFault:

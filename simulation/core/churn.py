@@ -18,7 +18,6 @@ class Churn:
 
     def __init__(self, world: Hosts) -> None:
         self._world = world
-        self._is_stopped = False
         self._joined = 0
         self._wiped = 0
         self._shrinking = False
@@ -27,15 +26,12 @@ class Churn:
         if self._world.options.membership_rate:
             self._schedule_next()
 
-    def stop(self) -> None:
-        self._is_stopped = True
-
     def _schedule_next(self) -> None:
         world = self._world
         world.after(world.random.expovariate(world.options.membership_rate), self._act)
 
     def _act(self) -> None:
-        if self._is_stopped:
+        if self._world.faults.is_over:
             return
         self._schedule_next()
         world = self._world

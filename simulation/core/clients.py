@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from cluster.core.machine import operations
 from simulation.core.hosts import Hosts
 from simulation.core.process import Process
 from simulation.history import Kind
@@ -94,7 +95,7 @@ class Client:
 
         assert process.core is not None, "requests go only to live nodes"
         done = self._once(operation, process, f"write of {value}", wrote)
-        process.core.proposals.add(world.seal_operation(key, value), done)
+        process.core.proposals.add(operations.pack(0, 0, "set", [key, value], "sim", None), done)
 
     def _read(self, operation: int, process: Process, key: str) -> None:
         world = self._world

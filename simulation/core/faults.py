@@ -7,8 +7,9 @@ from random import Random
 
 from simulation.core.hosts import Hosts
 from simulation.core.process import Crashed
-from simulation.fault_scenarios import Script
+from simulation.fault_scenarios import Script, cut_between, heal_between
 from simulation.faults import Faults
+from simulation.stage import Stage
 
 
 class CoreFaults(Faults):
@@ -29,12 +30,10 @@ class CoreFaults(Faults):
         if leader is None:
             return
         names = list(stage.names)
-        others = random.sample([n for n in names if n != leader], len(names) - 1)
+        others = random.sample(stage.others(leader), len(names) - 1)
         with_leader = [leader, *others[: random.randrange(2) if len(names) > 3 else 0]]
-        pairs = [(a, b) for a in with_leader for b in names if b not in with_leader]
-        for a, b in pairs:
-            stage.cut(a, b)
-            stage.cut(b, a)
+        rest = [name for name in names if name not in with_leader]
+        cut_between(stage, with_leader, rest)
         for name in others:
             yield random.choice([0.0, 0.02, 0.1])
             stage.remove(leader, name)
@@ -45,11 +44,11 @@ class CoreFaults(Faults):
                 yield random.choice([0.02, 0.2])
                 stage.remove(newest, name)
         yield random.uniform(0.1, 1.0)
-        self.heal_pairs(pairs)
+        heal_between(stage, with_leader, rest)
 
 
-class CoreStage:
-    """Implements `simulation.stage.Stage`."""
+class CoreStage(Stage):
+    """The processes of a core-level run."""
 
     def __init__(self, world: Hosts) -> None:
         self._world = world
@@ -92,9 +91,6 @@ class CoreStage:
             process.loses_power = power
             raise Crashed
         self.when_sent(name, lambda: self.crash(name, power=power))
-
-    def stop(self, name: str) -> None:
-        self._world.crash(name, power=False)
 
     def freeze(self, name: str, seconds: float) -> None:
         self._world.processes[name].frozen_until = self.now + seconds

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from cluster.core.machine import operations
 from cluster.core.raft import peers
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.consensus import CLOCK_NOTE, Timing
@@ -29,26 +28,16 @@ REDIAL_S = 0.05
 
 
 class Hosts:
-    """A subclass sets `faults` before it starts a process."""
+    """A subclass sets these attributes before it starts a process."""
 
     faults: Faults
+    core_class: type[Core]
+    driver_class: type[Driver]
+    is_fsync_reliable: bool
 
-    def __init__(
-        self,
-        random: Random,
-        options: Options,
-        nodes: int,
-        *,
-        core_class: type[Core],
-        driver_class: type[Driver],
-        honest: bool,
-        trace: Trace | None,
-    ) -> None:
+    def __init__(self, random: Random, options: Options, nodes: int, trace: Trace | None) -> None:
         self.random = random
         self.options = options
-        self.core_class = core_class
-        self.driver_class = driver_class
-        self.is_fsync_reliable = honest
         self.timing = Timing()
         self.now = 0.0
         self.checker = Checker()
@@ -108,9 +97,6 @@ class Hosts:
         return ClusterClock(
             process.name, process.wall_ms, remembered_ms, lambda: self.true_time.slept_ms
         )
-
-    def fsync_persists(self) -> bool:
-        return self.is_fsync_reliable or self.random.random() < 0.5
 
     def leader(self) -> Process | None:
         """The living leader of the newest term."""
@@ -196,6 +182,3 @@ class Hosts:
     def on_disconnected(self, one: str, other: str) -> None:
         self._notify_both(one, other, lambda core, peer: core.peer_disconnected(self.now, peer))
         self.after(REDIAL_S, lambda: self.connect(one, other))
-
-    def seal_operation(self, key: str, value: str) -> bytes:
-        return operations.pack(0, 0, "set", [key, value], "sim", None)

@@ -38,22 +38,18 @@ class Network:
         self.delay_s: dict[Pair, float] = {}  # (from, to) -> extra latency
         self._session: dict[Pair, int] = {}  # sorted pair -> session number, 0 = down
         self._dying: dict[Pair, int] = {}  # (dead, survivor) -> number of their last session
-        self._pending_connect: dict[
-            Pair, bool
-        ] = {}  # a new session waits for the end of a dying one
+        self._pending_connect: set[Pair] = set()  # a new session waits for the end of a dying one
         self._last_session = 0
         self._arrival: dict[Pair, float] = {}
         self._held: dict[Pair, list[Any]] = {}
-        self._cut: dict[Pair, bool] = {}  # ordered pair -> its messages are held
+        self._cut: set[Pair] = set()  # the directions whose messages are held
 
     def connect(self, one: str, other: str) -> None:
         """Open a session, unless one is up or the path is cut in either direction."""
-        if self.is_up(one, other) or self.is_cut(one, other):
+        if self.is_up(one, other) or self._cut & {(one, other), (other, one)}:
             return
         if (one, other) in self._dying or (other, one) in self._dying:
-            self._pending_connect[_pair(one, other)] = (
-                True  # messages of the old session arrive first
-            )
+            self._pending_connect.add(_pair(one, other))  # messages of the old session arrive first
             return
         self._last_session += 1
         self._session[_pair(one, other)] = self._last_session
@@ -71,7 +67,7 @@ class Network:
     def close_from_dead(self, dead: str, survivor: str) -> None:
         """Close a dead node's session. Its messages arrive until the survivor is notified."""
         pair = _pair(dead, survivor)
-        self._pending_connect.pop(pair, None)  # the dead node dials again when it restarts
+        self._pending_connect.discard(pair)  # the dead node dials again when it restarts
         number = self._session.get(pair)
         if number:
             self._session[pair] = 0
@@ -84,7 +80,8 @@ class Network:
         if self._dying.get((dead, survivor)) == number:
             del self._dying[(dead, survivor)]
             self._world.on_disconnected(dead, survivor)
-            if self._pending_connect.pop(_pair(dead, survivor), False):
+            if (pair := _pair(dead, survivor)) in self._pending_connect:
+                self._pending_connect.remove(pair)
                 self.connect(dead, survivor)
 
     def send(self, sender: str, to: str, message: Any) -> None:
@@ -93,7 +90,7 @@ class Network:
         if not number:
             return
         direction = (sender, to)
-        if self._cut.get(direction):
+        if direction in self._cut:
             self._held.setdefault(direction, []).append((number, message))
             return
         base, jitter = self._world.options.latency_s
@@ -113,20 +110,17 @@ class Network:
 
     def cut(self, sender: str, to: str) -> None:
         """Hold back all messages from `sender` to `to`."""
-        self._cut[(sender, to)] = True
+        self._cut.add((sender, to))
 
     def heal(self, sender: str, to: str) -> None:
         """Release the messages that were held back."""
-        self._cut[(sender, to)] = False
+        self._cut.discard((sender, to))
         for number, message in self._held.pop((sender, to), []):
             if self._session.get(_pair(sender, to)) == number:
                 self.send(sender, to, message)
 
     def is_up(self, one: str, other: str) -> bool:
         return bool(self._session.get(_pair(one, other)))
-
-    def is_cut(self, one: str, other: str) -> bool:
-        return bool(self._cut.get((one, other)) or self._cut.get((other, one)))
 
 
 def _pair(one: str, other: str) -> Pair:

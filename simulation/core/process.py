@@ -38,6 +38,7 @@ class ProcessEnvironment(Protocol):
     driver_class: type[Driver]
     faults: Faults
     invariants: Invariants
+    is_fsync_reliable: bool
     network: Network
     now: float
     options: Options
@@ -51,7 +52,6 @@ class ProcessEnvironment(Protocol):
     def record(self, who: str, what: str) -> None: ...
     def make_log(self, process: Process) -> SimulatedLog: ...
     def make_clock(self, process: Process) -> ClusterClock: ...
-    def fsync_persists(self) -> bool: ...
     def after_step(self, process: Process) -> None: ...
     def drop_connections(self, name: str) -> None: ...
 
@@ -144,7 +144,7 @@ class Process:
         self.world.faults.on_action(self.name, "commit", None)
         low, spread = self.fsync_s
         self.step_cost += low + self.world.random.random() * spread
-        return self.world.fsync_persists()
+        return self.world.is_fsync_reliable or self.world.random.random() < 0.5
 
     def crash_point(self) -> None:
         if self.crash_in is not None:

@@ -45,10 +45,8 @@ class Registers:
             results.append(index)
         if len(command) > 1 and (body[1] < self.steady_ms or body[2] < self.elapsed_ms):
             raise AssertionError(f"a clock went back at entry {index}")
-        self.steady_ms, self.elapsed_ms = (
-            max(self.steady_ms, body[1]),
-            max(self.elapsed_ms, body[2]),
-        )
+        self.steady_ms = max(self.steady_ms, body[1])
+        self.elapsed_ms = max(self.elapsed_ms, body[2])
         self.entry_version = max(self.entry_version, body[0])
         self.index, self.term = index, term
         return results
@@ -77,7 +75,7 @@ class ToyState:
         self.rows = _copy(self.synced)
 
     def finish_installation(self, installing: bool) -> None:
-        """On restart, adopt a snapshot that was fully received but not yet installed."""
+        """Adopt a snapshot that was fully received but not yet installed."""
         if installing and self.incoming is not None:
             self.rows, self.synced = self.incoming, _copy(self.incoming)
         self.incoming = None
@@ -122,10 +120,8 @@ class _Sink:
         self._state.incoming = rows
 
     def install(self) -> None:
-        incoming = self._state.incoming
-        assert incoming is not None, "adopt follows seal"
-        self._state.rows, self._state.synced = incoming, _copy(incoming)
-        self._state.incoming = None
+        assert self._state.incoming is not None, "install follows seal"
+        self._state.finish_installation(True)
 
     def discard(self) -> None:
         self._data = b""

@@ -19,7 +19,6 @@ from simulation.core.clients import Client
 from simulation.core.faults import CoreFaults, CoreStage
 from simulation.core.hosts import Hosts
 from simulation.faults import draw_fault_schedule
-from simulation.linearizability import Linearizable
 from simulation.options import Options
 from simulation.trace import Trace
 from simulation.violation import Violation
@@ -45,15 +44,10 @@ class World(Hosts):
         self.seed = seed
         random = Random(seed)
         options = options or Options.draw_core(random, nodes, CoreFaults.KINDS)
-        super().__init__(
-            random,
-            options,
-            nodes,
-            core_class=core_class,
-            driver_class=driver_class,
-            honest=honest,
-            trace=trace,
-        )
+        super().__init__(random, options, nodes, trace)
+        self.core_class = core_class
+        self.driver_class = driver_class
+        self.is_fsync_reliable = honest
         self.clients = [Client(self, number) for number in range(self.options.clients)]
         self.fault_schedule = draw_fault_schedule(self.random, self.options)
         self.faults = CoreFaults(CoreStage(self), self.fault_schedule, kept)
@@ -75,23 +69,17 @@ class World(Hosts):
         self.faults.begin()
         self.churn.begin()
         self.run_until(self.options.safety_s)
-        self.churn.stop()
         self.faults.heal_all()
         self.record("world", "liveness phase")
         goal = [client.completed + 5 for client in clients]
-        pending = [set(client.pending_operations()) for client in clients]
+        pending = [(client, set(client.pending_operations())) for client in clients]
 
         def live() -> bool:
             served = all(c.completed >= g for c, g in zip(clients, goal, strict=True))
             return served and self._is_caught_up(50) and not unanswered()
 
         def unanswered() -> list[str]:
-            return [
-                w
-                for c, a in zip(clients, pending, strict=True)
-                for w in c.pending_operations()
-                if w in a
-            ]
+            return [op for c, old in pending for op in c.pending_operations() if op in old]
 
         self.run_until(self.now + LIVENESS_S, live)
         if not live():
@@ -102,12 +90,10 @@ class World(Hosts):
         self.run_until(self.now + LIVENESS_S, lambda: self._is_caught_up(0))
         if not self._is_caught_up(0):
             raise Violation("a member never applies the last entries")
-        verdict = linearizability.check(self.history)
-        if not isinstance(verdict, Linearizable):
-            raise Violation(str(verdict))
+        linearizability.require(self.history)
 
     def _is_caught_up(self, lag_max: int) -> bool:
-        """Return whether every member is within 50 entries of the newest applied entry."""
+        """Return whether every member is within `lag_max` entries of the newest applied entry."""
         newest = max(self.checker.log, default=1)
         leader = self.leader()
         if leader is None or leader.core is None:

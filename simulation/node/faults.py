@@ -13,6 +13,7 @@ from simulation.fault_scenarios import Script
 from simulation.faults import CONDITION_TIMEOUT_S, Faults
 from simulation.node.machine import Infrastructure, Machine
 from simulation.options import Options
+from simulation.stage import Stage
 from simulation.trace import Trace
 from simulation.triggered_faults import TRIGGERS
 
@@ -132,7 +133,7 @@ class NodeFaults(Faults):
         It then returns with its in-flight events, which other nodes have only just started.
         """
         stage = self.stage
-        others = [other for other in stage.names if other != name]
+        others = stage.others(name)
         way = random.choice(["stopped", "alone", "mute"])
         if way == "stopped":
             stage.freeze(name, 2 * CONDITION_TIMEOUT_S)
@@ -166,8 +167,8 @@ class FaultTarget(Protocol):
     def record(self, who: str, what: str) -> None: ...
 
 
-class NodeStage:
-    """Implements `simulation.stage.Stage`."""
+class NodeStage(Stage):
+    """The machines of a node-level run."""
 
     def __init__(self, world: FaultTarget) -> None:
         self._world = world
@@ -206,7 +207,7 @@ class NodeStage:
         machine.crash(power=power)
 
     def crash_soon(self, name: str, calls: int | None) -> None:
-        self._world.machines[name].crash_at_call(calls)
+        self._world.machines[name].crash_in = calls
 
     def crash_now(self, name: str, *, power: bool) -> None:
         self.crash(name, power=power)

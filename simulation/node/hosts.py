@@ -33,11 +33,9 @@ class Hosts(ABC):
         self.initial_members = founders
         self.trace = trace
         self.machines: dict[str, Machine] = {}
-        self.preferred_node: str | None = (
-            None  # the node that most clients prefer while it is alive
-        )
+        self.preferred_node: str | None = None  # most clients ask it while it is alive
         self.is_changing_members = False  # a membership change is in progress
-        self.observer = Observer(note=lambda who, what: self.record(who, what))
+        self.observer = Observer(note=self.record)
         self.stage = NodeStage(self)
 
     def fork_random(self) -> Random:

@@ -80,7 +80,7 @@ class Links:
 
     def disconnect(self, one: str, other: str) -> None:
         """Break the sessions between two hosts, and drop the data in flight."""
-        for session in [s for s in self._sessions if s.host == one and s.has_peer(other)]:
+        for session in [s for s in self._sessions if s.inbound_link == (other, one)]:
             session.reset_both()
 
     def revive(self, host: str) -> None:
@@ -216,9 +216,6 @@ class SimulatedSession:
         self._incoming.clear()
         self._links.forget(self)
         self.other._reset(self._links.latency(self.host, self._peer) + unnoticed_s)
-
-    def has_peer(self, host: str) -> bool:
-        return self._peer == host
 
     def reset_both(self) -> None:
         """Reset both ends immediately."""

@@ -177,7 +177,7 @@ class Machine:
         self.disk.charge_time = self.charge_time = site.scheduler.spend
         self.disk.on_call = self._on_call
         self.on_sync: Callable[[], None] = lambda: None
-        self._calls_left: int | None = None  # disk calls until it crashes
+        self.crash_in: int | None = None  # disk calls until it crashes
         self._scope = trio.CancelScope()
         self._exited = trio.Event()
         self._stop = trio.Event()
@@ -250,17 +250,13 @@ class Machine:
         if not self.is_alive:
             return
         self._loses_power = self._loses_power or power
-        self._calls_left = None
+        self.crash_in = None
         if not self._is_dying:
             self._is_dying = True
             self._site.links.crash(self.name, silent=power)
             self.disk.kill()
             self._scope.cancel()
             self._site.scheduler.resume(self.name)
-
-    def crash_at_call(self, calls: int | None) -> None:
-        """Crash after this many more disk calls. None cancels that."""
-        self._calls_left = calls
 
     def stop(self) -> None:
         """Stop the node as SIGTERM does."""
@@ -302,9 +298,9 @@ class Machine:
             await self._exited.wait()
 
     def _on_call(self, moment: str) -> None:
-        if self._calls_left is not None and not self._is_dying:
-            self._calls_left -= 1
-            if self._calls_left < 0:
+        if self.crash_in is not None and not self._is_dying:
+            self.crash_in -= 1
+            if self.crash_in < 0:
                 self.crash(power=self._loses_power)
         if moment == "after sync" and not self._is_dying:
             self.on_sync()
@@ -338,7 +334,7 @@ class Machine:
             self.disk.corrupt_byte(self._corruption, spared="raft.db-wal")
         self._corruption = None
         self._loses_power = False
-        self._calls_left = None
+        self.crash_in = None
         self.node = None
         self.is_alive = False
         self._exited.set()

@@ -174,9 +174,7 @@ class NodeDisk:
         self._random = random
         self._base = base
         self._files: dict[str, _FileState] = {}
-        self._unsynced_deletes: dict[
-            str, _FileState
-        ] = {}  # deleted, and the folder not synced since
+        self._unsynced_deletes: dict[str, _FileState] = {}  # their folder is not synced yet
         self._handles = 0  # open in the current process
         # Held while a real file and its book may differ.
         self._lock = threading.RLock()
@@ -216,12 +214,8 @@ class NodeDisk:
         """Keep the durable data and a random part of the rest. No file may be open."""
         assert not self._handles, "kill the process or close all files before a power loss"
         self._detect_external_changes()
-        books, ghosts, self._files, self._unsynced_deletes = (
-            self._files,
-            self._unsynced_deletes,
-            {},
-            {},
-        )
+        books, self._files = self._files, {}
+        ghosts, self._unsynced_deletes = self._unsynced_deletes, {}
         for path in sorted({*books, *ghosts}):
             book, ghost = books.get(path), ghosts.get(path)
             # Without a folder sync, the old file, the new one or neither may survive.

@@ -50,6 +50,10 @@ class RequestResult(NamedTuple):
     result: Any
     error: str = ""
 
+    @property
+    def is_ok(self) -> bool:
+        return self.outcome is Outcome.OK
+
 
 class Actor(ABC, Generic[W]):
     """A program of a workload, on a host of its own."""
@@ -116,14 +120,14 @@ class LoopingClient(Actor[W]):
         request = client.request(name, args, timeout_ms=self.timeout_ms())
         return await self.call(f"{name} {list(args)}", request)
 
+    def maybe_crash(self) -> trio.CancelScope:
+        """Return a scope that is sometimes cancelled before a response can arrive."""
+        crashes = self.random.random() < DISCONNECT_PROBABILITY
+        return trio.move_on_after(DISCONNECT_WITHIN_S * self.random.random() if crashes else 1e9)
+
     async def call_or_disconnect(self, what: str, request: Awaitable[Any]) -> RequestResult:
         """Await a request, or sometimes crash before the response arrives."""
-        timeout_s = (
-            DISCONNECT_WITHIN_S * self.random.random()
-            if self.random.random() < DISCONNECT_PROBABILITY
-            else 1e9
-        )
-        with trio.move_on_after(timeout_s):
+        with self.maybe_crash():
             return await self.call(what, request)
         self.record(f"{what} and crashes")
         self.disconnect()

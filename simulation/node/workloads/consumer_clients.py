@@ -8,7 +8,6 @@ from typing import Final
 
 import trio
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads import consumers
@@ -66,7 +65,7 @@ class Competing(CheckedConsumers):
             async with self.world.open_client(self.producer.number, self.random) as client:
                 request = client.publish(self.topic, SLOW, key="slow")
                 response = await self.producer.call("publish a slow event", request)
-            self._has_slow_event = response.outcome is Outcome.OK
+            self._has_slow_event = response.is_ok
 
 
 class CheckedMember(Member[CheckedConsumers]):

@@ -40,7 +40,6 @@ LEASE_MS = 1_000
 MAX_DELIVERIES = 40
 """High enough that random crashes and failures never exhaust it."""
 RETRY_S = 0.2
-DEAD_LETTER_PROBABILITY = 0.02
 
 
 class Plan(NamedTuple):
@@ -72,6 +71,8 @@ def competing(random: Random, name: str, number: int) -> Plan:
 class Consumers(Workload):
     """One group, its producer and its members."""
 
+    dead_letter_probability = 0.02  # the share of deliveries that members dead-letter
+
     def __init__(
         self,
         world: Environment,
@@ -80,9 +81,7 @@ class Consumers(Workload):
         topic: str | None = None,
         *,
         members: int = MEMBERS,
-        dead_letter_probability: float = DEAD_LETTER_PROBABILITY,
     ) -> None:
-        """`dead_letter_probability` is the share of deliveries that members dead-letter."""
         super().__init__(world, random)
         self.mode = plan.mode
         self.group = f"sim.{plan.name}"
@@ -90,7 +89,6 @@ class Consumers(Workload):
         self.done_topic = f"done.{plan.name}"
         self.options = {"mode": plan.mode, **plan.options}
         self.keeps_order = plan.mode == PARTITIONED or self.options["ordered"]
-        self.dead_letter_probability = dead_letter_probability
         self.is_defined = False
         self.delivered_to: dict[tuple[int, int], str] = {}  # member process by (revision, token)
         self.tokens: dict[int, int] = {}  # the highest, by revision

@@ -192,7 +192,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
             request = client.publish_all([m.item for m in messages], timeout_ms=timeout_ms)
         names = " ".join(each.name for each in messages)
         answer = await self._attempt(f"{verb} {names}", request, messages)
-        if answer.outcome is Outcome.OK:
+        if answer.is_ok:
             result = answer.result
             revisions = [result] if verb == "publish" else result[1] if verb == "txn" else result
             for each, revision in zip(messages, revisions, strict=True):
@@ -203,7 +203,7 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
         request = client.request("publish_later", args, timeout_ms=self.timeout_ms())
         what = f"publish later {message.name} {message.delay_ms} {message.at_ms}"
         answer = await self._attempt(what, request, [message])
-        if answer.outcome is Outcome.OK:
+        if answer.is_ok:
             self.workload.on_acknowledged(message, answer.result)
 
     async def _cancel(self, client: Client, message: Message) -> None:
@@ -212,9 +212,8 @@ class DelayedEventsClient(LoopingClient[DelayedEvents]):
         message.cancels.append(Outcome.OPEN)
         request = client.cancel_delayed(message.result, timeout_ms=self.timeout_ms())
         answer = await self.call_or_disconnect(f"cancel {message.name}", request)
-        is_ok = answer.outcome is Outcome.OK
-        message.cancels[number] = answer.result if is_ok else answer.outcome
-        if is_ok:
+        message.cancels[number] = answer.result if answer.is_ok else answer.outcome
+        if answer.is_ok:
             self.workload.on_cancelled(message)
 
     async def _attempt(

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import log_of
@@ -77,7 +76,7 @@ class Eraser(RoundsClient[Erasures]):
         target = (key,) if by_key else (None, erased[0][0])
         started = await self.send(client, "erasure.start", *target)
         self.workload.kept |= {revision: value for revision, value, _ in kept}
-        if started.outcome is Outcome.OK:
+        if started.is_ok:
             self.workload.pending[started.result] = [secret for _, _, secret in erased]
         await self.finish(client)
 
@@ -90,13 +89,13 @@ class Eraser(RoundsClient[Erasures]):
         response = await self.call(
             f"{name} {args} {secret!r}", client.request(name, [*args, value])
         )
-        return (response.result, value, secret) if response.outcome is Outcome.OK else None
+        return (response.result, value, secret) if response.is_ok else None
 
     async def finish(self, client: Client) -> bool:
         workload = self.workload
         for erasure_id in list(workload.pending):
             response = await self.send(client, "erasure.get", erasure_id)
-            if response.outcome is not Outcome.OK:
+            if not response.is_ok:
                 continue
             for node in response.result["nodes"]:
                 if node["state"] == "blocked":

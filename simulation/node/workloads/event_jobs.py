@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from random import Random
 from typing import Final
 
@@ -16,7 +17,6 @@ import trio
 from hooks.configuration.definition import group_name
 from hooks.ports import Unavailable
 from hooks.registry import Registry
-from pubsub.jobs import queues
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import expect
@@ -25,8 +25,9 @@ from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
     WRITES,
     check_key_order,
-    check_no_repeats,
+    check_once,
     have_completed_writes,
+    is_drained,
     work,
 )
 from simulation.violation import Violation
@@ -75,8 +76,7 @@ class EventJobs(Workload):
         node = self.world.any_node()
         if node is None or not have_completed_writes(node, [group_name(NAME)]):
             return False
-        found = [each for each in queues.listing(node.machine.connection) if each["queue"] == QUEUE]
-        return all(queue["waiting"] + queue["running"] == 0 for queue in found)
+        return is_drained(node, QUEUE)
 
     def check(self, events: Sequence[Event]) -> None:
         """Compare the submissions and the effects with the writes."""
@@ -92,19 +92,13 @@ class EventJobs(Workload):
             options = [job.priority, job.option("max_attempts"), job.option("timeout_ms")]
             expect(f"the options of job {job.id}", options, ["high", 11, 5_000])
         done = [int(event.data[0]) for event in events if event.topic == DONE]
-        if missing := key_of.keys() - set(done):
-            raise Violation(f"{NAME}: no effect of revisions {sorted(missing)[:10]}")
-        check_no_repeats(NAME, done)
+        check_once(NAME, done, key_of)
         check_key_order(NAME, ((key_of[revision], revision) for revision in done))
 
     async def _define(self) -> None:
         while True:
-            node = self.world.any_node()
-            if node is not None:
-                with trio.move_on_after(1):
-                    try:
-                        await node.client.submit("queue.define", [QUEUE, OPTIONS])
-                        return
-                    except Unavailable:
-                        pass
+            if (node := self.world.any_node()) is not None:
+                with trio.move_on_after(1), suppress(Unavailable):
+                    await node.client.submit("queue.define", [QUEUE, OPTIONS])
+                    return
             await trio.sleep(0.1)

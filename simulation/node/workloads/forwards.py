@@ -17,7 +17,6 @@ import trio
 from cluster.features.forwarding.handler import Forwarder as Runner
 from hooks.configuration.definition import HandlerType
 from hooks.registry import Registry
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -353,4 +352,4 @@ class Exporter(LoopingClient[Forwards]):
         else:
             remote.put(DAMAGED, entry.value or b"", ttl_ms=60_000)
         request = client.hooks.trigger(WRITES, key=PREFIX)
-        self.stopping = (await self.call("compare all keys", request)).outcome is Outcome.OK
+        self.stopping = (await self.call("compare all keys", request)).is_ok

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from random import Random
 
 import trio
 
 from cluster.core.node.node import Node
 from pubsub import groups
+from pubsub.jobs import queues
 from simulation.node.machine import Machine
 from simulation.violation import Violation
 from tremula.events.event import Event
@@ -49,6 +50,19 @@ def have_completed_writes(node: Node | None, names: Iterable[str]) -> bool:
         return False
     newest = max((event.revision for event in log_of(node) if event.topic == WRITES), default=0)
     return all(floor_of(node, name) >= newest for name in names)
+
+
+def is_drained(node: Node, queue: str) -> bool:
+    """Return whether a queue has no unfinished jobs."""
+    found = (each for each in queues.listing(node.machine.connection) if each["queue"] == queue)
+    return all(each["waiting"] + each["running"] == 0 for each in found)
+
+
+def check_once(who: str, done: Collection[int], wanted: Iterable[int]) -> None:
+    """Check that each wanted event has exactly one effect."""
+    if missing := set(wanted) - set(done):
+        raise Violation(f"{who}: no effect of revisions {sorted(missing)[:10]}")
+    check_no_repeats(who, done)
 
 
 def check_no_repeats(who: str, revisions: Iterable[int]) -> None:

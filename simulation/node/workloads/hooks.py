@@ -19,7 +19,7 @@ from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
     WRITES,
     check_key_order,
-    check_no_repeats,
+    check_once,
     have_completed_writes,
     work,
 )
@@ -44,25 +44,13 @@ AWAKENS_S = 0.1
 """A node that was frozen notices within this time that it no longer owns its attempts."""
 
 
-class _Attempt:
-    """A running call of the handler."""
-
-    def __init__(self, machine: Machine) -> None:
-        self._machine = machine
-
-    @property
-    def is_awake(self) -> bool:
-        """Whether its node can stop it when the lease expires, which a frozen node cannot."""
-        return trio.current_time() > self._machine.frozen_until_s + AWAKENS_S
-
-
 class Handlers(Workload):
     """Records the handler's calls on all nodes, and checks them."""
 
     def __init__(self, world: Environment, random: Random) -> None:
         self.ended: list[tuple[str, int]] = []  # (key, revision), in order of completion
         self.overlaps = 0
-        self._running: defaultdict[str, list[_Attempt]] = defaultdict(list)
+        self._running: defaultdict[str, list[Machine]] = defaultdict(list)  # by key
         super().__init__(world, random)
 
     def register(self, machine: Machine, registry: Registry) -> None:
@@ -79,14 +67,16 @@ class Handlers(Workload):
         async def handler(context: HookContext) -> list[Effect]:
             life, key = machine.start_count, context.key or ""
             running = self._running[key]
-            self.overlaps += any(other.is_awake for other in running)
-            running.append(attempt := _Attempt(machine))
+            now_s = trio.current_time()
+            # A frozen node cannot stop its attempt when the lease expires.
+            self.overlaps += any(now_s > m.frozen_until_s + AWAKENS_S for m in running)
+            running.append(machine)
             try:
                 await work(self.random, DURATION_S, FAILURE_PROBABILITY)
                 if machine.is_connected and machine.start_count == life:
                     self.ended.append((key, context.revision))
             finally:
-                running.remove(attempt)
+                running.remove(machine)
             return [effects.publish(EFFECT_TOPIC, str(context.revision), key=key)]
 
         registry.add(handler)
@@ -113,9 +103,7 @@ class Handlers(Workload):
             raise Violation(f"{self.overlaps} times two attempts at one key ran at once")
         check_key_order(NAME, dict.fromkeys(self.ended))
         done = Counter(int(e.data[0]) for e in events if e.topic == EFFECT_TOPIC)
-        if lost := wanted - set(done):
-            raise Violation(f"no effect of revisions {sorted(lost)[:10]}")
-        check_no_repeats(NAME, done.elements())
+        check_once(NAME, list(done.elements()), wanted)
         reported = Counter(int(e.data[1]) for e in events if e.topic == EXECUTED)
         if reported != done:
             differing = sorted(r for r in reported | done if reported[r] != done[r])

@@ -26,16 +26,10 @@ from cluster.core.config.gateway import Incoming, Settings
 from cluster.gateway.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from hooks.registry import Registry
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_senders
-from simulation.node.workloads.clients import (
-    DISCONNECT_PROBABILITY,
-    DISCONNECT_WITHIN_S,
-    ClientsWorkload,
-    LoopingClient,
-)
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.handler_checks import WRITES, work
 from simulation.node.workloads.health import Health
 from simulation.true_time import EPOCH_MS
@@ -209,11 +203,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
         headers = webhook_senders.headers_of(
             delivery.kind, secret, delivery.number, _now_s() - age_s, body
         )
-        with trio.move_on_after(
-            DISCONNECT_WITHIN_S * random.random()
-            if random.random() < DISCONNECT_PROBABILITY
-            else 1e9
-        ):
+        with self.maybe_crash():
             began_s = trio.current_time()
             response = await self._receive(client, delivery, headers, body)
             self._check_response(delivery, response, self.workload.health.since_s <= began_s)
@@ -243,7 +233,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
             revision = self.workload.published(delivery)[0].revision
             response = await self.call(f"wait for {revision}", client.reply(revision, keep=True))
             age_s = self.world.time_s() - self.world.archive.seen_s[revision - 1]
-            if response.outcome is Outcome.OK and response.result is None and age_s < 10:
+            if response.is_ok and response.result is None and age_s < 10:
                 raise Violation(f"a repetition of delivery {delivery.number} would get no reply")
 
     async def _forge(self, client: Client, delivery: Delivery) -> None:

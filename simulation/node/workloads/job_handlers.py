@@ -16,7 +16,6 @@ import trio
 
 from hooks.registry import Registry
 from pubsub.group_state import job_tables as tables
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
@@ -187,7 +186,7 @@ class Producer(RoundsClient[JobHandlers]):
                 await self.send(client, "queue.define", queue, OPTIONS)
                 for queue in (ON_NODES, ON_CLIENTS)
             ]
-            workload.is_defined = all(response.outcome is Outcome.OK for response in responses)
+            workload.is_defined = all(response.is_ok for response in responses)
             return
         long = [run for run in workload.running if run.timeout_ms == DURATIONS[-1][1]]
         if long and random.random() < 0.2:
@@ -199,7 +198,7 @@ class Producer(RoundsClient[JobHandlers]):
     async def finish(self, client: Client) -> bool:
         """Return whether all jobs have finished, except those without a handler."""
         listed = [await self.send(client, "job.list", queue) for queue in (ON_NODES, ON_CLIENTS)]
-        if any(response.outcome is not Outcome.OK for response in listed):
+        if any(not response.is_ok for response in listed):
             return not self.workload.is_defined
         jobs = [each for response in listed for each in response.result]
         await trio.sleep(0.3)

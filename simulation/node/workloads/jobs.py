@@ -14,13 +14,11 @@ from typing import Any
 
 import trio
 
-from pubsub.jobs import queues
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RestartingClient
-from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats
+from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, is_drained
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.client.effects import publish, submit
@@ -60,10 +58,7 @@ class Jobs(ClientsWorkload):
     def is_done(self) -> bool:
         """Return whether this workload's queue has no unfinished jobs."""
         node = self.world.any_node()
-        if node is None or not super().is_done():
-            return False
-        found = [each for each in queues.listing(node.machine.connection) if each["queue"] == QUEUE]
-        return all(queue["waiting"] + queue["running"] == 0 for queue in found)
+        return node is not None and super().is_done() and is_drained(node, QUEUE)
 
     def check(self, events: Sequence[Event]) -> None:
         submitted: dict[int, str] = {}
@@ -100,11 +95,8 @@ class Jobs(ClientsWorkload):
         """Check that `unique` makes jobs duplicates exactly if name and payload are the same."""
         jobs = [job for job in self._model.queues[QUEUE].jobs.values() if "same." in job.name]
         keys = {(job.name, job.payload, job.options.get("unique_key")) for job in jobs}
-        if (
-            not len(keys)
-            == len({key[:2] for key in keys})
-            == len({key[2] for key in keys} - {None})
-        ):
+        contents, derived = {key[:2] for key in keys}, {key[2] for key in keys} - {None}
+        if not len(keys) == len(contents) == len(derived):
             raise Violation(f"unique keys do not follow the name and the payload: {sorted(keys)}")
 
 
@@ -115,7 +107,7 @@ class Producer(LoopingClient[Jobs]):
         random, jobs = self.random, self.workload
         if not jobs.is_defined:
             request = client.request("queue.define", [QUEUE, OPTIONS], timeout_ms=1_000)
-            jobs.is_defined = (await self.call("define", request)).outcome is Outcome.OK
+            jobs.is_defined = (await self.call("define", request)).is_ok
             return
         key = random.choice(KEYS)
         kinds: dict[str, Any] = {
@@ -132,7 +124,7 @@ class Producer(LoopingClient[Jobs]):
         effect = submit(QUEUE, f"{kind}.{key}", random.randrange(2), **kinds[kind])
         request = client.request(*effect, timeout_ms=self.timeout_ms())
         response = await self.call(f"submit {kind}.{key}", request)
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             return
         job, is_new = response.result
         if not is_new:

@@ -6,6 +6,7 @@ disk is lost is removed before its successor is added.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 
 import trio
@@ -13,7 +14,7 @@ import trio
 from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
 from tremula.client import Client
-from tremula.errors import Rejected, TremulaError
+from tremula.errors import TremulaError
 
 NUMBER = 900
 TIMEOUT_MS = 2_000
@@ -124,20 +125,13 @@ class Operator(Workload):
             try:
                 await client.request(request, arguments, timeout_ms=TIMEOUT_MS)
                 outcome = "done"
-            except Rejected as refusal:
-                outcome = refusal.code
             except TremulaError as error:
                 outcome = error.code
             self.world.record("operator", f"{request} {arguments[0]}: {outcome}")
             if outcome == "done" or outcome in ALREADY_DONE_CODES:
                 return True
             if outcome == "member_leads":
-                await self._transfer_leadership(client)
+                with suppress(TremulaError):  # the next try repeats it if necessary
+                    await client.request("leader.transfer", [None], timeout_ms=TIMEOUT_MS)
             await trio.sleep(RETRY_S)
         return False
-
-    async def _transfer_leadership(self, client: Client) -> None:
-        try:
-            await client.request("leader.transfer", [None], timeout_ms=TIMEOUT_MS)
-        except TremulaError:
-            pass  # the caller retries if necessary

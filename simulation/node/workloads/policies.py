@@ -16,7 +16,6 @@ import trio
 from hooks.configuration.definition import group_name
 from hooks.registry import Registry
 from pubsub import groups
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
@@ -180,7 +179,7 @@ class BurstPublisher(RoundsClient[Policies]):
     async def _publish_probe(self, client: Client, plan: str, revisions: list[int]) -> None:
         payload = json.dumps({"plan": plan, "number": PROBE_NUMBER})
         response = await self.call(f"probe {plan}", client.publish(TOPIC, payload, key="a"))
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             revisions.append(response.result)
 
     async def _wait_elsewhere(self, revision: int) -> None:

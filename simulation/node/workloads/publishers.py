@@ -76,7 +76,7 @@ class Publisher(LoopingClient[Publishers]):
         else:
             response = await send(verb, args)
         revisions: Sequence[int] = ()
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             first, found = (response.result, 1) if verb == "publish" else response.result
             revisions = range(first, first + found)
         submissions.end(submission, response.outcome, revisions)

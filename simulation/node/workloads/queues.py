@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import trio
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.models.dispatch import PRIORITIES
 from simulation.node.models.jobs import JobsModel
@@ -76,7 +75,7 @@ class QueuesClient(RoundsClient[Queues]):
         for queue in QUEUES:
             if queue not in self.workload.defined:
                 options = {name: self.random.choice(values) for name, values in OPTIONS.items()}
-                if (await self.send(client, "queue.define", queue, options)).outcome != Outcome.OK:
+                if not (await self.send(client, "queue.define", queue, options)).is_ok:
                     return
                 self.workload.defined.append(queue)
         async with trio.open_nursery() as nursery:

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import trio
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.quotas import NAME, QuotaModel
@@ -55,7 +54,7 @@ class MeteredClient(LoopingClient[Quotas]):
         response = await self.call("rotate", tokens.rotate(NAME, overlap="10s", expires="never"))
         if response.error == "unknown_token":
             await self.call("create", tokens.create(NAME, GRANTS, quota_bytes=STEP_BYTES))
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             return
         self._quota_bytes += STEP_BYTES
         await self.call("raise", tokens.change(NAME, quota_bytes=self._quota_bytes))

@@ -13,7 +13,6 @@ from typing import Final
 
 import trio
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
@@ -69,7 +68,7 @@ class Racer(LoopingClient[Races]):
 
     async def _prepare(self, client: Client) -> str | None:
         rule = {"name": NAME, "keys": KEPT, "operations": ["delete"], "require": "false"}
-        if (await self.send(client, "veto.set", rule)).outcome is not Outcome.OK:
+        if not (await self.send(client, "veto.set", rule)).is_ok:
             return None
         await self.send(client, "queue.define", FOREIGN)
         await self.send(client, "token.create", NAME, GRANTS)

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import trio
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
@@ -58,7 +57,7 @@ class RedeliveriesClient(RoundsClient[Redeliveries]):
             answer = await self.send(
                 client, "group.define", group, TOPIC, 1, "earliest", 1, options
             )
-            if answer.outcome is not Outcome.OK:
+            if not answer.is_ok:
                 return
             del self._undefined[group]
         events = [[TOPIC, self.random.choice("abcdef"), b"", None, None] for _ in range(2)]
@@ -70,4 +69,4 @@ class RedeliveriesClient(RoundsClient[Redeliveries]):
     async def finish(self, client: Client) -> bool:
         """Remove the groups, so that they do not hold back the retention of other workloads."""
         answers = [await self.send(client, "group.remove", group) for group in self.workload.groups]
-        return all(each.outcome is Outcome.OK or each.error == "unknown_group" for each in answers)
+        return all(each.is_ok or each.error == "unknown_group" for each in answers)

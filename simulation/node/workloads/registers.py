@@ -7,8 +7,8 @@ from random import Random
 
 import trio
 
+from simulation import linearizability
 from simulation.history import History, Kind, Outcome
-from simulation.linearizability import Linearizable, check
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
@@ -58,9 +58,7 @@ class Registers(ClientsWorkload):
                 raise Violation(f"{operation.value} was acknowledged and is not in the log")
             if operation.outcome is Outcome.FAIL and is_present:
                 raise Violation(f"{operation.value} was refused and is in the log")
-        result = check(self.history)
-        if not isinstance(result, Linearizable):
-            raise Violation(str(result))
+        linearizability.require(self.history)
 
 
 class RegisterClient(LoopingClient[Registers]):
@@ -92,7 +90,7 @@ class RegisterClient(LoopingClient[Registers]):
         operation = history.invoke(number, kind, key, value, trio.current_time())
         request = client.get(key) if value is None else client.put(key, value.encode())
         response = await self.call(f"{kind.value} {key} {value or ''}".strip(), request)
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             result = None
             if value is None and response.result is not None:
                 result = (response.result.value or b"").decode()

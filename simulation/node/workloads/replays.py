@@ -31,7 +31,6 @@ REPLAYED = "hooks.group.event_replayed"
 REDRIVEN = "hooks.group.event_redriven"
 MEMBERS = 2
 OPERATORS = 2
-DEAD_LETTER_PROBABILITY = 0.15
 NUMBERS = (30, 40)
 OPERATORS_FROM = 650
 REPLAYS_MAX = 8
@@ -52,17 +51,12 @@ class ExpectedDelivery(NamedTuple):
 class ReplayedGroup(Consumers):
     """One of the groups."""
 
+    dead_letter_probability = 0.15
+
     def __init__(self, world: Environment, random: Random, number: int) -> None:
         draw = random.choice([consumers.partitioned, consumers.competing])
         plan = draw(random, f"again.{number}", number)
-        super().__init__(
-            world,
-            random,
-            plan,
-            TOPIC,
-            members=MEMBERS,
-            dead_letter_probability=DEAD_LETTER_PROBABILITY,
-        )
+        super().__init__(world, random, plan, TOPIC, members=MEMBERS)
         self.redriven: dict[int, int] = {}  # new revision by dead letter
 
     def must_consume(self, event: Event) -> bool:
@@ -226,15 +220,10 @@ class Replays(Workload):
 
     def _rows(self) -> list[dict[str, Any]]:
         node = self.world.any_node()
-        return (
-            [{"state": replays.RUNNING}]
-            if node is None
-            else [
-                row
-                for row in replays.listing(node.machine.connection)
-                if row["group"] in self._groups
-            ]
-        )
+        if node is None:
+            return [{"state": replays.RUNNING}]
+        rows = replays.listing(node.machine.connection)
+        return [row for row in rows if row["group"] in self._groups]
 
 
 class ReplayOperator(LoopingClient[Replays]):
@@ -268,13 +257,13 @@ class ReplayOperator(LoopingClient[Replays]):
         request = client.request("replay.start", args, timeout_ms=self.timeout_ms())
         response = await self.call(f"replay {args}", request)
         replay.outcome = response.outcome
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             replay.id = response.result
 
     async def _cancel(self, client: Client, replay: Replay) -> None:
         request = client.request("replay.cancel", [replay.id], timeout_ms=self.timeout_ms())
         response = await self.call(f"cancel replay {replay.id}", request)
-        if response.outcome is Outcome.OK and response.result:
+        if response.is_ok and response.result:
             if replay.was_cancelled:
                 raise Violation(f"{replay} was cancelled twice")
             replay.was_cancelled = True

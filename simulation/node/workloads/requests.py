@@ -20,7 +20,6 @@ import trio
 from hooks.configuration.definition import group_name
 from hooks.registry import Registry
 from pubsub.publishing import replies
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import (
@@ -182,10 +181,8 @@ class Requests(ClientsWorkload):
                 continue
             for reply, offer in question.replies.items():
                 if offer.actor is None:  # other checkpoints that carried it were fenced
-                    committed = handled.get(reply)
-                    positions[reply] = [at for at in positions[reply] if at.log_index == committed][
-                        :1
-                    ]
+                    valid = [at for at in positions[reply] if at.log_index == handled.get(reply)]
+                    positions[reply] = valid[:1]
             due_ms = entries[request.log_index].steady_ms + question.within_ms
             winner = _check_replies(request.revision, question, positions, due_ms)
             _check_fetches(request.revision, question, winner, due_ms, entries)
@@ -289,7 +286,7 @@ class Requester(LoopingClient[Requests]):
         else:
             request = client.emit(topic, payload, key=key, reply_within_ms=question.within_ms)
             response = await self.call(f"emit {payload.decode()}", request)
-            if response.outcome is not Outcome.OK:
+            if not response.is_ok:
                 return
             if kind == 1.0:
                 workload.wants_late_fetch = False
@@ -315,7 +312,7 @@ class Requester(LoopingClient[Requests]):
         invariants = self.world.observer.invariants
         began = invariants.committed_index
         response = await self.call(what, waiting)
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             question.fetches.append(Fetch(response.result, began, invariants.committed_index))
         return response
 

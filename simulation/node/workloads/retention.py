@@ -16,7 +16,6 @@ import trio
 from cluster.core.machine import state
 from cluster.core.node.node import Node
 from pubsub.wall_clock import newest_wall_ms
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.workloads import Workload, consumers
 from simulation.node.workloads.clients import FollowingClient, LoopingClient
@@ -247,7 +246,7 @@ class Reader(LoopingClient[Retention]):
             gone = set(self.workload.removed)
             request = client.event(wanted[0].revision, timeout_ms=self.timeout_ms())
             response = await self.call(f"event {wanted[0].revision}", request)
-            if response.outcome is Outcome.OK:
+            if response.is_ok:
                 self._check_result(
                     wanted, [] if response.result is None else [response.result], gone
                 )
@@ -263,7 +262,7 @@ class Reader(LoopingClient[Retention]):
                 limit=limit, descending=descending, timeout_ms=self.timeout_ms(),
             )  # fmt: skip
             response = await self.call(f"query {first}-{last} at {cursor}", request)
-            if response.outcome is not Outcome.OK:
+            if not response.is_ok:
                 return
             found += response.result.events
             cursor = response.result.cursor
@@ -278,7 +277,7 @@ class Reader(LoopingClient[Retention]):
             first, pattern=PATTERN, limit=self.random.choice([5, 50]), timeout_ms=self.timeout_ms()
         )
         response = await self.call(f"read from {first}", request)
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             found, following, _ = response.result
             wanted = [e for e in self.workload.events(first) if e.revision < following]
             if found != wanted:

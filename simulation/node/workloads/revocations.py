@@ -12,7 +12,6 @@ from typing import Final
 
 import trio
 
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.hosts import client_host
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -49,13 +48,13 @@ class Revoker(LoopingClient[Revocations]):
             if first.error == Unauthorized.kind:
                 self.workload.misuses.append(f"the new key of {name} is refused")
             revoke = client.tokens.revoke_certificate(name, key_id, timeout_ms=self.timeout_ms())
-            if (await self.call(f"revoke {name}", revoke)).outcome is not Outcome.OK:
+            if not (await self.call(f"revoke {name}", revoke)).is_ok:
                 return
             verb = random.choice(("read", "wrote"))
             if verb == "read":
                 late = await self.call("get", holder.get(name, timeout_ms=1_000))
             else:
                 late = await self.call("put", holder.put(name, b"", timeout_ms=1_000))
-            if late.outcome is Outcome.OK:
+            if late.is_ok:
                 self.workload.misuses.append(f"a revoked certificate {verb} {name}")
         await trio.sleep(random.random())

@@ -103,7 +103,7 @@ class RingClient(LoopingClient[Ring]):
                 KEYS[0], END, limit=limit, after=after, level=level, timeout_ms=self.timeout_ms()
             )
             response = await self.call(f"range {level} after {after}", request)
-            if response.outcome is not Outcome.OK:
+            if not response.is_ok:
                 return
             entries, more, revision = response.result
             values = {entry.key: int(entry.value) for entry in entries}
@@ -114,7 +114,7 @@ class RingClient(LoopingClient[Ring]):
     async def _read_in_transaction(self, client: Client) -> None:
         request = client.txn([], [["get", key] for key in KEYS], timeout_ms=self.timeout_ms())
         response = await self.call("read all", request)
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             rows = response.result[1]
             check_ring({row[0]: int(row[1]) for row in rows if row}, "a transaction's reads")
 
@@ -125,7 +125,7 @@ class RingClient(LoopingClient[Ring]):
         for _ in range(3):
             request = client.get(KEYS[number], timeout_ms=self.timeout_ms())
             response = await self.call(f"get {KEYS[number]}", request)
-            if response.outcome is not Outcome.OK:
+            if not response.is_ok:
                 return
             if response.result is None:
                 raise Violation(f"{KEYS[number]} is gone")
@@ -154,7 +154,7 @@ class RingClient(LoopingClient[Ring]):
         request = client.request("txn", args, timeout_ms=timeout_ms, trace=submission.trace)
         what = f"txn {submission.name} {[(key, value) for _, key, value in submission.planned]}"
         response = await self.call(what, request)
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             self.workload.submissions.end(submission, response.outcome)
             return None
         succeeded, revisions = response.result

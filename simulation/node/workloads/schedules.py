@@ -17,7 +17,6 @@ from typing import Any, Final
 import trio
 
 from hooks.schedules import firing, timing
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
@@ -96,7 +95,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         """See `RoundsClient`."""
         if not self._has_queue:
             response = await self.send(client, "queue.define", QUEUE, QUEUE_OPTIONS)
-            self._has_queue = response.outcome is Outcome.OK
+            self._has_queue = response.is_ok
             return
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._worker.work, client)
@@ -149,7 +148,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             await self._run(client, name)
         else:
             response = await self.send(client, f"schedule.{verb}", name)
-            if verb == "remove" or response.outcome is not Outcome.OK:
+            if verb == "remove" or not response.is_ok:
                 del self._schedules[name]
 
     async def _propose_out_of_turn(self) -> None:
@@ -181,7 +180,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         arguments = [name, when, self._draw_effects(), options]
         response = await self.send(client, "schedule.add", *arguments)
         previous = self._schedules.pop(name, None)
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             return
         details = (await self.send(client, "schedule.show", name)).result
         if details is None:
@@ -199,7 +198,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             response = await self.send(client, "schedule.add", *arguments)
             details = (await self.send(client, "schedule.show", name)).result
             del self._schedules[name]
-            if response.outcome is Outcome.OK and details is not None:
+            if response.is_ok and details is not None:
                 self._schedules[name] = details["definition"]
 
     async def _resume(self, client: Client, name: str) -> None:
@@ -208,7 +207,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             details = (await self.send(client, "schedule.show", name)).result
             if not (details and details["is_paused"]):
                 return
-        if (await self.send(client, "schedule.resume", name)).outcome is not Outcome.OK:
+        if not (await self.send(client, "schedule.resume", name)).is_ok:
             del self._schedules[name]
             return
         upcoming = (await self.send(client, "schedule.next", name, 3)).result

@@ -16,11 +16,10 @@ from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
     WRITES,
     check_key_order,
-    check_no_repeats,
+    check_once,
     have_completed_writes,
     work,
 )
-from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
 from tremula.events.event import Event
@@ -64,7 +63,7 @@ class Scopes(Workload):
         """Compare the effects with the writes."""
         key_of = {event.revision: event.key for event in events if event.topic == WRITES}
         led = [int(e.data[0]) for e in events if e.topic == f"done.{LEADER_HANDLER}"]
-        self._check_once(LEADER_HANDLER, led, key_of)
+        check_once(LEADER_HANDLER, led, key_of)
         check_key_order(LEADER_HANDLER, ((key_of[revision], revision) for revision in led))
         done: dict[str, list[int]] = defaultdict(list)
         for event in events:
@@ -75,9 +74,4 @@ class Scopes(Workload):
             found = done[machine.name]
             if self.world.has_operator:  # a removed node starts over
                 found = list(dict.fromkeys(found))
-            self._check_once(f"{NODE_HANDLER} on {machine.name}", found, key_of)
-
-    def _check_once(self, who: str, done: list[int], wanted: dict[int, str | None]) -> None:
-        if missing := wanted.keys() - set(done):
-            raise Violation(f"{who}: no effect of revisions {sorted(missing)[:10]}")
-        check_no_repeats(who, done)
+            check_once(f"{NODE_HANDLER} on {machine.name}", found, key_of)

@@ -27,6 +27,7 @@ class Subscribers(Workload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
+        self.reported_gaps: list[int] = []  # the last revision of each reported gap
         self._subscribers = self.create(Subscriber, range(NUMBER_FROM, NUMBER_FROM + COUNT))
         self.tasks += [subscriber.run for subscriber in self._subscribers]
 
@@ -38,23 +39,14 @@ class Subscribers(Workload):
         """Check that the reported gaps are real. Subscribers check events as they arrive."""
         node = self.world.final_node()
         kept = {event.revision for event in log_of(node)}
-        for subscriber in self._subscribers:
-            if false_gaps := [
-                revision for revision in subscriber.reported_gaps if revision in kept
-            ]:
-                raise Violation(f"a subscriber got Compacted for retained events: {false_gaps}")
+        if false_gaps := [revision for revision in self.reported_gaps if revision in kept]:
+            raise Violation(f"a subscriber got Compacted for retained events: {false_gaps}")
 
 
 class Subscriber(FollowingClient[Subscribers]):
     """Follows the whole log from the beginning over unreliable links."""
 
     connection_s = (2.0, 12.0)
-
-    def __init__(
-        self, world: Environment, number: int, random: Random, workload: Subscribers
-    ) -> None:
-        super().__init__(world, number, random, workload)
-        self.reported_gaps: list[int] = []  # the last revision of each reported gap
 
     def subscribe(self, client: Client) -> Subscription:
         return client.subscribe(">", self.newest + 1, credits=64)
@@ -65,4 +57,4 @@ class Subscriber(FollowingClient[Subscribers]):
 
     def on_compacted(self, first_revision: int) -> None:
         super().on_compacted(first_revision)
-        self.reported_gaps.append(self.newest)
+        self.workload.reported_gaps.append(self.newest)

@@ -3,11 +3,12 @@
 The run's other clients have certificates, which keep all permissions. A revoked token must never
 become valid again on a node that has applied the revocation, and no connection outlives its token.
 Once a revocation is acknowledged, no later request with the token succeeds at any node.
+A stream ticket allows its pattern and nothing else, and ends with its token or its lifetime.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from random import Random
 from typing import Final
@@ -17,10 +18,8 @@ import trio
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.secrets import parse_token
 from cluster.core.server.caller import Caller
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
-from simulation.node.workloads import tickets
 from simulation.node.workloads.clients import Actor, ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
 from tremula.client import Client
@@ -32,6 +31,10 @@ NUMBER_FROM: Final = 1_000
 OPERATORS, HOLDERS = 2, 3
 NAMES: Final = ("red", "green", "blue")
 LIFETIMES: Final = ("2s", "10s", "never")
+GRANT: Final = "topics.read:feed.>"
+PATTERN: Final = "feed.own"  # of a ticket
+OTHER_PATTERN: Final = "feed.other"  # within the token's grant, but not the ticket's
+TIMEOUT_MS: Final = 1_000
 CHECK_EVERY_S: Final = 0.05
 LAG_S: Final = 0.1
 LEAVES_S: Final = 0.5
@@ -54,20 +57,13 @@ class Tokens(ClientsWorkload):
         self._stale: dict[Caller, float] = {}  # when each was first seen with an invalid token
         first = NUMBER_FROM + OPERATORS
         holders = self.create(TokenHolder, range(first, first + HOLDERS))
-        self._ticket_holder = tickets.TicketHolder(
-            world, first + HOLDERS, self.fork_random(), self.issued, self.revoked
-        )
+        ticket_holder = TicketHolder(world, first + HOLDERS, self.fork_random(), self)
         self.has_certificates = True
-        self.tasks += [*(holder.run for holder in holders), self._ticket_holder.run, self._watch]
-
-    def stop(self) -> None:
-        """Stop the holders too, because handlers of keys cannot finish while writes continue."""
-        super().stop()
-        self._ticket_holder.stopping = True
+        self.tasks += [*(holder.run for holder in holders), ticket_holder.run, self._watch]
 
     def check(self, events: Sequence[Event]) -> None:
         """Check that each token wrote only under its own prefix, and never after its revocation."""
-        misuses = self.misuses + self._ticket_holder.misuses
+        misuses = list(self.misuses)
         for event in events:
             actor = event.actor or ""
             if actor.startswith("token:") and event.topic == "hooks.kv.write_committed":
@@ -123,10 +119,8 @@ class Operator(LoopingClient[Tokens]):
         chance, tokens = random.random(), client.tokens
         timeout_ms = self.timeout_ms()
         if chance < 0.4:
-            grants, lifetime = (
-                [f"keys.write:{name}/", f"keys.read:{name}/", tickets.GRANT],
-                random.choice(LIFETIMES),
-            )
+            grants = [f"keys.write:{name}/", f"keys.read:{name}/", GRANT]
+            lifetime = random.choice(LIFETIMES)
             request = tokens.create(name, grants, expires=lifetime, timeout_ms=timeout_ms)
             self._record_token(await self.call(f"create {name} {lifetime}", request))
         elif chance < 0.7:
@@ -140,7 +134,7 @@ class Operator(LoopingClient[Tokens]):
             self.world.faults.later(0.0, self._slow_down_a_node)
             issued = list(self.workload.by_name[name])
             response = await self.call(f"revoke {name}", tokens.revoke(name, timeout_ms=timeout_ms))
-            if response.outcome is Outcome.OK:
+            if response.is_ok:
                 self.workload.revoked.update(issued)
                 self.workload.next_revocation.set()
                 self.workload.next_revocation = trio.Event()
@@ -150,12 +144,12 @@ class Operator(LoopingClient[Tokens]):
         """Let one node learn of the revocation later than the operator does."""
         stage = self.world.stage
         slow = self.random.choice(stage.names)
-        for other in (name for name in stage.names if name != slow):
+        for other in stage.others(slow):
             stage.delay(other, slow, LAG_S)
             stage.after(4 * LAG_S, partial(stage.delay, other, slow, 0.0))
 
     def _record_token(self, response: RequestResult) -> None:
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             self.workload.issued.append(response.result["token"])
             self.workload.by_name[response.result["name"]].append(response.result["token"])
 
@@ -188,12 +182,58 @@ class TokenHolder(Actor[Tokens]):
         is_read, is_revoked = self.random.random() < 0.5, token in self.workload.revoked
         try:
             if is_read:
-                await client.get(key, timeout_ms=1_000)
+                await client.get(key, timeout_ms=TIMEOUT_MS)
             else:
-                await client.put(key, b"", timeout_ms=1_000)
+                await client.put(key, b"", timeout_ms=TIMEOUT_MS)
                 self.workload.writes += 1
         except TremulaError as error:
             self.record(f"{key}: {error.code}")
             return
         if is_revoked:
             self.workload.misuses.append(f"a revoked token {'read' if is_read else 'wrote'} {key}")
+
+
+class TicketHolder(Actor[Tokens]):
+    """Requests tickets with recent tokens, and uses them like a browser."""
+
+    async def run(self) -> None:
+        """Use one ticket after another until stopped."""
+        random, connect = self.random, self.world.open_client
+        while not self.workload.stopping:
+            await trio.sleep(random.random() * 0.2)
+            if not self.workload.issued:
+                continue
+            token, lifetime = random.choice(self.workload.issued[-2:]), random.choice(("1s", "1h"))
+            with trio.move_on_after(random.uniform(2.0, 4.0)):
+                try:
+                    async with connect(self.number, random, token=token) as client:
+                        ticket = await client.tokens.create_ticket(PATTERN, expires=lifetime)
+                except TremulaError:
+                    continue
+                while not self.workload.stopping:
+                    async with connect(self.number, random, token=ticket["ticket"]) as client:
+                        await self._use(client, token, ticket["expires_ms"])
+                    await trio.sleep(random.random() * 0.5)
+
+    async def _use(self, client: Client, token: str, expires_ms: int) -> None:
+        is_revoked, was_expired = token in self.workload.revoked, self._has_passed(expires_ms)
+        if not await _succeeds(client.request("events.kept", [1, PATTERN], timeout_ms=TIMEOUT_MS)):
+            return
+        if is_revoked:
+            self.workload.misuses.append("a ticket outlives its token")
+        if was_expired and self._has_passed(expires_ms):  # a clock may have been set back
+            self.workload.misuses.append("a ticket outlives its lifetime")
+        other = client.request("events.kept", [1, OTHER_PATTERN], timeout_ms=TIMEOUT_MS)
+        if await _succeeds(other):
+            self.workload.misuses.append("a ticket allows another pattern")
+
+    def _has_passed(self, wall_ms: int) -> bool:
+        return all(machine.wall_ms() > wall_ms for machine in self.world.machines.values())
+
+
+async def _succeeds(request: Awaitable[object]) -> bool:
+    try:
+        await request
+    except TremulaError:
+        return False
+    return True

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import trio
 
+from simulation import linearizability
 from simulation.history import History, Kind, Operation, Outcome
-from simulation.linearizability import Linearizable, check
 from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Submission, Submissions
@@ -55,9 +55,7 @@ class Transactions(ClientsWorkload):
         """Check the submissions, the values that they expected, and linearizability."""
         self.submissions.check(events)
         self._replay(events)
-        verdict = check(self.history)
-        if not isinstance(verdict, Linearizable):
-            raise Violation(str(verdict))
+        linearizability.require(self.history)
 
     def _replay(self, events: Sequence[Event]) -> None:
         """Replay the log, checking each transaction's expected values and each event's
@@ -109,7 +107,7 @@ class TransactionsClient(LoopingClient[Transactions]):
     async def _read(self, client: Client, key: str) -> None:
         operation = self._invoke(Kind.READ, key, None)
         response = await self.call(f"get {key}", client.get(key, timeout_ms=self.timeout_ms()))
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             self._learn(key, response.result)
             self._history.ok(operation, self._value(key), trio.current_time())
         else:
@@ -157,13 +155,13 @@ class TransactionsClient(LoopingClient[Transactions]):
         request = client.request("txn", args, timeout_ms=timeout_ms, trace=submission.trace)
         response = await self.call(what, request)
         submissions = self.workload.submissions
-        if response.outcome is Outcome.OK and response.result[0]:
+        if response.is_ok and response.result[0]:
             revisions = response.result[1]
             submissions.end(submission, Outcome.OK, [r for r in revisions if r])
             self._succeed([*guarded, *others], submission, revisions)
             return
         refused = RequestResult(Outcome.FAIL, None, "refused")
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             submissions.end(submission, Outcome.FAIL)
             self._on_compare_failed(guarded, response.result[1])
             self._close(others, refused)

@@ -38,6 +38,7 @@ class Ttl(ClientsWorkload):
         self.submissions = Submissions("ttl")
         self.ttls_ms: dict[str, int | None] = {}  # by submission name
         self.begun_s: dict[str, float] = {}
+        self.seen_s: dict[int, float] = {}  # revision -> time, in order of arrival at the watcher
         self._watcher = Watcher(world, NUMBER_FROM + CLIENTS, Random(random.getrandbits(64)), self)
         super().__init__(world, random, TtlClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
         self.tasks += [self._watcher.run]
@@ -57,7 +58,7 @@ class Ttl(ClientsWorkload):
         """Check that each expiry matches the last write, and none is early, missing or repeated."""
         self.submissions.check(events)
         changes = _changes(events)
-        if [event.revision for event in changes] != list(self._watcher.seen_s):
+        if [event.revision for event in changes] != list(self.seen_s):
             raise Violation("the watcher did not see each change once and in order")
         current: dict[str | None, Event] = {}
         for event in changes:
@@ -83,7 +84,7 @@ class Ttl(ClientsWorkload):
         if expiry.wall_ms < expiry.data[2]:
             raise Violation(f"{expiry} is early by the cluster's clock: {write}")
         name = str(write.correlation_id)
-        lived_s = self._watcher.seen_s[expiry.revision] - self.begun_s[name]
+        lived_s = self.seen_s[expiry.revision] - self.begun_s[name]
         ttl_ms = self.ttls_ms[name] or 0
         if lived_s * 1000 < (ttl_ms - ROUNDING_MS) / DRIFT_MAX:
             raise Violation(f"{expiry} after {lived_s:.3f} s: {ttl_ms} ms were requested")
@@ -122,12 +123,8 @@ class TtlClient(LoopingClient[Ttl]):
 class Watcher(FollowingClient[Ttl]):
     """Watches the keys from the beginning."""
 
-    def __init__(self, world: Environment, number: int, random: Random, workload: Ttl) -> None:
-        super().__init__(world, number, random, workload)
-        self.seen_s: dict[int, float] = {}  # revision -> time, in order of arrival
-
     def subscribe(self, client: Client) -> Subscription:
         return client.watch(PREFIX, self.newest + 1)
 
     async def on_event(self, event: Event, before: int) -> None:
-        self.seen_s[event.revision] = self.world.time_s()
+        self.workload.seen_s[event.revision] = self.world.time_s()

@@ -211,6 +211,9 @@ async def veto_job(context: HookContext) -> Effect:
     return Write("put", "veto/handler", flaw="many").effect
 
 
+HANDLERS: Final = (veto_rewrite, veto_tolerant, veto_code, veto_responder, veto_handler, veto_job)
+
+
 class State(NamedTuple):
     """The state that verdicts depend on, after one revision."""
 

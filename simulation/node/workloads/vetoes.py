@@ -36,6 +36,7 @@ from simulation.node.workloads.veto_model import (
     FILE_RULES,
     FLAWS,
     GROUP,
+    HANDLERS,
     KEYS,
     NO_VERDICT_REASONS,
     ODD_KEYS,
@@ -52,12 +53,6 @@ from simulation.node.workloads.veto_model import (
     Write,
     forbidding,
     table_of,
-    veto_code,
-    veto_handler,
-    veto_job,
-    veto_responder,
-    veto_rewrite,
-    veto_tolerant,
 )
 from simulation.violation import Violation
 from tremula import effects
@@ -80,9 +75,7 @@ class Request:
     """Writes that are accepted or refused together, and the response to them."""
 
     method: str
-    branches: list[
-        list[Write]
-    ]  # the branches of a transaction, or one line; the first one is taken
+    branches: list[list[Write]]  # of a transaction, or one line; the first one is taken
     first: int  # the newest revision when it was sent
     last: int = 0  # the newest revision when the response arrived
     outcome: Outcome = Outcome.INFO
@@ -106,8 +99,7 @@ class Vetoes(ClientsWorkload):
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """Register the handlers, and add `FILE_RULES` to the node's configuration file."""
-        functions = veto_rewrite, veto_tolerant, veto_code, veto_responder, veto_handler, veto_job
-        for function in functions:
+        for function in HANDLERS:
             registry.add(function)
         self._versions[machine.name] = self.random.randint(2, 9)
         for table in (*map(table_of, FILE_RULES), _versioned(self._versions[machine.name])):
@@ -288,7 +280,7 @@ class VetoClient(LoopingClient[Vetoes]):
             response = await self.call(
                 "set version 1", self._call(client, "veto.set", _versioned(1))
             )
-            if response.outcome is Outcome.OK:
+            if response.is_ok:
                 raise Violation("a request set an older version of a veto rule")
         name = random.choice((*SET_RULES, CHANGING, CHANGING, "keep", "keep"))
         for what in random.choice(CHANGES):
@@ -398,10 +390,8 @@ class VetoClient(LoopingClient[Vetoes]):
     async def _txn(self, client: Client) -> None:
         """Send a transaction with a constant comparison, so that the taken branch is known."""
         operations = ("put", "put", "delete", "publish", "job")
-        taken, other = (
-            self._draw_writes(*operations),
-            self._draw_writes(*operations)[: self.random.randint(0, 1)],
-        )
+        taken = self._draw_writes(*operations)
+        other = self._draw_writes(*operations)[: self.random.randint(0, 1)]
         holds = self.random.random() < 0.5
         branches = [[w.effect for w in line] for line in (taken, other)][:: 1 if holds else -1]
         txn = effects.txn([effects.compare("veto/absent", "exists", "=", not holds)], *branches)
@@ -450,10 +440,8 @@ class VetoClient(LoopingClient[Vetoes]):
         if request_id := await self._send(self._begin("emit", [write]), call):
             reply = self._draw("respond", flaws=("many",))
             request = self._begin("respond", [reply])
-            if (
-                await self._send(request, self._call(client, "respond", request_id, reply.value))
-                is False
-            ):
+            call = self._call(client, "respond", request_id, reply.value)
+            if await self._send(request, call) is False:
                 request.outcome = Outcome.FAIL  # too late, so no rule was evaluated
 
     async def _member(self, client: Client) -> None:

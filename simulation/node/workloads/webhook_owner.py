@@ -121,7 +121,7 @@ class Owner(LoopingClient[SharedState]):
 
     async def call(self, what: str, request: Awaitable[Any]) -> RequestResult:
         response = await super().call(f"{what} {self._name}", request)
-        if response.outcome is Outcome.OK and what not in ("create", "rotate"):
+        if response.is_ok and what not in ("create", "rotate"):
             self.workload.responses.append(repr(response.result))
         if response.error in ("malformed", "definition_conflict"):
             raise Violation(f"{what} {self._name} was refused: {response.error}")
@@ -158,7 +158,7 @@ class Owner(LoopingClient[SharedState]):
         response = await self.call("create", request)
         if response.error == "webhook_exists":
             raise Violation(f"the name {self._name} is free, and create refused it")
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             self._learn_secret(version, response.result)
             self._check_verification(response.result)
         elif response.outcome is Outcome.INFO:
@@ -167,7 +167,7 @@ class Owner(LoopingClient[SharedState]):
 
     async def _create_again(self, client: Client) -> None:
         request = client.webhooks.create("https://other.example/", "shop.>", name=self._name)
-        if (await self.call("create", request)).outcome is Outcome.OK:
+        if (await self.call("create", request)).is_ok:
             raise Violation(f"create replaced {self._name}, which existed")
 
     async def _wait_for(self, condition: Callable[[], bool]) -> None:
@@ -226,7 +226,7 @@ class Owner(LoopingClient[SharedState]):
         response = await self.call(what, request)
         if response.outcome is Outcome.INFO:
             return response
-        if (response.outcome is Outcome.OK) != (self._current() is not None):
+        if (response.is_ok) != (self._current() is not None):
             raise Violation(
                 f"{what} {self._name}: the log contradicts {response.error or 'success'}"
             )
@@ -245,7 +245,7 @@ class Owner(LoopingClient[SharedState]):
         began_s = trio.current_time()
         request = client.webhooks.rotate(self._name, overlap_ms=overlap_ms, secret=secret)
         response = await self._change("rotate", version, request)
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             return
         self._learn_secret(version, response.result)
         node = self.webhook.status_events_of("hooks.hook.registered")[-1].data[2]
@@ -290,7 +290,7 @@ class Owner(LoopingClient[SharedState]):
             response = await self._change(
                 "move", version, client.webhooks.update(self._name, url=url)
             )
-            if response.outcome is Outcome.OK:
+            if response.is_ok:
                 self._check_verification(response.result)
 
     async def _verify_again(self, request: Awaitable[Any]) -> None:
@@ -302,9 +302,9 @@ class Owner(LoopingClient[SharedState]):
             return
         await trio.sleep(0.5)
         response = await self.call("delete", client.webhooks.delete(self._name))
-        if response.outcome is Outcome.OK and not self.webhook.is_deleted:
+        if response.is_ok and not self.webhook.is_deleted:
             raise Violation(f"{self._name} was deleted, and the log does not say so")
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             self._name += "x"
         await trio.sleep(self.random.choice((0.0, 1.0)))
 
@@ -330,7 +330,7 @@ class Owner(LoopingClient[SharedState]):
         """Disable the webhook for a while, then resume where it stopped or at another event."""
         before = self._revision
         response = await self.call("disable", client.webhooks.disable(self._name, PAUSED))
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             self._is_certain = False
             return
         if all(each.is_enabled for each in self.webhook.states_between(before, math.inf)):
@@ -352,7 +352,7 @@ class Owner(LoopingClient[SharedState]):
         current, sent = self._current(), len(self.receiver.requests)
         event = {"topic": "shop.order.paid", "payload": {"total": 99, "note": "test"}}
         response = await self.call("test", client.webhooks.test(self._name, event))
-        if response.outcome is not Outcome.OK or current is None or "status" not in response.result:
+        if not response.is_ok or current is None or "status" not in response.result:
             return
         for request in self.receiver.requests[sent:]:
             if request.response is not None and request.response.body == response.result["answer"]:
@@ -389,7 +389,7 @@ class Owner(LoopingClient[SharedState]):
         self._is_certain &= response.outcome is not Outcome.INFO
         if response.error in ("unknown_event", "unknown_handler"):
             raise Violation(f"resend {self._name} {revision}: a node does not know it")
-        if response.outcome is Outcome.OK:
+        if response.is_ok:
             self._resent.append((revision, before))
             if (
                 is_certain
@@ -403,7 +403,7 @@ class Owner(LoopingClient[SharedState]):
         since_ms = self.random.choice([0, *(event.wall_ms for event in dead_letters.values())])
         response = await self.call("recover", client.webhooks.recover(self._name, since_ms))
         self._is_certain &= response.outcome is not Outcome.INFO
-        if response.outcome is not Outcome.OK:
+        if not response.is_ok:
             return
         redriven = [
             each

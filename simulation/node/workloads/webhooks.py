@@ -16,7 +16,6 @@ import trio
 
 from hooks.configuration.definition import HandlerType
 from hooks.registry import Registry
-from simulation.history import Outcome
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_checks as checks
@@ -177,7 +176,7 @@ class Outage(LoopingClient[Webhooks]):
         receiver, health = self.receiver, self.workload.health
         receiver.is_down, first = True, len(receiver.requests)
         alerts = [publish(ALERT, self.workload.payload(self.random), key=key) for key in "abc"]
-        if (await self.call("publish alerts", client.txn([], alerts))).outcome is not Outcome.OK:
+        if not (await self.call("publish alerts", client.txn([], alerts))).is_ok:
             return
         await self._wait_while_failing(first, 0.6 * DISABLE_AFTER_S)
         self._rotate()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from simulation.history import Outcome
 from simulation.node.workloads.clients import RoundsClient
 from tremula.client import Client
 
@@ -56,11 +55,11 @@ class PlainWorker:
         group, member = self._group, self._member
         if not self._has_joined:
             answer = await self._send(client, "group.join", group, member, 3_000)
-            self._has_joined = answer.outcome is Outcome.OK
+            self._has_joined = answer.is_ok
         answer = await self._send(client, "group.fetch", group, member, count, bytes_max)
         if answer.error == "unknown_member":
             self._has_joined = False
-        elif answer.outcome is Outcome.OK:
+        elif answer.is_ok:
             token, _, delivered, *_ = answer.result
             events = [event for _, event in delivered if not isinstance(event, int)]
             self._leased += [(event[0], token) for event in events]
