@@ -3,7 +3,7 @@
 import type * as api from "./api.generated.js";
 import { operationsOf } from "./effects.js";
 import { DefiniteError, TremulaError, hasCode, messageOf } from "./errors.js";
-import { Snooze, type Verdict, completionOf, encodeResult, failure } from "./handlers.js";
+import { GiveUp, Snooze, type Verdict, completionOf, encodeResult, failure } from "./handlers.js";
 import type { Member } from "./member.js";
 import { Renewal, TTL_MS_MIN } from "./renewal.js";
 import { Scope, abortable, onAbort, settledWithin } from "./tasks.js";
@@ -59,9 +59,7 @@ export class Attempt {
   async #call(handler: Run): Promise<Verdict> {
     const { signal } = this.#scope;
     if (signal.aborted) return RELEASE;
-    const timeoutMs = Number(
-      (this.event.data.headers as Record<string, string> | undefined)?.["job-timeout_ms"],
-    );
+    const timeoutMs = Number(this.#header("job-timeout_ms"));
     if (this.#isJob && timeoutMs > 0) {
       this.#scope.abortAfter(
         timeoutMs,
@@ -92,6 +90,8 @@ export class Attempt {
     } catch (error) {
       if (hasCode(error, "nested_effect")) throw error;
       if (!("queue" in source)) return verdict;
+      if (this.#header("job-parent"))
+        throw new GiveUp(`the result cannot be stored: ${messageOf(error)}`);
       // The work is done, and repeating it would not help.
       this.#warn("is done, but its result is not kept", error);
       const note = `the result is not kept: ${messageOf(error)}`;
@@ -111,6 +111,10 @@ export class Attempt {
       const reason = `its outcome was refused: ${error.code}: ${error.message}`;
       await this.#settle({ verdict: isFinal ? "dead" : "nack", error: reason });
     }
+  }
+
+  #header(name: string): string | undefined {
+    return (this.event.data.headers as Record<string, string> | undefined)?.[name];
   }
 
   #settle(verdict: Verdict): Promise<number> {

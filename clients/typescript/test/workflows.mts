@@ -10,6 +10,7 @@ test("a Python workflow is started, signalled and awaited, and its children run 
   await using worker = await withGrants(admin, "jobs.work:labels", "keys.write:printed");
   void worker.work("labels", (job) => {
     if (job.json() === "torn") throw new GiveUp("no label for a torn parcel");
+    if (job.json() === "huge") return "x".repeat(70_000);
     return complete({ label: job.json() }, [put("printed", "")]);
   });
   const [id, large] = ["../4 2?%", 2n ** 60n + 1n];
@@ -24,4 +25,6 @@ test("a Python workflow is started, signalled and awaited, and its children run 
   await assert.rejects(client.findRun("orders", "ship", "other"), definite("unknown_job"));
   const failing = await client.startWorkflow("orders", "ship", ["torn"]);
   await assert.rejects(failing.wait(), { code: "job_failed", message: /torn parcel/ });
+  const huge = await client.startWorkflow("orders", "ship", ["huge"]);
+  await assert.rejects(huge.wait(), { code: "job_failed", message: /cannot be stored/ });
 });
