@@ -49,12 +49,18 @@ class Journal:
         self._uses: dict[str, tuple[int, object]] = {}  # the count and the task of each name
         self._active = 0  # operations that are not waiting
         self._started = 0
+        self._before_cancellation: set[str] | None = None  # entries to replay before it is raised
 
     async def begin(self) -> None:
         begun = await self.send("workflow.begin")
         self.unique_key, length, self.restarts, self.is_cancelled, self.submitted_ms = begun[:5]
         if length:
             await self.load()
+        states = [entry["state"] for entry in self.entries.values()]
+        if "cancelled" in states:
+            self._before_cancellation = {*[*self.entries][: states.index("cancelled")]} - {
+                "#restart"
+            }
         if restart := self.entries.get("#restart"):
             self.since = restart["revision"]
             self.cursors = {On(*source[:3]): source[3] for source in restart["sources"]}
@@ -130,6 +136,11 @@ class Journal:
 
     async def _perform(self, name: str, perform: Callable[[str], Awaitable[T]]) -> T:
         del self.unawaited[name]
+        if (earlier := self._before_cancellation) is not None:
+            earlier.discard(name)
+            if not (earlier or name in self.entries or sys.exception()):
+                self._before_cancellation = None
+                raise RunCancelled  # a deploy may have removed the call that was cancelled
         self._active += 1
         self._started += 1
         try:
@@ -165,7 +176,7 @@ class Journal:
                 self._active += 1
         self._started += 1  # this task may go on to another step
         if entry["state"] == "cancelled":
-            self.is_cancelled = False
+            self.is_cancelled, self._before_cancellation = False, None
             raise RunCancelled
         if entry["state"] == "failed" and not entry.get("children"):
             raise StepFailed(name, entry["error"])

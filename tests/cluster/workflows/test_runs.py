@@ -257,6 +257,34 @@ async def test_a_deploy_may_change_the_steps_but_not_their_kinds(endpoint: str) 
     assert calls == list("abcd")
 
 
+async def test_a_cancellation_survives_a_deploy_that_removes_its_wait(endpoint: str) -> None:
+    """The next new step raises it."""
+    calls: list[str] = []
+
+    def version(waits: bool) -> Any:
+        @workflow("redeploy")
+        async def flow(run: Run) -> None:
+            await run.step("reserve", calls.append, "reserve")
+            try:
+                if waits:
+                    await run.wait_for_signal("go")
+                await run.step("ship", calls.append, "ship")
+            finally:
+                await run.wait_for_signal("clean")
+                await run.step("release", calls.append, "release")
+
+        return flow
+
+    async with working(endpoint, version(True)) as client:
+        await suspended(await client.start_workflow("redeploy/flow", id="1"))
+    async with working(endpoint, version(False)) as client:
+        handle = await client.find_run("redeploy/flow", "1")
+        await handle.signal("clean")
+        await handle.cancel()
+        await fails(handle, "cancelled")
+    assert calls == ["reserve", "release"]
+
+
 async def test_a_retry_repeats_only_what_ended_the_run(endpoint: str) -> None:
     """Completed children and handled failures stay as they are."""
     calls, broken = [], {"handled", "b"}
