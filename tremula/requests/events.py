@@ -251,7 +251,7 @@ def respond(
     """Reply to a request. Return whether the reply was accepted."""
 
 
-@Request("reply.wait", AWAITED, "cluster.core.server.request_reply:wait", "", BOUNDED)
+@Request("reply.wait", AWAITED, "cluster.core.server.request_reply:ReplyWaiters.start", "", BOUNDED)
 def reply_wait(
     id: t.RequestId, timeout_ms: Count | None = None
 ) -> t.ReplyRecord | tuple[()] | None:

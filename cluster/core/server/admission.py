@@ -160,10 +160,8 @@ class Admission:
 
     def is_revoked(self, credentials: Credentials) -> bool:
         """Return whether the client's certificate is revoked, which no token makes up for."""
-        connection, key_ids = (
-            self._node.machine.connection,
-            (credentials.key_id, credentials.proxy_key_id),
-        )
+        connection = self._node.machine.connection
+        key_ids = credentials.key_id, credentials.proxy_key_id
         return any(revocations.is_revoked(connection, each) for each in key_ids if each)
 
     def rights(self, credentials: Credentials) -> Rights | None:

@@ -63,8 +63,3 @@ def is_linearizable(args: list[Any], position: int) -> bool:
     if level == LOCAL:
         return False
     raise Malformed(f'the consistency level must be "{LINEARIZABLE}" or "{LOCAL}"')
-
-
-def count(value: Any) -> bool:
-    """Return whether a value is an integer that can be stored."""
-    return type(value) is int and 0 <= value < 2**63

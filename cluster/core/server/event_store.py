@@ -81,15 +81,8 @@ def query(
     state: apsw.Connection,
 ) -> Page:
     """`events.query` -> [events, next cursor or nil, newest revision]."""
-    find = partial(
-        _query,
-        fields=fields or {},
-        cursor=cursor,
-        limit=context.page_rows(limit),
-        bytes_max=context.limits.page_bytes_max,
-        descending=bool(descending),
-    )
-    return _find(context.node, find, state)
+    rows, bytes_max = context.page_rows(limit), context.limits.page_bytes_max
+    return _query(context.node, state, fields or {}, cursor, rows, bytes_max, bool(descending))
 
 
 def trace(
@@ -116,15 +109,7 @@ def find_events(
     found: list[Event] = []
     cursor: int | None = None
     while True:
-        find = partial(
-            _query,
-            fields=fields,
-            cursor=cursor,
-            limit=limit - len(found),
-            bytes_max=READ_BYTES_MAX,
-            descending=False,
-        )
-        page = _find(node, find, state)
+        page = _query(node, state, fields, cursor, limit - len(found), READ_BYTES_MAX)
         found += page.events
         cursor = page.next_revision
         if cursor is None or len(found) >= limit:
@@ -151,14 +136,13 @@ def _find(
 
 
 def _query(
+    node: ServedNode,
     state: apsw.Connection,
-    parts: list[Source],
-    *,
     fields: dict[str, Any],
     cursor: int | None,
     limit: int,
     bytes_max: int,
-    descending: bool,
+    descending: bool = False,
 ) -> Page:
     low, high = _bounds(state, fields)
     if cursor is not None:
@@ -168,10 +152,14 @@ def _query(
         None if pattern is None else Pattern(pattern),
         *(fields.get(name) for name in ("key", "actor", "correlation_id", "causation_id")),
     )
-    return event_query.query(
-        state, parts, wanted, low, high,
-        limit=limit, bytes_max=bytes_max, examined_max=QUERY_EXAMINED_MAX, descending=descending,
-    )  # fmt: skip
+    find = partial(
+        event_query.query,
+        limit=limit,
+        bytes_max=bytes_max,
+        examined_max=QUERY_EXAMINED_MAX,
+        descending=descending,
+    )
+    return _find(node, lambda state, parts: find(state, parts, wanted, low, high), state)
 
 
 def _bounds(state: apsw.Connection, fields: dict[str, Any]) -> tuple[int, int]:

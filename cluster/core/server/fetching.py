@@ -88,32 +88,23 @@ class _Fetch:
     parked_at: float = field(default_factory=trio.current_time)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class _Group:
     """The fetches of one group."""
 
-    __slots__ = (
-        "events_in_flight",
-        "expires_at",
-        "has_jobs",
-        "matched_to",
-        "name",
-        "parked",
-        "pattern",
-        "retry_at",
-        "scanned_to",
-        "wake",
-    )
+    name: str
+    on_woken: Callable[[_Group], None]
+    expires_at: float = 0.0  # when to poll it; 0 unless it is idle
+    parked: dict[_Fetch, None] = field(default_factory=dict)
+    has_jobs: bool = False
+    events_in_flight: int = 0  # how many events the proposed fetches may take
+    matched_to: int = 0
+    scanned_to: int = 0  # no event between `matched_to` and this revision matches
+    pattern: Pattern | None = None
+    retry_at: float = 0.0  # after an empty result, wait for a change or until this time
 
-    def __init__(self, name: str, wake: Callable[[_Group], None]) -> None:
-        self.name = name
-        self.wake = partial(wake, self)
-        self.expires_at = 0.0  # when to poll it; 0 unless it is idle
-        self.parked: dict[_Fetch, None] = {}
-        self.has_jobs = False
-        self.events_in_flight = 0  # how many events the proposed fetches may take
-        self.matched_to = self.scanned_to = 0  # no event between these revisions matches
-        self.pattern: Pattern | None = None
-        self.retry_at = 0.0  # after an empty result, wait for a change or until this time
+    def wake(self) -> None:
+        self.on_woken(self)
 
 
 class Fetches:
@@ -406,10 +397,8 @@ class Fetches:
                 response.append([attempt, revision])
             elif event.topic not in ADDRESSED:
                 response.append([attempt, event])
+            elif resolved := resolve(event, partial(read_one, self._node.read_events)):
+                response.append([attempt, event, resolved.event, resolved.redrives])
             else:
-                resolved = resolve(event, partial(read_one, self._node.read_events))
-                if resolved is None:
-                    response.append([attempt, revision])
-                else:
-                    response.append([attempt, event, resolved.event, resolved.redrives])
+                response.append([attempt, revision])
         return response

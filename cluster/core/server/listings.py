@@ -53,10 +53,7 @@ def letters(
 
 def letter(context: ReadContext, group: str, revision: int) -> object:
     """`dlq.show` -> a map with the letter's event."""
-    found = dead_letters.show(context.machine.connection, group, revision)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
+    return dead_letters.show(context.machine.connection, group, revision)
 
 
 def replays_(context: ReadContext) -> object:
@@ -95,7 +92,7 @@ def token(context: ReadContext, name: str) -> object:
     """`token.show` -> a map, as `token.list` has it."""
     found = token_listing.show(context.machine.connection, name)
     if isinstance(found, Rejection):
-        raise Rejected.of(found)
+        return found
     return _with_quota(context, context.machine.connection, found)
 
 

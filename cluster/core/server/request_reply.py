@@ -44,9 +44,10 @@ class ReplyWaiters:
         self._seen = 0  # replies up to this log index have been seen
 
     def start(
-        self, caller: Caller, request_id: int, request_revision: int, timeout_ms: int
+        self, caller: Caller, request_id: int, request_revision: int, timeout_ms: int | None
     ) -> None:
-        """Serve a client's `reply.wait` from a task of its own."""
+        """Serve a client's `reply.wait` from a task of its own. It responds like `wait`."""
+        timeout_ms = min(timeout_ms or WAIT_MS, WAIT_MS)
         self._start_task(self._serve, caller, request_id, request_revision, timeout_ms)
 
     async def _serve(
@@ -115,15 +116,3 @@ class ReplyWaiters:
     def _wake(self, request_revision: int) -> None:
         for event in self._waiting.pop(request_revision, ()):
             event.set()
-
-
-def wait(
-    waiters: ReplyWaiters,
-    caller: Caller,
-    request_id: int,
-    request_revision: int,
-    timeout_ms: int | None,
-) -> None:
-    """`reply.wait [id, timeout_ms]` -> the reply, an empty list if it expired, or nil if
-    neither."""
-    waiters.start(caller, request_id, request_revision, min(timeout_ms or WAIT_MS, WAIT_MS))

@@ -21,7 +21,6 @@ import trio
 
 from cluster.core.access.redaction import redact_events
 from cluster.core.config.server_limits import ServerLimits
-from cluster.core.server.arguments import count
 from cluster.core.server.caller import Caller
 from cluster.core.server.event_store import check_history
 from cluster.core.server.faults import ContainFault
@@ -44,6 +43,7 @@ from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
 from tremula.events.topics import Pattern
 from tremula.limits.events import CREDITS_MAX, READ_BYTES_MAX
 from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
+from tremula.values.arguments import is_count
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"
@@ -277,9 +277,8 @@ class Streams:
             return
         more = False
         for stream in list(self._awake):
-            if (
-                stream.FOLLOWS_LOG or not more
-            ):  # one step of any other stream may read many megabytes
+            # One step of any other stream may read many megabytes.
+            if stream.FOLLOWS_LOG or not more:
                 more |= stream.caller.is_slow or self._pump(stream, INLINE_EVENTS_MAX)
         self._flush()
         if more:
@@ -433,7 +432,7 @@ def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
     intact_from = retention_rules.trimmed_to(connection) + 1
     if start == EARLIEST:
         return log.first_revision(connection), intact_from
-    if isinstance(start, list) and len(start) == 2 and count(start[1]):
+    if isinstance(start, list) and len(start) == 2 and is_count(start[1]):
         if start[0] == TIME:
             return log.revision_at_or_after(connection, start[1]), intact_from
         if start[0] == EARLIEST:

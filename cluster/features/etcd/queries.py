@@ -34,15 +34,8 @@ def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> o
     machine = context.machine
     if (bounds := machine.history_bounds) is None:
         return history.OFF
-    found = ranges.get(machine.connection, key)
-    return (
-        bounds.head,
-        machine.applied_term,
-        [found] if found else [],
-        False,
-        int(bool(found)),
-        None,
-    )
+    rows = [found] if (found := ranges.get(machine.connection, key)) else []
+    return bounds.head, machine.applied_term, rows, False, len(rows), None
 
 
 def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options) -> object:

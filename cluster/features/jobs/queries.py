@@ -12,7 +12,6 @@ from hooks.attempts.job_submission import EVENT_TYPE
 from pubsub.group_state import job_tables
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
-from tremula.errors import Rejected
 from tremula.values.rejection import Rejection
 
 PREVIEW_CHARACTERS_MAX: Final = 200
@@ -29,18 +28,12 @@ def queues(
 
 def queue(context: ReadContext, name: str) -> object:
     """`queue.show` -> a map, as `queue.list` has it."""
-    found = job_queues.show(context.machine.connection, name)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
+    return job_queues.show(context.machine.connection, name)
 
 
 def job(context: ReadContext, queue: str, job_id: int) -> object:
     """`job.show` -> a map with everything about a job."""
-    found = listing.show(context.machine.connection, queue, job_id)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
+    return listing.show(context.machine.connection, queue, job_id)
 
 
 def jobs(
@@ -54,7 +47,7 @@ def jobs(
     """`job.list` -> maps, by id."""
     found = listing.listing(connection, queue, filters or {}, after or 0, page_size(limit))
     if isinstance(found, Rejection):
-        raise Rejected.of(found)
+        return found
     return [{**job, "payload_preview": _payload_preview(connection, job)} for job in found]
 
 
@@ -79,7 +72,4 @@ def job_ids(
     connection: apsw.Connection,
 ) -> object:
     """`job.find` -> ids."""
-    found = listing.matching_ids(connection, queue, filters or {}, after or 0)
-    if isinstance(found, Rejection):
-        raise Rejected.of(found)
-    return found
+    return listing.matching_ids(connection, queue, filters or {}, after or 0)

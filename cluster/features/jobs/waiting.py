@@ -11,8 +11,6 @@ import trio
 
 from cluster.core.server.node import ServedNode
 from pubsub.jobs import listing
-from tremula.errors import Rejected
-from tremula.values.rejection import Rejection
 
 WAIT_MS: Final = 10_000
 POLL_MIN_S: Final = 0.005
@@ -28,8 +26,6 @@ async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | No
             # A job submitted through another node may not have been applied here yet.
             if identity <= node.machine.revision:
                 found = listing.outcome_of(node.machine.connection, queue, identity)
-                if isinstance(found, Rejection):
-                    raise Rejected.of(found)
                 if found is not None:
                     return found
             elapsed = trio.current_time() - started

@@ -26,9 +26,8 @@ def page(context: ReadContext, after: int | None, limit: int | None) -> object:
         (after or 0, machine.elapsed_ms, limit + 1),
     ).fetchall()
     now_ms = context.node.elapsed_ms()
-    return [_describe(each, now_ms) for each in map(table.LeaseRow._make, rows[:limit])], len(
-        rows
-    ) > limit
+    leases = map(table.LeaseRow._make, rows[:limit])
+    return [_describe(each, now_ms) for each in leases], len(rows) > limit
 
 
 def _describe(lease: table.LeaseRow, elapsed_ms: int) -> dict[str, Any]:

@@ -46,16 +46,12 @@ def list_(
 ) -> list[Any]:
     """`lock.list` -> [[name, kind, limit, holders, waiters], ...]."""
     start, end = prefix_range(prefix or "")
+    rows_max = min(context.page_rows(limit), LOCK_PAGE_ROWS_MAX)
     # With min(), SQLite takes the bare columns from the first contender.
     rows = context.machine.connection.execute(
         "SELECT name, kind, holders_max, sum(NOT is_waiting), sum(is_waiting), min(token)"
         f" FROM lock_contenders WHERE name >= ? AND name != ? AND name {'<' if end else '>'} ?"
         " GROUP BY name ORDER BY name LIMIT ?",
-        (
-            max(start, after or ""),
-            after or "",
-            end,
-            min(context.page_rows(limit), LOCK_PAGE_ROWS_MAX),
-        ),
+        (max(start, after or ""), after or "", end, rows_max),
     )
     return [row[:5] for row in rows]

@@ -39,26 +39,23 @@ async def set_rule(node: Node, principal: str, table: dict[str, Any]) -> object:
 def veto_rules(context: ReadContext) -> object:
     """`veto.list` -> maps, by name."""
     machine = context.machine
-    found = []
-    for status in veto_state.listing(machine.connection):
-        last = status.last
-        found.append(
-            {
-                **status.rule.as_dict(),
-                "schema": json.loads(status.rule.schema or "null"),
-                "enabled": status.enabled,
-                "refused": status.refused,
-                "passed": status.passed,
-                "last": last
-                and {
-                    "operation": last[0],
-                    "about": last[1],
-                    "reason": last[2],
-                    "time_ms": machine.to_wall_ms(last[3]),
-                },
-                "nodes": [node for node in status.nodes if node],
-                "by_request": veto_state.BY_REQUEST in status.nodes,
-                "differing": [node or "a request" for node in status.differing],
-            }
-        )
-    return found
+    return [
+        {
+            **status.rule.as_dict(),
+            "schema": json.loads(status.rule.schema or "null"),
+            "enabled": status.enabled,
+            "refused": status.refused,
+            "passed": status.passed,
+            "last": (last := status.last)
+            and {
+                "operation": last[0],
+                "about": last[1],
+                "reason": last[2],
+                "time_ms": machine.to_wall_ms(last[3]),
+            },
+            "nodes": [node for node in status.nodes if node],
+            "by_request": veto_state.BY_REQUEST in status.nodes,
+            "differing": [node or "a request" for node in status.differing],
+        }
+        for status in veto_state.listing(machine.connection)
+    ]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
+from cluster.core.access.permissions import as_list
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import EACH
 from cluster.features.etcd import vetoes as etcd_vetoes
@@ -85,11 +86,11 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
     """
     try:
         if name == EACH:
-            for call in _list(args[1]):
+            for call in as_list(args[1]):
                 if item := _item(args[0], call, machine, call, 0, None):
                     yield item
         elif name in WITH_EFFECTS:
-            for number, unit in enumerate(_list(args[3])):
+            for number, unit in enumerate(as_list(args[3])):
                 for item in effects_of(operations_of(unit), machine):
                     yield item._replace(unit=number)
         elif name == "lease.revoke":
@@ -113,7 +114,7 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
 
 def effects_of(effects: Any, machine: Machine) -> Iterator[Item]:
     """Yield the changes that a list of effects would make."""
-    for name, arguments in _list(effects):
+    for name, arguments in as_list(effects):
         yield from _items_of(name, arguments, machine)
 
 
@@ -125,13 +126,13 @@ def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
         return
     nests = REQUESTS[name].nests if name in REQUESTS else ""
     if nests == "events":
-        for arguments in _list(args[0]):
+        for arguments in as_list(args[0]):
             yield from _items_of("publish", arguments, machine)
     elif nests in ("items", "branches"):
         for number, calls in enumerate(args[:1] if nests == "items" else args[1:3]):
             branch = None if nests == "items" else (id(args), number)
-            for call in _list(calls or []):
-                if _list(call)[0] in _PLAIN and (
+            for call in as_list(calls or []):
+                if as_list(call)[0] in _PLAIN and (
                     item := _item(call[0], call[1:], machine, call, 1, branch)
                 ):
                     yield item
@@ -260,13 +261,6 @@ def value_of(item: Item, effect: Effect) -> bytes | None:
         return None
     about, value = effect.arguments[0], effect.arguments[position]
     return value if about == item.about and isinstance(value, bytes) else None
-
-
-def _list(value: Any) -> list[Any]:
-    """Require a list: a long string could be iterated too."""
-    if not isinstance(value, list):
-        raise TypeError
-    return value
 
 
 def _count(value: Any) -> int:
