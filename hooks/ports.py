@@ -30,10 +30,10 @@ class Unavailable(Exception):
 class ClientFactory(NamedTuple):
     """Tells the handler host process which function to import and call to get its clients.
 
-    The function is `open_clients(nursery, arguments) -> Clients`, and its tasks run in the nursery.
+    It is called as `factory(nursery, arguments) -> Clients`, and its tasks run in the nursery.
     """
 
-    name: str  # like "cluster.core.node.hooks.client:open_clients"
+    name: str  # like "cluster.core.node.hooks.client:HostClients"
     arguments: dict[str, object]  # plain values that msgpack can encode
 
 

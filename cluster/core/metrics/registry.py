@@ -53,7 +53,7 @@ class Sampled(NamedTuple):
     is_summed: bool = False  # collected samples with the same labels; otherwise the maximum
 
 
-_SAMPLED: Mapping[str, Sampled] = {
+CORE_METRICS: Mapping[str, Sampled] = {
     "tremula_build_info": Sampled("Always 1; the version is in the label.", ("version",)),
     # Raft
     "tremula_raft_term": Sampled("Current term."),
@@ -234,17 +234,17 @@ _SAMPLED: Mapping[str, Sampled] = {
 @cache
 def sampled_metrics() -> Mapping[str, Sampled]:
     """Return the sampled metrics of the core and of the features, by name."""
-    tables = _SAMPLED, *(plugin.metrics for plugin in load_plugins("node_plugin"))
+    tables = CORE_METRICS, *(plugin.metrics for plugin in load_plugins("node_plugin"))
     return {name: sampled for table in tables for name, sampled in table.items()}
 
 
-class NodeMetrics:
+class NodeMetrics(Collector):
     """The registry of one node and its metrics."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=False)
-        self._sampler = _Sampler()
-        self.registry.register(self._sampler)
+        self._sources: dict[str, Callable[[], Values]] = {}
+        self.registry.register(self)
         # Bound once, here: `labels(...)` is a lock and a dictionary, too slow for once per step.
         self.raft_fsync_seconds = self._histogram(
             "tremula_raft_fsync_seconds", "One commit of the Raft log, with its fsync."
@@ -287,7 +287,17 @@ class NodeMetrics:
         """Call `values` at each scrape to get the metric `name`, as label values -> number."""
         if name not in sampled_metrics():
             raise KeyError(f"{name} is declared neither by the registry nor by a node plugin")
-        self._sampler.sources[name] = values
+        self._sources[name] = values
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the sampled metrics."""
+        for name, values in list(self._sources.items()):
+            sampled = sampled_metrics()[name]
+            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            family = kind(name, sampled.help, labels=sampled.labels)
+            for labels, value in values().items():
+                family.add_metric(labels, value)
+            yield family
 
     async def render(self) -> bytes:
         """Return all metrics in the text format of Prometheus. Other tasks run between metrics."""
@@ -368,17 +378,3 @@ class _Collected(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield self._family
-
-
-class _Sampler(Collector):
-    def __init__(self) -> None:
-        self.sources: dict[str, Callable[[], Values]] = {}
-
-    def collect(self) -> Iterator[Metric]:
-        for name, values in list(self.sources.items()):
-            sampled = sampled_metrics()[name]
-            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            family = kind(name, sampled.help, labels=sampled.labels)
-            for labels, value in values().items():
-                family.add_metric(labels, value)
-            yield family

@@ -3,43 +3,23 @@ groups that hold back retention. Only the leader reports them, to avoid duplicat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from itertools import chain
 from typing import Any
 
 import apsw
 
 from cluster.core.node.metrics.groups import GROUPS_SHOWN_MAX, age_s, furthest_behind
-from cluster.core.server.node import ServedNode
-from cluster.core.server.reads import read_in_thread
 from cluster.core.storage.backlogs import CountBacklog, OpenIndex, backlog_counter, group_backlog
 from cluster.core.system.findings import Finding, format_seconds
 from hooks.configuration.definition import handler_of
 from pubsub import groups, retention
 from pubsub.consumer_groups import losses, sleeping
-from tremula.errors import Overloaded
 
 STALLED_AFTER_S = 30
 """Warn if an event waits longer than this although the group has members."""
 LOSS_REPORTED_MS = 86_400_000
 """How long lost events are reported. `cluster group describe` still shows them afterwards."""
-
-
-async def check_groups(
-    node: ServedNode, stamps: Callable[[], tuple[int, int] | None]
-) -> list[Finding]:
-    """Run the check in a thread.
-
-    `stamps` returns the leader's `(steady_ms, elapsed_ms)`, or None on a follower.
-    """
-    if (clocks := stamps()) is None:
-        return []
-    find = partial(group_findings, node.open_index, clocks[0], node.machine.to_wall_ms(clocks[0]))
-    try:
-        return await read_in_thread(node, find)
-    except Overloaded as error:
-        return [Finding("groups", "warning", f"not checked: {error.message()}")]
 
 
 def group_findings(

@@ -29,10 +29,10 @@ from cluster.core.net.network import Listener
 from cluster.core.node.certificates import CertificateWatcher
 from cluster.core.node.clocks import Clocks
 from cluster.core.node.gateway import GatewaySupervisor
-from cluster.core.node.group_findings import check_groups
 from cluster.core.node.hooks.port import HookPort, Host
 from cluster.core.node.http import HttpPages
 from cluster.core.node.initialization import initialize_cluster
+from cluster.core.node.leader_findings import leader_findings
 from cluster.core.node.local_client import LocalClient
 from cluster.core.node.metrics import node as node_metrics
 from cluster.core.node.metrics.backlogs import publish_backlog_metrics
@@ -43,7 +43,6 @@ from cluster.core.node.replica import Replica
 from cluster.core.node.reporting import NodeReporter
 from cluster.core.node.shutdown import shut_down
 from cluster.core.node.timers import LeaderTimers
-from cluster.core.node.token_findings import check_tokens
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.consensus import CLOCK_NOTE, Timing
 from cluster.core.raft.core import Bounds, Core
@@ -207,22 +206,21 @@ class Node:
                 http = await self.ports.network.serve(
                     listen.http.host, listen.http.port, http_tls, pages.serve, nursery
                 )
-            self._report_refusals("metrics port", http)
+            self._report_refusals("http", http)
             nursery.start_soon(self.certificates.run)
-            nursery.start_soon(self._start, stop, http, nursery)
+            nursery.start_soon(self._start, stop, nursery)
             await stop.wait()
             if self.engine is None:
                 nursery.cancel_scope.cancel()
         self.directory.close()
 
-    async def _start(self, stop: trio.Event, http: Listener, nursery: trio.Nursery) -> None:
+    async def _start(self, stop: trio.Event, nursery: trio.Nursery) -> None:
         # Load the hooks before other nodes depend on this one: a bad hook prevents the start.
         await nursery.start(self.hooks.run)
         listen = self.config.listen.peer
         with attribute_errors_to("listen", "peer"):
             peer = await self.transport.serve((listen.host, listen.port), nursery)
-        node_metrics.publish_refused_connections(self.metrics, {"http": http, "peer": peer})
-        self._report_refusals("peer port", peer)
+        self._report_refusals("peer", peer)
         await self._serve(stop)
         nursery.cancel_scope.cancel()
 
@@ -263,18 +261,9 @@ class Node:
             await self.hooks.serve(self.reporting)
             self._start_tasks(Stage.HOOKS, nursery)
             await trio.lowlevel.checkpoint()  # see `Stage.HOOKS`
-            client = self.config.listen.client
-            listener: Listener = await nursery.start(
-                self.server.run,
-                self.ports.network,
-                client.host,
-                client.port,
-                self.credentials.server,
-            )
-            self._observe_client_port(listener)
-            nursery.start_soon(self._make_readiness(engine.core).run)
+            await self._open_client_port(self.server, engine.core, nursery)
             self._start_tasks(Stage.SERVING, nursery)
-            self.log.info("serving", cluster=self.cluster_id, client=str(client))
+            self.log.info("serving", cluster=self.cluster_id, client=str(self.config.listen.client))
             self.reporting.node_started(VERSION, self.uid)
             await stop.wait()
             self.replica.is_stopping = True
@@ -302,7 +291,9 @@ class Node:
         self.replica.waiters.append(server.callers.has_waiters)
         self.housekeeping = self._make_housekeeping(storage, raft_log, engine)
         self.clocks = Clocks(engine.core, lambda: self.machine, self.log)
-        self.timers = self._make_leader_timers(self.clocks)
+        self.checks += self.clocks.findings, partial(leader_findings, self, self.clocks)
+        self.timers = LeaderTimers(lambda: self.machine, self.clocks, self.client, self._log_lost)
+        self.on_applied.append(self.timers.applied)
         self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
         self.supervise(self.gateway)
         for plugin in load_plugins("node_plugin"):
@@ -312,14 +303,19 @@ class Node:
         for task in self.tasks[stage]:
             nursery.start_soon(task)
 
-    def _observe_client_port(self, listener: Listener) -> None:
-        node_metrics.publish_refused_connections(self.metrics, {"client": listener})
-        maximum = self.config.limits.client.connections_max
-        limit = Limit.configured("client", "connections_max", maximum)
-        self._report_refusals("client port", listener, limit)
+    async def _open_client_port(self, server: Server, core: Core, nursery: trio.Nursery) -> None:
+        address, tls = self.config.listen.client, self.credentials.server
+        listener = await nursery.start(server.run, self.ports.network, *address, tls)
+        limit = Limit.configured("client", "connections_max", server.limits.connections_max)
+        self._report_refusals("client", listener, limit)
+        self.readiness = Readiness(self.name, core, self.transport, self.read_index)
+        self.replica.on_leader.append(self.readiness.leader_changed)
+        nursery.start_soon(self.readiness.run)
 
     def _report_refusals(self, port: str, listener: Listener, limit: Limit | None = None) -> None:
-        refusals = Refusals(port, self.log.warning, trio.current_time)
+        node_metrics.publish_refused_connections(self.metrics, port, listener)
+        title = "metrics port" if port == "http" else f"{port} port"
+        refusals = Refusals(title, self.log.warning, trio.current_time)
         refusals.observe(listener, limit)
         self.checks.append(refusals.findings)
 
@@ -349,11 +345,6 @@ class Node:
         return Server(
             self, limits=config.limits.client, certificate_required=needs, provider=provider
         )
-
-    def _make_readiness(self, core: Core) -> Readiness:
-        self.readiness = Readiness(self.name, core, self.transport, self.read_index)
-        self.replica.on_leader.append(self.readiness.leader_changed)
-        return self.readiness
 
     def _make_housekeeping(
         self, storage: Storage, raft_log: SqliteLog, engine: Engine
@@ -395,14 +386,6 @@ class Node:
         storage.on_installed = installed
         self.replica.on_leader.append(leader_changed)
         return reporting
-
-    def _make_leader_timers(self, clocks: Clocks) -> LeaderTimers:
-        of_groups = partial(check_groups, self, clocks.stamps)
-        of_tokens = partial(check_tokens, self, clocks.stamps)
-        self.checks += [clocks.findings, of_groups, of_tokens]
-        timers = LeaderTimers(lambda: self.machine, clocks, self.client, self._log_lost_events)
-        self.on_applied.append(timers.applied)
-        return timers
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
         raft = self.config.raft
@@ -572,5 +555,5 @@ class Node:
             size = self.directory.state_path.stat().st_size
             self.reporting.snapshot_created(index, term, size)
 
-    def _log_lost_events(self, groups: list[str]) -> None:
+    def _log_lost(self, groups: list[str]) -> None:
         self.log.error("the log's size cap removed events that groups had not read", groups=groups)

@@ -122,9 +122,10 @@ class Replica:
     def start_index(self) -> EventIndex:
         """Open the event index, and have it follow the applied state."""
         assert self.storage is not None, _NOT_OPEN
-        assert self.cluster_id is not None, _NOT_OPEN
+        cluster_id = self.directory.identity.cluster_id
+        assert cluster_id is not None, _NOT_OPEN
         followed, path = AppliedLog(self.storage), self.directory.index_path
-        self.index = EventIndex(path, self.cluster_id, followed, self._blocking, self._log)
+        self.index = EventIndex(path, cluster_id, followed, self._blocking, self._log)
         self.index.may_grow = lambda: not self._disk_space.is_short
         self.on_applied.append(self.index.applied)
         return self.index
@@ -137,10 +138,6 @@ class Replica:
         self.index.close()
         self.storage.close()
         raft_log.close()
-
-    @property
-    def cluster_id(self) -> str | None:
-        return self.directory.identity.cluster_id
 
     @property
     def core(self) -> Core | None:

@@ -218,10 +218,8 @@ class LeaderTimers:
         return min([IDLE_POLL_INTERVAL_S if is_idle else POLL_INTERVAL_S, *pauses_s])
 
     def _report_lost_events(self) -> None:
-        known, self._lost = (
-            self._lost,
-            retention_rules.reported_lagging_groups(self._machine().connection),
-        )
+        known = self._lost
+        self._lost = retention_rules.reported_lagging_groups(self._machine().connection)
         if lost := [group for group in self._lost if group not in known]:
             self._report_lost(lost)
 

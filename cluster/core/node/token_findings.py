@@ -6,18 +6,15 @@ role of certificates.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import apsw
 
-from cluster.core.access.author_findings import FINDINGS_MAX, orphan_findings
+from cluster.core.access.author_findings import FINDINGS_MAX
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.machine import Machine
-from cluster.core.server.node import ServedNode
-from cluster.core.server.reads import read_in_thread
 from cluster.core.system.findings import Finding, format_seconds
-from tremula.errors import Overloaded
 
 SOON_MS = 7 * 86_400_000
 SOON_SHARE = 10
@@ -32,23 +29,6 @@ def certificate_role_finding(machine: Machine) -> Finding:
         remedy = "Give your admins tokens, then run: cluster certs default-role none"
         return Finding("access", "warning", f"{subject} are admins", remedy)
     return Finding("access", "ok", f"{subject} have the role {found['role']}")
-
-
-async def check_tokens(
-    node: ServedNode, stamps: Callable[[], tuple[int, int] | None]
-) -> list[Finding]:
-    """Report expiring tokens, and authors that lost their rights. It runs in a thread.
-
-    `stamps` returns the leader's `(steady_ms, elapsed_ms)`, or None on a follower.
-    """
-    if (clocks := stamps()) is None:  # the machine's clock advances only with writes
-        return []
-    try:
-        return await read_in_thread(
-            node, lambda reader: [*orphan_findings(reader), *expiry_findings(reader, clocks[0])]
-        )
-    except Overloaded as error:
-        return [Finding("tokens", "warning", f"not checked: {error.message()}")]
 
 
 def expiry_findings(connection: apsw.Connection, steady_ms: int) -> Iterator[Finding]:

@@ -10,6 +10,7 @@ as it does for effects.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from random import Random
 from ssl import SSLContext
@@ -33,7 +34,7 @@ from tremula.net.reloading import ReloadingContext
 if TYPE_CHECKING:
     from cluster.core.config import NodeConfig
 
-FACTORY = "cluster.core.node.hooks.client:open_clients"
+FACTORY = "cluster.core.node.hooks.client:HostClients"
 
 
 def factory(config: NodeConfig, token: str) -> ClientFactory:
@@ -47,56 +48,31 @@ def factory(config: NodeConfig, token: str) -> ClientFactory:
     return ClientFactory(FACTORY, arguments)
 
 
-def open_clients(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> HostClients:
-    """Create the clients of a handler host. They connect on first use."""
-    tls = None
-    if arguments["tls"] is not None:
-        from cluster.core.security.node_files import watch_node_files  # slow to import
-
-        files = watch_node_files(arguments["node"], *map(Path, arguments["tls"]))
-        tls = ReloadingContext.following(lambda: files.current().client)
-    endpoint = (arguments["host"], arguments["port"])
-    return HostClients(nursery, arguments["node"], endpoint, tls, arguments["token"])
-
-
 class HostClients:
     """One client for the event loop of a handler host, and one for all of its threads."""
 
-    def __init__(
-        self,
-        nursery: trio.Nursery,
-        node: str,
-        endpoint: Endpoint,
-        tls: SSLContext | None,
-        token: str,
-    ) -> None:
-        self._nursery = nursery
-        self._node = node
-        self._endpoint = endpoint
-        self._tls = tls
-        self._options = ClientOptions(token=token)
-        self._client: Client | None = None
-        self._lifetime = Lifetime(
-            lambda: Portal(
-                [endpoint],
-                tls=tls,
-                options=self._options,
-                network=lambda nursery: _NodeNameDialer(TcpNetwork(nursery), node),
-            )
+    def __init__(self, nursery: trio.Nursery, arguments: Mapping[str, Any]) -> None:
+        """Take the arguments of `factory`. The clients connect on first use."""
+        tls = None
+        if arguments["tls"] is not None:
+            from cluster.core.security.node_files import watch_node_files  # slow to import
+
+            files = watch_node_files(arguments["node"], *map(Path, arguments["tls"]))
+            tls = ReloadingContext.following(lambda: files.current().client)
+
+        def dialer(nursery: trio.Nursery) -> Dialer:
+            return _NodeNameDialer(TcpNetwork(nursery), arguments["node"])
+
+        own = [(arguments["host"], arguments["port"])]
+        options = ClientOptions(token=arguments["token"])
+        self._client = cache(
+            lambda: make_client(nursery, own, tls=tls, options=options, network=dialer(nursery))
         )
+        self._lifetime = Lifetime(lambda: Portal(own, tls=tls, options=options, network=dialer))
 
     def of_async(self, origin: Origin) -> Client:
         """Return the client for an async handler, in the host's event loop."""
-        if self._client is None:
-            network = _NodeNameDialer(TcpNetwork(self._nursery), self._node)
-            self._client = make_client(
-                self._nursery,
-                [self._endpoint],
-                tls=self._tls,
-                options=self._options,
-                network=network,
-            )
-        return self._client.with_meta(**meta(origin))
+        return self._client().with_meta(**meta(origin))
 
     def of_asyncio(self, origin: Origin) -> Any:
         """Return the client for an asyncio handler, which shares the connection of sync ones."""
@@ -123,24 +99,14 @@ class InlineClients:
         random: Random,
         token: str,
     ) -> None:
-        self._nursery = nursery
-        self._endpoint = _own_endpoint(config)
-        self._network = network
-        self._random = random
-        self._options = ClientOptions(token=token)
-        self._client: Client | None = None
+        endpoints, options = [_own_endpoint(config)], ClientOptions(token=token)
+        self._client = cache(
+            lambda: make_client(nursery, endpoints, options=options, network=network, random=random)
+        )
 
     def of_async(self, origin: Origin) -> Client:
         """Return a client on the node's own network."""
-        if self._client is None:
-            self._client = make_client(
-                self._nursery,
-                [self._endpoint],
-                options=self._options,
-                network=self._network,
-                random=self._random,
-            )
-        return self._client.with_meta(**meta(origin))
+        return self._client().with_meta(**meta(origin))
 
     def of_asyncio(self, origin: Origin) -> Any:
         raise ClientUnavailable("handlers that run in the loop of their node must use trio")

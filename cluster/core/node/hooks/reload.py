@@ -84,9 +84,7 @@ class HookReload:
                 self._log.info("reload: nothing has changed")
                 continue
             before = _Files(stamps, contents)
-            is_loaded = await self._reload(
-                _changed_files(self._known.contents, contents), reporting
-            )
+            is_loaded = await self._reload(_differing(self._known.contents, contents), reporting)
             # The set of watched files may have changed. Later changes are compared with these.
             after = await self._stat_files()
             read = await self._read([path for path in after if path not in before.contents])
@@ -206,21 +204,10 @@ def _definitions(runtime: HookRuntime) -> dict[str, HandlerDefinition]:
 
 def _changed(noun: str, before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
     """Describe each definition that a reload added, changed or removed."""
-    names = sorted({*before, *after})
-    return [
-        f"{noun} {name} {_change(before.get(name), after.get(name))}"
-        for name in names
-        if before.get(name) != after.get(name)
-    ]
+    verbs = dict.fromkeys(before, "removed")
+    verbs |= {name: "changed" if name in before else "added" for name in after}
+    return [f"{noun} {name} {verbs[name]}" for name in _differing(before, after)]
 
 
-def _change(before: object, after: object) -> str:
-    if before is None:
-        return "added"
-    return "removed" if after is None else "changed"
-
-
-def _changed_files(
-    before: Mapping[str, bytes | None], after: Mapping[str, bytes | None]
-) -> list[str]:
-    return [path for path in sorted({*before, *after}) if before.get(path) != after.get(path)]
+def _differing(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
+    return [name for name in sorted({*before, *after}) if before.get(name) != after.get(name)]

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.metrics.registry import CORE_METRICS
 from cluster.core.storage.backlogs import CountBacklog, group_backlog
 from hooks.configuration.definition import group_name, handler_of
 from pubsub import groups
@@ -27,19 +28,7 @@ from tremula.requests.features import load_plugins
 GROUPS_SHOWN_MAX: Final = 200
 WORST_SHOWN_MAX: Final = 100
 OTHERS: Final = "(others)"
-NAMES: Final = (
-    "tremula_group_members",
-    "tremula_group_partitions_owned",
-    "tremula_group_lag_events",
-    "tremula_group_dead_letters",
-    "tremula_group_in_flight",
-    "tremula_group_waiting",
-    "tremula_group_oldest_seconds",
-    "tremula_group_completed_total",
-    "tremula_group_lost_total",
-    "tremula_group_paused",
-    "tremula_group_asleep",
-)
+NAMES: Final = tuple(name for name in CORE_METRICS if name.startswith("tremula_group_"))
 _DEAD_LETTERS: Final = "tremula_group_dead_letters"
 _OLDEST: Final = "tremula_group_oldest_seconds"
 # Combined groups show the maximum of these metrics, and the sum of all others.

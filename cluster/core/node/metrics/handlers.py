@@ -12,13 +12,12 @@ from typing import Final
 
 import trio
 
-from cluster.core.metrics.registry import Counts, NodeMetrics
+from cluster.core.metrics.registry import Counts, NodeMetrics, Values
 from cluster.core.node.metrics.groups import OTHERS, stored_handlers
 from hooks.attempts.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
 from hooks.execution.service import HookService
 
-Values = dict[tuple[str, ...], float]
 Number = Callable[[HandlerMetrics], float]
 
 HANDLERS_SHOWN_MAX: Final = 200

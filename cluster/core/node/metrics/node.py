@@ -7,7 +7,7 @@ from functools import partial
 
 import apsw
 
-from cluster.core.metrics.registry import NodeMetrics
+from cluster.core.metrics.registry import NodeMetrics, Values
 from cluster.core.net.network import Listener
 from cluster.core.node.gateway import GatewaySupervisor
 from cluster.core.node.replica import Replica
@@ -20,15 +20,15 @@ from pubsub import log, retention_rules
 from pubsub.publishing import replies
 from tremula.version import VERSION
 
-Values = dict[tuple[str, ...], float]
-
 _PORT_EVENTS = ("timeouts", "violations", "stalls", "faults")
 
 
-def publish_refused_connections(metrics: NodeMetrics, listeners: Mapping[str, Listener]) -> None:
-    """Count the connections that listeners refused: above their limit, or in the TLS handshake."""
-    for port, listener in listeners.items():
-        metrics.add_refusal_source(port, lambda one=listener: _refused(one))  # type: ignore[misc]
+def publish_refused_connections(metrics: NodeMetrics, port: str, listener: Listener) -> None:
+    """Count the connections that a listener refused: above its limit, or in the TLS handshake."""
+    metrics.add_refusal_source(
+        port,
+        lambda: {"handshake": listener.refused_handshake, "connections_max": listener.refused_full},
+    )
 
 
 def publish_raft(metrics: NodeMetrics, replica: Replica, transport: Transport) -> None:
@@ -133,10 +133,6 @@ def _counted(counts: Mapping[str, int], prefix: str) -> Values:
         for name, count in counts.items()
         if name.startswith(prefix)
     }
-
-
-def _refused(listener: Listener) -> dict[str, int]:
-    return {"handshake": listener.refused_handshake, "connections_max": listener.refused_full}
 
 
 def _peers_connected(replica: Replica, transport: Transport) -> Values:
