@@ -101,12 +101,13 @@ def _table(path: FilePath, text: str) -> dict[str, Any]:
     try:
         return tomli.loads(text)
     except tomli.TOMLDecodeError as error:
-        problem = Problem((), describe_syntax_error(error))
-        raise ConfigError((LocatedProblem(f"{path}:{error.lineno}", problem),)) from None
+        raise _file_error(f"{path}:{error.lineno}", describe_syntax_error(error)) from None
     except RecursionError:
-        raise ConfigError(
-            (LocatedProblem(str(path), Problem((), "is nested too deeply")),)
-        ) from None
+        raise _file_error(str(path), "is nested too deeply") from None
+
+
+def _file_error(location: str, message: str) -> ConfigError:
+    return ConfigError((LocatedProblem(location, Problem((), message)),))
 
 
 class _KeySources:
@@ -141,14 +142,11 @@ def _read(path: FilePath) -> str:
         with path.open("rb") as file:
             return decode_lines(read_whole(file, FILE_BYTES_MAX))
     except TooLarge as error:
-        reason = str(error)
+        raise _file_error(str(path), str(error)) from None
     except OSError as error:
-        reason = f"cannot be read: {error.strerror}"
+        raise _file_error(str(path), f"cannot be read: {error.strerror}") from None
     except NotText as error:
-        raise ConfigError(
-            (LocatedProblem(f"{path}:{error.line}", Problem((), error.detail)),)
-        ) from None
-    raise ConfigError((LocatedProblem(str(path), Problem((), reason)),))
+        raise _file_error(f"{path}:{error.line}", error.detail) from None
 
 
 def _override(

@@ -32,9 +32,6 @@ def relation_problems(sections: Mapping[str, Any]) -> Iterator[Problem]:
     tls: TlsSection | None = sections.get("tls")
     gateway: GatewaySection | None = sections.get("gateway")
     etcd: EtcdSection | None = sections.get("etcd")
-    raft: RaftSection | None = sections.get("raft")
-    jwt: JwtSection | None = sections.get("jwt")
-    webhooks: WebhooksSection | None = sections.get("webhooks")
     if tls:
         yield from _tls(tls)
         yield from _plaintext(tls, listen, cluster)
@@ -48,11 +45,11 @@ def relation_problems(sections: Mapping[str, Any]) -> Iterator[Problem]:
         yield from (Problem(("gateway", key), problem) for key, problem in problems(settings))
     if cluster:
         yield from _cluster(cluster, node, listen)
-    if webhooks:
+    if webhooks := sections.get("webhooks"):
         yield from _webhooks(webhooks)
-    if raft:
+    if raft := sections.get("raft"):
         yield from _raft(raft)
-    if jwt:
+    if jwt := sections.get("jwt"):
         yield from _jwt(jwt)
 
 

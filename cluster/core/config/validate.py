@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
@@ -210,10 +211,8 @@ def _import(
             return _decode_output(expired.output or b"", limits, text)
         finally:
             # Kill the whole group: a module may have started other processes.
-            try:
+            with suppress(ProcessLookupError):
                 os.killpg(host.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
     return _decode_output(output, limits, "the process in which it was imported ended")
 
 

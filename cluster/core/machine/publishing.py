@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext
@@ -27,7 +27,7 @@ from tremula.limits.keys import (
     PAYLOAD_BYTES_MAX,
     PUBLISH_BATCH_EVENTS_MAX,
 )
-from tremula.values.arguments import is_count
+from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 _TOPIC_CACHE_SIZE: Final = 4_096
@@ -83,7 +83,7 @@ def publish_batch(apply: ApplyContext, items: Any) -> list[Any] | Rejection:
     revision], ...]` gives their original revisions.
     """
     if items.__class__ is not list or not items:
-        return Rejection("malformed", "publish_batch: expected a non-empty list of events")
+        return malformed("publish_batch: expected a non-empty list of events")
     if len(items) > PUBLISH_BATCH_EVENTS_MAX:
         return Rejection(
             "limit_exceeded", f"publish_batch: at most {PUBLISH_BATCH_EVENTS_MAX} events"
@@ -94,12 +94,8 @@ def publish_batch(apply: ApplyContext, items: Any) -> list[Any] | Rejection:
         problem = publish_item_problem(item)
         if problem is not None:
             return problem
-    conditional = any(is_conditional(item) for item in items)
-    return (
-        apply.atomically(lambda: _publish_batch_with_options(apply, items))
-        if conditional
-        else _publish_batch_with_options(apply, items)
-    )
+    write = partial(_publish_batch_with_options, apply, items)
+    return apply.atomically(write) if any(map(is_conditional, items)) else write()
 
 
 def _are_plain(items: list[Any]) -> bool:
@@ -163,7 +159,7 @@ def publish_later(
     options = options or {}
     if options.get(EXPECTED) is not None:
         # No client would receive the rejection when the event is due.
-        return Rejection("malformed", f"publish_later: {EXPECTED} cannot be used with a delay")
+        return malformed(f"publish_later: {EXPECTED} cannot be used with a delay")
     message_id = options.get(MESSAGE_ID)
     if message_id is not None:
         known = message_ids.find_duplicate(apply, message_ids.DELAYED, topic, message_id)
@@ -179,14 +175,11 @@ def publish_later(
 def publish_item_problem(item: Any) -> Rejection | None:
     """Validate one event of a batch or a transaction. `item` excludes the operation's name."""
     if item.__class__ is list and len(item) == 6:
-        options = item[5]
-        if options is not None:
-            problem = _options_problem(options)
-            if problem is not None:
-                return problem
+        if item[5] is not None and (problem := _options_problem(item[5])) is not None:
+            return problem
         item = item[:5]
     if not isinstance(item, Sequence) or not 3 <= len(item) <= 5:
-        return Rejection("malformed", "publish: expected a topic, a key and a payload")
+        return malformed("publish: expected a topic, a key and a payload")
     topic, key, payload = item[:3]
     content_type = item[3] if len(item) > 3 else None
     return publish_problem(topic, key, payload, content_type, item[4] if len(item) > 4 else None)
@@ -205,24 +198,22 @@ def publish_problem(
     `operation` is the name with which a rejection starts.
     """
     if topic.__class__ is not str or len(topic) > _TOPIC_CHARACTERS_MAX:
-        return Rejection("malformed", f"{operation}: {_NO_TOPIC}")
+        return malformed(f"{operation}: {_NO_TOPIC}")
     problem = _topic_problem(topic)
     if problem is not None:
         return Rejection(problem.code, f"{operation}: {problem.detail}")
     if payload.__class__ is not bytes:
-        return Rejection("malformed", f"{operation}: the payload must be bytes")
+        return malformed(f"{operation}: the payload must be bytes")
     if len(payload) > PAYLOAD_BYTES_MAX:
         return Rejection(
             "limit_exceeded", f"{operation}: a payload has at most {PAYLOAD_BYTES_MAX} bytes"
         )
     if key is not None and not (key and is_text(key, KEY_BYTES_MAX)):
-        return Rejection(
-            "malformed",
+        return malformed(
             f"{operation}: the key must be a string of 1 to {KEY_BYTES_MAX} bytes or nil",
         )
     if content_type is not None and not is_text(content_type, CONTENT_TYPE_BYTES_MAX):
-        return Rejection(
-            "malformed",
+        return malformed(
             f"{operation}: the content type must be a string of at most"
             f" {CONTENT_TYPE_BYTES_MAX} bytes",
         )
@@ -287,32 +278,30 @@ def _data(
 
 def _options_problem(options: Any) -> Rejection | None:
     if options.__class__ is not dict:
-        return Rejection("malformed", "publish: options must be a map or nil")
+        return malformed("publish: options must be a map or nil")
     for name, value in options.items():
         check = _OPTIONS.get(name) if name.__class__ is str else None
         if check is None:
-            return Rejection("malformed", f"publish: the options are {', '.join(_OPTIONS)}")
+            return malformed(f"publish: the options are {', '.join(_OPTIONS)}")
         if value is not None and not check[0](value):
-            return Rejection("malformed", f"publish: {name} must be {check[1]}")
+            return malformed(f"publish: {name} must be {check[1]}")
     return None
 
 
 def _time_problem(apply: ApplyContext, delay_ms: Any, at_wall_ms: Any) -> Rejection | None:
     if (delay_ms is None) == (at_wall_ms is None):
-        return Rejection("malformed", "publish_later: expected either delay_ms or at_wall_ms")
+        return malformed("publish_later: expected either delay_ms or at_wall_ms")
     if delay_ms is None:
         if is_count(at_wall_ms) and at_wall_ms <= apply.wall_ms + DELAY_MS_MAX:
             return None
     elif is_count(delay_ms) and delay_ms <= DELAY_MS_MAX:
         return None
-    return Rejection(
-        "malformed", f"publish_later: a time is an integer, at most {DELAY_MS_MAX} ms from now"
-    )
+    return malformed(f"publish_later: a time is an integer, at most {DELAY_MS_MAX} ms from now")
 
 
 def _headers_problem(headers: Any, operation: str) -> Rejection | None:
     if headers.__class__ is not dict:
-        return Rejection("malformed", f"{operation}: headers must be a map of strings or nil")
+        return malformed(f"{operation}: headers must be a map of strings or nil")
     if len(headers) > HEADERS_MAX:
         return Rejection("limit_exceeded", f"{operation}: at most {HEADERS_MAX} headers")
     for name, text in headers.items():
@@ -323,8 +312,7 @@ def _headers_problem(headers: Any, operation: str) -> Rejection | None:
         ):
             continue  # within the limits even at four bytes per character
         if not (is_text(name, HEADER_NAME_BYTES_MAX) and is_text(text, HEADER_VALUE_BYTES_MAX)):
-            return Rejection(
-                "malformed",
+            return malformed(
                 f"{operation}: a header name must be a string of at most {HEADER_NAME_BYTES_MAX}"
                 f" bytes, and its value a string of at most {HEADER_VALUE_BYTES_MAX} bytes",
             )
@@ -354,7 +342,7 @@ def _topic_problem(topic: str) -> Rejection | None:
     """Validate a topic. The function is pure, so its cache is not node state."""
     problem = validate_topic(topic)
     if problem is not None:
-        return Rejection("malformed", problem)
+        return malformed(problem)
     if is_reserved(topic):
         return Rejection("reserved_topic", f'"{topic}" is reserved for system events')
     return None

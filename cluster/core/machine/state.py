@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -170,12 +170,8 @@ def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
 @contextmanager
 def connected(path: str | Path) -> Iterator[apsw.Connection]:
     """Connect for the duration of a block, for example in a thread, and translate SQLite errors."""
-    with translate_errors(path):
-        connection = connect(path)
-        try:
-            yield connection
-        finally:
-            connection.close()
+    with translate_errors(path), closing(connect(path)) as connection:
+        yield connection
 
 
 def open_state(
@@ -187,20 +183,15 @@ def open_state(
     lost data. Raises CorruptState, UnsupportedState or StorageFailed.
     """
     name = str(path)
-    try:
+    with translate_errors(name):
         connection = connect(path, vfs=vfs)
-    except apsw.Error as error:
-        raise storage_error(name, error) from error
-    try:
-        connection.pragma("cache_size", -CACHE_BYTES // 1024)
-        _initialise(connection, name)
-        _check(connection, name, applied_index_min)
-    except apsw.Error as error:
-        connection.close(True)
-        raise storage_error(name, error) from error
-    except Exception:
-        connection.close(True)
-        raise
+        try:
+            connection.pragma("cache_size", -CACHE_BYTES // 1024)
+            _initialise(connection, name)
+            _check(connection, name, applied_index_min)
+        except Exception:
+            connection.close(True)
+            raise
     return connection
 
 
@@ -292,10 +283,8 @@ class Backup:
 
     def step(self, pages: int) -> bool:
         """Copy some pages (-1 = all); True once the copy is complete and synced."""
-        try:
+        with translate_errors(self._source.filename):
             return self._backup.step(pages)
-        except apsw.Error as error:
-            raise storage_error(self._source.filename, error) from error
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -350,14 +339,10 @@ def _is_sparse(size: int, free: int) -> bool:
 def _copy_pages(
     connection: apsw.Connection, path: str | Path, on_step: Callable[[], None], syncs: bool
 ) -> None:
-    copy = Backup(connection, path, syncs)
-    try:
-        with connection:
-            load(connection)  # starts the read transaction
-            while not copy.step(_COPY_STEP_PAGES):
-                on_step()
-    finally:
-        copy.close()
+    with closing(Backup(connection, path, syncs)) as copy, connection:
+        load(connection)  # starts the read transaction
+        while not copy.step(_COPY_STEP_PAGES):
+            on_step()
 
 
 def verify(connection: apsw.Connection) -> int:
@@ -368,10 +353,8 @@ def verify(connection: apsw.Connection) -> int:
     """
     path = connection.filename
     pages = verify_pages(connection) if path else 0
-    try:
+    with translate_errors(path):
         problem = connection.execute("PRAGMA integrity_check(1)").get
-    except apsw.Error as error:
-        raise storage_error(path, error) from error
     if problem != "ok":
         raise CorruptState(path, str(problem))
     return pages

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from operator import itemgetter
+from operator import eq, ge, gt, itemgetter, le, lt, ne
 from typing import Any, Final, NamedTuple
 
 from cluster.core.machine import kv, replies
@@ -197,11 +197,9 @@ def _range(apply: ApplyContext, budget: _Budget, args: list[Any]) -> list[Any] |
 
 
 def _get_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
-    return (
-        None
-        if _is_key(args[0])
-        else malformed("get: the key must be a string within the size limit")
-    )
+    if _is_key(args[0]):
+        return None
+    return malformed("get: the key must be a string within the size limit")
 
 
 def _range_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
@@ -311,14 +309,7 @@ def _is_conditional(item: list[Any]) -> bool:
     return name != "delete" or (len(item) > 2 and item[2] is not None)
 
 
-_ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
-    "=": lambda found, operand: found == operand,
-    "!=": lambda found, operand: found != operand,
-    "<": lambda found, operand: found < operand,
-    ">": lambda found, operand: found > operand,
-    "<=": lambda found, operand: found <= operand,
-    ">=": lambda found, operand: found >= operand,
-}
+_ORDERS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt, "<=": le, ">=": ge}
 _REVISIONS: Final = ("create_revision", "mod_revision", "version")  # as `kv.standing` has them
 _KEY_FIELDS: Final = ("value", "version", "create_revision", "mod_revision", "exists")
 
@@ -383,7 +374,7 @@ def _evaluate_compare(apply: ApplyContext, compare: list[Any], budget: _Budget) 
             found = revisions is not None
         else:
             found = 0 if revisions is None else revisions[_REVISIONS.index(field)]
-    return _ORDERS[operator](found, operand)
+    return bool(_ORDERS[operator](found, operand))
 
 
 def _is_key(value: Any) -> bool:

@@ -58,15 +58,11 @@ class Bootstrap:
             return None
         if any(connected_uid(peer) != self._handshakes[peer].uid for peer in self._peers):
             return None
-        founders = Membership(
-            [
-                self._own,
-                *(
-                    Member(peer, self._handshakes[peer].uid, address, "voter")
-                    for peer, address in self._peers.items()
-                ),
-            ]
+        others = (
+            Member(peer, self._handshakes[peer].uid, address, "voter")
+            for peer, address in self._peers.items()
         )
+        founders = Membership([self._own, *others])
         return ClusterIdentity(cluster_id(founders), founders.encode())
 
     def _is_trusted(self, other: Hello) -> bool:

@@ -10,9 +10,10 @@ from collections.abc import Callable
 from cluster.core.config import NodeConfig
 from cluster.core.members.peering import own_address
 from cluster.core.storage import recovery, stamp
-from cluster.core.storage.datadir import DataDir, sync_directory
+from cluster.core.storage.datadir import DataDir
 from cluster.core.system.blocking import in_thread
 from cluster.core.system.logs import NodeLog
+from cluster.core.system.private_files import sync_directory
 
 
 async def open_directory(

@@ -20,10 +20,8 @@ def certificate_problems(
     ca: Path, certificate: Path, key: Path, *, node: str, has_peers: bool
 ) -> Iterator[str]:
     """Yield the problems with a node's certificate. Raises CertificateError for unusable files."""
-    client_tls, server_tls = (
-        client_context(ca, certificate, key),
-        server_context(ca, certificate, key),
-    )
+    client_tls = client_context(ca, certificate, key)
+    server_tls = server_context(ca, certificate, key)
     client_tls.check_hostname = False  # the names that others will dial are unknown here
     server_tls.verify_mode = ssl.CERT_NONE
     as_server = _handshake_error(client_tls, server_tls)

@@ -25,7 +25,7 @@ import os
 import shutil
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,7 +36,7 @@ from cluster.core.machine.corruption import RECOVERY_ADVICE, CorruptState
 from cluster.core.raft.log import CorruptLog
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage import stamp
-from cluster.core.system.private_files import make_private_directory, open_private
+from cluster.core.system.private_files import make_private_directory, open_private, sync_directory
 
 FORMAT = 1
 IDENTITY, MARK, LOCK = "identity.json", "raft.mark", "lock"
@@ -261,14 +261,6 @@ def replace_database(incoming: Path, target: Path) -> None:
     sync_directory(target.parent)
 
 
-def sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _lock(path: Path) -> int:
     try:
         make_private_directory(path)
@@ -301,7 +293,7 @@ def _describe_lost_data(path: Path, cluster_id: str) -> str | None:
         log = SqliteLog.open(path / LOG)
     except CorruptLog as error:
         raise DataDirError(f"{error}. {RECOVERY_ADVICE}") from error
-    try:
+    with closing(log):
         term, index = Marker(path / MARK).read()
         if (log.term, log.last.index) < (term, index) or log.last.index < index:
             return (
@@ -316,8 +308,6 @@ def _describe_lost_data(path: Path, cluster_id: str) -> str | None:
                 return f"{LOG} ends at index {log.last.index}, and {STATE} had applied {applied}"
         elif log.first.index > 1 or index > 1:
             return f"{STATE} is missing"  # a state that was never created is rebuilt from the log
-    finally:
-        log.close()
     return None
 
 
@@ -325,12 +315,9 @@ def _applied_index(path: Path, cluster_id: str) -> int:
     """Return the applied index, or 0 if the state is unreadable or of another cluster, as after an
     interrupted recovery. Opening it will report that."""
     try:
-        connection = state.connect(path)
-        try:
+        with closing(state.connect(path)) as connection:
             meta = state.load(connection)
-            return meta.applied_index if meta.cluster_id in (cluster_id, None) else 0
-        finally:
-            connection.close()
+        return meta.applied_index if meta.cluster_id in (cluster_id, None) else 0
     except (apsw.Error, CorruptState):
         return 0
 

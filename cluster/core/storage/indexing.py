@@ -18,7 +18,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -118,13 +118,6 @@ class _SharedTermRange(NamedTuple):
     terms: Terms
 
 
-class _View(NamedTuple):
-    """The state that readers see. It is replaced atomically."""
-
-    is_open: bool
-    recent: RecentIndex | None
-
-
 class EventIndex:
     """The event index of one node, maintained by `run`."""
 
@@ -146,7 +139,7 @@ class EventIndex:
         self._connection: apsw.Connection | None = None
         self._merger: Merger | None = None
         self._recent = RecentIndex(1)
-        self._view = _View(False, None)
+        self._view: RecentIndex | None = None  # what readers see; None while they must not use it
         self._reached = 0  # the indexed revision when the file was opened
         self._is_verified = False  # the index is known to belong to this log
         self._problem: str | None = None  # the problem that a reader or the task found
@@ -215,10 +208,8 @@ class EventIndex:
     def close(self) -> None:
         """Close the file. Events that were indexed only in memory are indexed again at the next
         start."""
-        try:
+        with suppress(apsw.Error):  # the file is rebuilt if necessary
             self._disconnect()
-        except apsw.Error:
-            pass  # the file is rebuilt if necessary
 
     # --- defragmentation (cluster/features/space/defrag.py) ---
 
@@ -256,8 +247,7 @@ class EventIndex:
 
     def open_view(self) -> IndexView:
         """Return the current index for one query. Safe to call from any thread."""
-        is_open, recent = self._view
-        if not is_open:
+        if (recent := self._view) is None:
             return IndexView([], None)
         connection: apsw.Connection | None = None
         try:
@@ -275,7 +265,7 @@ class EventIndex:
     def report_error(self, error: apsw.Error) -> None:
         """Handle a reader's error. Without the index, results are the same but slower."""
         if isinstance(storage_error(str(self.path), error), CorruptState):
-            self._view = _View(False, None)
+            self._view = None
             self._problem = str(error)
 
     # --- the file ---
@@ -323,7 +313,7 @@ class EventIndex:
         self._logger.warning("rebuilding the event index", problem=why)
 
     def _disconnect(self) -> None:
-        self._view = _View(False, None)
+        self._view = None
         connection, self._connection, self._merger = self._connection, None, None
         if connection is not None:
             connection.close(True)
@@ -441,7 +431,7 @@ class EventIndex:
 
     def _begin(self, first_revision: int) -> RecentIndex:
         self._recent = RecentIndex(first_revision)
-        self._view = _View(True, self._recent)
+        self._view = self._recent
         return self._recent
 
     def _verify(self) -> bool:
@@ -462,7 +452,7 @@ class EventIndex:
                 self._disconnect()
                 self._open()
         self._is_verified = True
-        self._view = _View(True, self._recent)
+        self._view = self._recent
         return True
 
 
@@ -483,10 +473,6 @@ def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
 
 def _checkpoint(path: Path) -> None:
     """Move the write-ahead file into the database so that it can be reused. Runs in a thread."""
-    connection = _connect(path)
-    try:
+    # If a reader blocks it, it is left to the next checkpoint.
+    with closing(_connect(path)) as connection, suppress(apsw.BusyError):
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
-    except apsw.BusyError:
-        pass  # a reader blocks it, so leave it to the next checkpoint
-    finally:
-        connection.close()

@@ -41,3 +41,12 @@ def create_private_database(path: str | Path) -> None:
             os.close(open_private(path, os.O_WRONLY | os.O_CREAT))
         except OSError as error:
             raise apsw.CantOpenError(f"unable to create the file: {error.strerror}") from error
+
+
+def sync_directory(path: Path) -> None:
+    """Make the names of a directory's files durable."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

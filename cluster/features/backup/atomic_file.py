@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cluster.core.system.private_files import open_private
+from cluster.core.system.private_files import open_private, sync_directory
 
 PARTIAL_SUFFIX: Final = ".partial"
 SYNC_BYTES: Final = 16 << 20  # one large fsync would delay those of a Raft log on the same disk
@@ -48,11 +48,7 @@ class AtomicFile:
         self._file.close()
         os.replace(self._partial, self._path)
         with suppress(PermissionError):  # on Windows, and in a directory that we cannot read
-            directory = os.open(self._path.parent, os.O_RDONLY)
-            try:
-                os.fsync(directory)
-            finally:
-                os.close(directory)
+            sync_directory(self._path.parent)
 
     def close(self) -> None:
         """Discard the file, unless it was committed."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -91,7 +91,7 @@ class Capture:
         node, path = self._node, self._storage.snapshot_path()
         created_ms = node.wall_ms()
         snapshot = await self._storage.take_snapshot(path, partial(self._after_copy_step, path))
-        try:
+        with closing(snapshot):
             self._copied = self.total_bytes = snapshot.size
             manifest = Manifest(
                 cluster_id=str(snapshot.meta.cluster_id),
@@ -107,8 +107,6 @@ class Capture:
             while self._compressed < snapshot.size:
                 chunk = await node.blocking(self._compress_next, snapshot)
                 await sink(manifest, chunk, self._compressed == snapshot.size)
-        finally:
-            snapshot.close()
 
     def _after_copy_step(self, path: Path) -> None:
         with suppress(FileNotFoundError):

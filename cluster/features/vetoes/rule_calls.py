@@ -6,9 +6,10 @@ caller gets a response whatever the code is doing, so a hung process blocks no r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from functools import partial
+from typing import Final
 
 import trio
 
@@ -16,10 +17,10 @@ from cluster.core.machine.machine import Machine
 from cluster.features.vetoes.evaluation import Rules, Verdict
 from cluster.features.vetoes.proposed_changes import Item, value_of
 from hooks.attempts.attempt import Attempt, Failed, Outcome, Succeeded
-from hooks.attempts.runner import OnEnd, Runner, Tasks
+from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.sections import HooksConfig
 from hooks.configuration.shell_settings import ShellSettings
+from hooks.execution.runtime import HookRuntime
 from hooks.limits import VETO_BUDGET_MS, VETO_REASON_BYTES_MAX
 from hooks.vetoes.rule import SUBSCRIBER, Rule
 from pubsub import history
@@ -33,16 +34,6 @@ _TOKEN: Final = 1  # a placeholder: rules have no partition
 _STARTS_PER_TURN: Final = 32  # attempts of one request that start before other tasks get to run
 
 
-class Runtime(Protocol):
-    """The hooks of this node."""
-
-    @property
-    def config(self) -> HooksConfig: ...
-
-    @property
-    def runners(self) -> Mapping[HandlerType, Runner]: ...
-
-
 @dataclass(eq=False, repr=False)
 class RuleCaller:
     """Calls the rule code that is configured on this node.
@@ -52,7 +43,7 @@ class RuleCaller:
     `subscribers` returns a runner that queries the subscribers of a topic.
     """
 
-    runtime: Runtime
+    runtime: HookRuntime
     machine: Callable[[], Machine]
     nursery: trio.Nursery
     log: Log
@@ -68,14 +59,12 @@ class RuleCaller:
                 if verdict.record_failure(rule, items[0], problem):
                     return
                 continue
-            if await self._call_rule(rule, items, verdict, end, times):
+            if await self._call_rule(rule, items, verdict):
                 return
 
-    async def _call_rule(
-        self, rule: Rule, items: Sequence[Item], verdict: Verdict, end: float, times: list[str]
-    ) -> bool:
+    async def _call_rule(self, rule: Rule, items: Sequence[Item], verdict: Verdict) -> bool:
         """Call one rule for all items concurrently, and return whether it ends the request."""
-        code = self._code_of(rule)
+        code, end, times = self._code_of(rule), verdict.deadline_s, verdict.times
         if rule.type in _EXTERNAL and history.is_paused(self.machine().connection):
             code = "it is not called until `cluster backup resume`"
         if isinstance(code, str):
@@ -121,22 +110,19 @@ class RuleCaller:
         left = count
         is_done = trio.Event()
 
-        def ends(index: int) -> OnEnd:
-            def on_end(outcome: Outcome | None) -> None:
-                nonlocal left
-                found[index] = outcome
-                left -= 1
-                if not left:
-                    is_done.set()
-
-            return on_end
+        def on_end(index: int, outcome: Outcome | None) -> None:
+            nonlocal left
+            found[index] = outcome
+            left -= 1
+            if not left:
+                is_done.set()
 
         tasks = Tasks(self.nursery)
         stops: list[Callable[[], None]] = []
         try:
             with trio.move_on_at(deadline):
                 for index, attempt in enumerate(attempts):
-                    stops.append(runner.begin(attempt, tasks, ends(index)))
+                    stops.append(runner.begin(attempt, tasks, partial(on_end, index)))
                     if len(stops) % _STARTS_PER_TURN == 0:
                         await trio.lowlevel.checkpoint()
                 await is_done.wait()
