@@ -18,7 +18,7 @@ ERASURE_MUTANTS = [
         "raft.db of . still has the erased", pinned=ERASURES,
     ),
     Mutant(
-        edit("the_state_is_not_rewritten", Purger._purge, "await self._rewrite_state()", "pass"),
+        edit("the_state_is_not_rewritten", Purger._purge, "await self.rewrite_state()", "pass"),
         "state.db.* still has the erased", pinned=ERASURES,
     ),
     Mutant(

@@ -7,6 +7,7 @@ relays the response. If the session breaks first, the outcome is unknown.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from cluster.core.machine.operations import VERSION, pack
@@ -22,6 +23,7 @@ from tremula.values.rejection import Rejection
 Request = Literal["add", "promote", "remove", "transfer", "move", "health", "confirm"]
 
 
+@dataclass(eq=False, repr=False)
 class Administration:
     """Performs or forwards one node's administrative requests.
 
@@ -29,31 +31,23 @@ class Administration:
     whether this node reaches the member at its configured address.
     """
 
-    def __init__(
-        self,
-        core: Core,
-        *,
-        candidates: Callable[[], Iterable[Hello]],
-        is_at_home: Callable[[str], bool],
-        send: Callable[[str, Message], None],
-        wake: Callable[[], None],
-        clock: Callable[[], float],
-    ) -> None:
-        self._core = core
-        self._candidates = candidates
-        self._is_at_home = is_at_home
-        self._send = send
-        self._wake = wake
-        self._clock = clock
+    core: Core
+    candidates: Callable[[], Iterable[Hello]]
+    is_at_home: Callable[[str], bool]
+    send: Callable[[str, Message], None]
+    wake: Callable[[], None]
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._forwarded: dict[int, tuple[str, Done]] = {}
         self._last_request_id = 0
         self._stopping: set[str] = set()  # nodes that still respond, but are about to exit
 
     def announce_stop(self) -> None:
         """Tell the members not to count on this node, which may take a while to shut down."""
-        self._stopping.add(self._core.name)
-        for member in self._core.members.members:
-            self._send(member.name, {"type": "stopping"})
+        self._stopping.add(self.core.name)
+        for member in self.core.members.members:
+            self.send(member.name, {"type": "stopping"})
 
     def request(
         self,
@@ -68,7 +62,7 @@ class Administration:
         If `expected_members` is given, the request only succeeds while the members have exactly
         those names.
         """
-        core = self._core
+        core = self.core
         if core.is_leader:
             self._perform(request, name, address, expected_members, done)
         elif core.leader is None:
@@ -82,7 +76,7 @@ class Administration:
                 "request": request,
                 "seen": expected_members,
             }
-            self._send(core.leader, {**message, "name": name, "address": address})
+            self.send(core.leader, {**message, "name": name, "address": address})
 
     def receive(self, sender: str, message: Message) -> bool:
         """Handle an administrative message; return False for any other type."""
@@ -90,7 +84,7 @@ class Administration:
             request_id = message["id"]
 
             def respond(result: object) -> None:
-                self._send(sender, {"type": "admin_reply", "id": request_id, **_encode(result)})
+                self.send(sender, {"type": "admin_reply", "id": request_id, **_encode(result)})
 
             what = message["request"], message["name"], message["address"], message.get("seen")
             self._perform(*what, respond)
@@ -119,7 +113,7 @@ class Administration:
         expected_members: list[str] | None,
         done: Done,
     ) -> None:
-        core = self._core
+        core = self.core
         done = self._confirming_rejections(done)
         names = [member.name for member in core.members.members]
         if expected_members is not None and sorted(expected_members) != names:
@@ -134,24 +128,24 @@ class Administration:
         elif request == "move":
             self._move(name or "", address, done)
         elif request == "transfer":
-            core.transfer_leadership(self._clock(), name, done)
+            core.transfer_leadership(self.clock(), name, done)
         elif request == "health":
             core.read(lambda error: done(error or self._describe_health()))
         elif request == "confirm":
             self._confirm_upgrade(done)
         else:
             done(Rejected("unknown_operation", f"no such change: {request!r}"))
-        self._wake()
+        self.wake()
 
     def _describe_health(self) -> object:
-        core = self._core
+        core = self.core
         if not core.is_leader:
             return NotLeader(core.leader)
-        return health.describe(core, self._clock(), self._stopping, self._candidates())
+        return health.describe(core, self.clock(), self._stopping, self.candidates())
 
     def _confirm_upgrade(self, done: Done) -> None:
         """Write one entry of the newest version despite all holds, which ends them for good."""
-        core, versions = self._core, self._core.versions
+        core, versions = self.core, self.core.versions
         unready = [
             name
             for name in core.progress()
@@ -171,7 +165,7 @@ class Administration:
 
     def _confirming_rejections(self, done: Done) -> Done:
         """Wrap `done` to confirm leadership before a rejection, which is a definite error."""
-        core, term = self._core, self._core.term
+        core, term = self.core, self.core.term
 
         def respond(result: object) -> None:
             if not isinstance(result, Rejected):
@@ -183,7 +177,7 @@ class Administration:
                 done(result if leads else NotLeader(core.leader))
 
             core.read(confirmed)
-            self._wake()
+            self.wake()
 
         return respond
 
@@ -193,10 +187,10 @@ class Administration:
         The leader's own view wins. Otherwise nodes on both sides of a NAT gateway would keep moving
         the member back and forth.
         """
-        if self._is_at_home(name):
+        if self.is_at_home(name):
             done(Rejected("member_exists", f"the leader still reaches {name} at its address"))
         else:
-            self._core.change_members("moved", name, "", address, done)
+            self.core.change_members("moved", name, "", address, done)
 
     def _add(self, name: str, address: str, done: Done) -> None:
         """Add a learner. It must have contacted the leader, which is how its uid is known."""
@@ -205,12 +199,12 @@ class Administration:
         except ValueError as error:
             done(Rejected("malformed", str(error)))
             return
-        known = next((each for each in self._candidates() if each.name == name), None)
+        known = next((each for each in self.candidates() if each.name == name), None)
         if known is None:
             hint = "start it with a member in its cluster.peers or cluster.join"
             done(Rejected("member_unreachable", f"{name} has not contacted the leader: {hint}"))
             return
-        self._core.change_members("added_learner", name, known.uid, address or known.address, done)
+        self.core.change_members("added_learner", name, known.uid, address or known.address, done)
 
 
 def _encode(result: object) -> dict[str, Any]:

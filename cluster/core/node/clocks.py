@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 
 import trio
 
@@ -16,43 +17,37 @@ from cluster.core.system.logs import NodeLog
 _NTP = "Synchronize all machines with NTP."
 
 
+@dataclass(eq=False, repr=False)
 class Clocks:
     """One node's view of the clocks. All results are empty unless it is a ready leader."""
 
-    def __init__(
-        self,
-        core: Core,
-        machine: Callable[[], Machine],
-        log: NodeLog,
-        now: Callable[[], float] = trio.current_time,
-    ) -> None:
-        self._core = core
-        self._machine = machine
-        self._log = log
-        self._now = now
+    core: Core
+    machine: Callable[[], Machine]
+    log: NodeLog
+    now: Callable[[], float] = trio.current_time
 
     def stamps(self) -> tuple[int, int] | None:
         """Return the current `(steady_ms, elapsed_ms)`."""
-        core = self._core
-        return core.clock.stamp(self._now(), core.members.voters) if core.ready_to_lead else None
+        core = self.core
+        return core.clock.stamp(self.now(), core.members.voters) if core.ready_to_lead else None
 
     def new_offset(self) -> int | None:
         """Return the wall clock's new offset from the steady clock, if it needs a correction."""
-        core = self._core
+        core = self.core
         if not core.ready_to_lead:
             return None
-        offset_ms = core.clock.new_offset(self._now(), core.members.voters)
+        offset_ms = core.clock.new_offset(self.now(), core.members.voters)
         if offset_ms is not None:
-            off_ms = offset_ms - self._machine().offset_ms
-            self._log.warning("correcting the cluster's clock", by_ms=off_ms)
+            off_ms = offset_ms - self.machine().offset_ms
+            self.log.warning("correcting the cluster's clock", by_ms=off_ms)
         return offset_ms
 
     def findings(self) -> Iterator[Finding]:
         """Yield findings about the skew of the cluster's clock and of each node's clock."""
-        core = self._core
+        core = self.core
         if not core.ready_to_lead:
             return
-        now, voters = self._now(), core.members.voters
+        now, voters = self.now(), core.members.voters
         agreed_ms = core.clock.agreed_ms(now, voters)
         if agreed_ms is None:
             yield Finding("clock", "warning", "no majority of the nodes agrees on the time", _NTP)
@@ -61,7 +56,7 @@ class Clocks:
             if abs(shown_ms - agreed_ms) > OFF_MS_MAX:
                 text = f"the clock of {voter} is {_format_skew(shown_ms - agreed_ms)} the others'"
                 yield Finding("clock", "warning", text, _NTP)
-        ahead_ms = self._machine().to_wall_ms(core.clock.steady_now(now)) - agreed_ms
+        ahead_ms = self.machine().to_wall_ms(core.clock.steady_now(now)) - agreed_ms
         if abs(ahead_ms) <= OFF_MS_MAX:
             yield Finding("clock", "ok", "the cluster's clock is right")
             return

@@ -9,6 +9,7 @@ when it was logged, so a node that starts without a quorum is reported once ther
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import trio
@@ -61,27 +62,19 @@ class Report(NamedTuple):
     hops: int = 0  # the length of the chain of effects that led to it
 
 
+@dataclass(eq=False, repr=False)
 class NodeReporter:
     """The reporting methods only queue a report, and `run` sends it."""
 
-    def __init__(
-        self,
-        name: str,
-        start: int,
-        *,
-        core: Core,
-        machine: Callable[[], Machine],
-        client: LocalClient,
-        log: NodeLog,
-    ) -> None:
-        """`start` is a number that differs for each start of this node."""
-        self._name = name
-        self._start = start
+    name: str
+    start: int  # a number that differs for each start of this node
+    core: Core
+    machine: Callable[[], Machine]
+    client: LocalClient
+    log: NodeLog
+
+    def __post_init__(self) -> None:
         self._number = 0
-        self._core = core
-        self._machine = machine
-        self._client = client
-        self._log = log
         self._waiting: list[Report] = []
         self._rules: Sequence[capture.Rule] = ()  # capture rules that were just loaded
         self._snapshot: tuple[int, int, int] | None = None
@@ -185,7 +178,7 @@ class NodeReporter:
             await self._report_reachability()
 
     def _can_propose(self) -> bool:
-        return self._core.leader is not None and self._core.role != "outsider"
+        return self.core.leader is not None and self.core.role != "outsider"
 
     def _enqueue_snapshot(self) -> None:
         now = trio.current_time()
@@ -195,7 +188,7 @@ class NodeReporter:
 
     def _enqueue_counts(self) -> None:
         now = trio.current_time()
-        if self._machine().entry_version < reports.AUDITED_SINCE:
+        if self.machine().entry_version < reports.AUDITED_SINCE:
             return  # a member of an older release does not know these events
         for who, count in self._refusals.due(now):
             principal = None if who is None else _short(who[0])
@@ -210,14 +203,14 @@ class NodeReporter:
         """Send a report, and retry under the same number until the outcome is definite."""
         self._number += 1
         code, data, actor, hops = report
-        arguments = [code, self._name, self._start, self._number, list(data)]
+        arguments = [code, self.name, self.start, self._number, list(data)]
         while True:
             if self._can_propose():
-                result = await self._client.propose(
+                result = await self.client.propose(
                     "system.report", arguments, actor=actor, hops=hops
                 )
                 if isinstance(result, Rejection):
-                    self._log.warning("a report was refused", code=code, reason=str(result))
+                    self.log.warning("a report was refused", code=code, reason=str(result))
                 if not isinstance(result, TremulaError):
                     return
             await trio.sleep(BACKOFF_S)
@@ -229,7 +222,7 @@ class NodeReporter:
 
         The next poll retries what still holds.
         """
-        core = self._core
+        core = self.core
         if not core.ready_to_lead:
             self._reachability.forget()
             return
@@ -237,26 +230,26 @@ class NodeReporter:
         connected = {
             n: peer.connected and core.is_responsive(n) for n, peer in core.progress().items()
         }
-        known = reports.unhealthy(self._machine().connection)
-        for change in self._reachability.due(trio.current_time(), self._name, connected, known):
-            self._log.info("health", member=change.node, state=change.state)
-            await self._client.propose("health.report", change)
+        known = reports.unhealthy(self.machine().connection)
+        for change in self._reachability.due(trio.current_time(), self.name, connected, known):
+            self.log.info("health", member=change.node, state=change.state)
+            await self.client.propose("health.report", change)
 
     async def _seed(self, rules: Sequence[capture.Rule]) -> None:
         """Seed the cluster's capture rules.
 
         The first node's rules win, and others log differences.
         """
-        while not capture.is_configured(self._machine().connection):
+        while not capture.is_configured(self.machine().connection):
             if self._can_propose():
                 seeds = [list(rule) for rule in rules]
-                result = await self._client.propose("capture.seed", [seeds])
+                result = await self.client.propose("capture.seed", [seeds])
                 if isinstance(result, Rejection):
-                    self._log.warning("the capture rules were refused", reason=str(result))
+                    self.log.warning("the capture rules were refused", reason=str(result))
                     return
             await trio.sleep(BACKOFF_S)
-        if differing := capture.differing(self._machine().connection, rules):
-            self._log.warning(
+        if differing := capture.differing(self.machine().connection, rules):
+            self.log.warning(
                 "this node's capture rules differ from the active ones: see `cluster hook capture "
                 "list`",
                 prefixes=differing,

@@ -6,6 +6,7 @@ and a new cluster never deletes the backups of the one that it replaces.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -28,50 +29,44 @@ BACKOFF_S_MAX: Final = 900.0  # each failed attempt may have copied the whole st
 _TIME_PATTERN: Final = "????????T??????Z"
 
 
+@dataclass(eq=False, repr=False)
 class BackupSchedule:
     """The scheduled backups of one node. `problem` says why the last attempt failed."""
 
-    def __init__(
-        self,
-        node: Node,
-        settings: BackupSection,
-        records: BackupRecords,
-        running: set[Capture],
-    ) -> None:
-        self.problem: str | None = None
-        self._node = node
-        self._settings = settings
-        self._records = records
-        self._running = running
+    node: Node
+    settings: BackupSection
+    records: BackupRecords
+    running: set[Capture]
+    problem: str | None = None
 
     async def run(self) -> None:
         """Run until cancelled."""
-        node, interval_ms = self._node, self._settings.interval_ms
+        node, interval_ms = self.node, self.settings.interval_ms
         backoff_s = 1.0
         while True:
             await trio.sleep(POLL_INTERVAL_S)
-            last_ms, now_ms = self._records.time_ms(SCHEDULED), node.wall_ms()
+            last_ms, now_ms = self.records.time_ms(SCHEDULED), node.wall_ms()
             if last_ms is not None and last_ms <= now_ms < last_ms + interval_ms:
                 continue
             if node.readiness_problem() or history.is_paused(node.machine.connection):
                 continue
             try:
                 path, manifest = await self._take(now_ms)
-                self._records.add(manifest, (NEWEST, SCHEDULED), file=str(path))
+                self.records.add(manifest, (NEWEST, SCHEDULED), file=str(path))
                 await node.blocking(self._delete_old, path)
                 self.problem, backoff_s = None, 1.0
             except (TremulaError, OSError, ValueError) as error:
                 self.problem = str(error)
-                self._records.add_failure(error)
+                self.records.add_failure(error)
                 await trio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, interval_ms / 1000, BACKOFF_S_MAX)
 
     async def _take(self, now_ms: int) -> tuple[Path, Manifest]:
-        node = self._node
+        node = self.node
         created = datetime.fromtimestamp(now_ms / 1000, UTC)
-        path = self._settings.directory / f"{self._prefix}{created:%Y%m%dT%H%M%SZ}.backup"
+        path = self.settings.directory / f"{self._prefix}{created:%Y%m%dT%H%M%SZ}.backup"
         await catch_up(node)
-        capture = Capture(node, self._running)
+        capture = Capture(node, self.running)
         passphrase, file = await node.blocking(self._prepare, path)
         writer: Writer | None = None
 
@@ -92,11 +87,11 @@ class BackupSchedule:
 
     @property
     def _prefix(self) -> str:
-        node = self._node
+        node = self.node
         return f"{node.config.cluster.name}-{str(node.cluster_id)[:8]}-{node.name}-"
 
     def _prepare(self, path: Path) -> tuple[bytes | None, AtomicFile]:
-        source = self._settings.passphrase_file
+        source = self.settings.passphrase_file
         try:
             passphrase = None if source is None else read_passphrase(source)
         except ValueError as error:
@@ -110,5 +105,5 @@ class BackupSchedule:
         """Files with later times, from before the clock was set back, displace no others."""
         ours = new.parent.glob(f"{self._prefix}{_TIME_PATTERN}.backup")
         older = sorted((path for path in ours if path < new), reverse=True)
-        for path in older[self._settings.keep - 1 :]:
+        for path in older[self.settings.keep - 1 :]:
             path.unlink(missing_ok=True)

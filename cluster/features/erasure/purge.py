@@ -8,6 +8,7 @@ data directory purges when it sees that its report is missing.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -30,40 +31,34 @@ _COPIES: Final = (LOG, STATE, "forgotten-")
 _TEMPORARY: Final = f"{STATE}.copy-"
 
 
+@dataclass(eq=False, repr=False)
 class Purger:
     """A task that purges this node's data directory after each erasure."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        housekeeping: Housekeeping,
-        client: LocalClient,
-        rewrite_state: Callable[[], Awaitable[object]],
-        on_erased: Callable[[int], None],
-    ) -> None:
-        """`on_erased` is called with a revision up to which events in memory may be outdated."""
-        self._replica = replica
-        self._housekeeping = housekeeping
-        self._client = client
-        self._rewrite_state = rewrite_state
-        self._on_erased = on_erased
+    replica: Replica
+    housekeeping: Housekeeping
+    client: LocalClient
+    rewrite_state: Callable[[], Awaitable[object]]
+    on_erased: Callable[[int], None]  # gets a revision up to which events in memory may be outdated
+
+    def __post_init__(self) -> None:
         self._steps = self._scrubbed_to = 0
         self._purged: Purge | None = None  # the last purge of this process
         self._stepped = trio.Event()
 
     def applied(self) -> None:
         """Note that entries were applied. Hot path."""
-        machine = self._replica.machine
+        machine = self.replica.machine
         if (steps := machine.operations["erasure.step"][0]) != self._steps:
             self._steps = steps
-            self._on_erased(machine.revision)
+            self.on_erased(machine.revision)
             self._stepped.set()
 
     def findings(self) -> Iterator[Finding]:
         """Report unfinished erasures. Only the leader does, so that each is listed once."""
-        core = self._replica.core
-        if core is not None and core.leader in (None, self._replica.name):
-            yield from queries.findings(self._replica.machine)
+        core = self.replica.core
+        if core is not None and core.leader in (None, self.replica.name):
+            yield from queries.findings(self.replica.machine)
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -71,16 +66,16 @@ class Purger:
             with trio.move_on_after(POLL_INTERVAL_S):
                 await self._stepped.wait()
                 self._stepped = trio.Event()
-            last = table.last_finished(self._replica.machine.connection)
+            last = table.last_finished(self.replica.machine.connection)
             if last is not None and last.done_index is not None:
                 await self._catch_up(last.id, last.done_index)
 
     async def _catch_up(self, erasure_id: int, done_index: int) -> None:
-        directory = self._replica.directory
+        directory = self.replica.directory
         uid = directory.identity.uid
-        if uid not in table.member_uids(self._replica.machine.connection):
+        if uid not in table.member_uids(self.replica.machine.connection):
             return
-        reported = table.purge_of(self._replica.machine.connection, uid)
+        reported = table.purge_of(self.replica.machine.connection, uid)
         purge = self._purged or reported
         if purge.erasure_id < erasure_id:
             try:
@@ -93,27 +88,27 @@ class Purger:
             remaining = self._copies()
         purge = purge._replace(leftovers=remaining)
         if purge != reported:
-            await self._client.propose("erasure.purged", [uid, *purge])
+            await self.client.propose("erasure.purged", [uid, *purge])
         if purge.problem is not None:
             await trio.sleep(RETRY_S)
 
     async def _purge(self, done_index: int) -> None:
-        engine = self._replica.engine
+        engine = self.replica.engine
         assert engine is not None, "the node has a state"
-        self._on_erased(self._replica.machine.revision)  # a snapshot may have skipped the steps
+        self.on_erased(self.replica.machine.revision)  # a snapshot may have skipped the steps
         if self._scrubbed_to < done_index:
-            await self._housekeeping.scrub_log(done_index)
+            await self.housekeeping.scrub_log(done_index)
             self._scrubbed_to = done_index
-        await self._rewrite_state()
+        await self.rewrite_state()
         engine.snapshots.close()  # transfers start again, with snapshots that have no remains
-        for path in list(self._replica.directory.path.glob(f"{_TEMPORARY}*")):
+        for path in list(self.replica.directory.path.glob(f"{_TEMPORARY}*")):
             while path.exists():  # noqa: ASYNC110
                 await trio.sleep(TEMPORARY_POLL_INTERVAL_S)
 
     def _copies(self) -> list[str]:
         """List copies of the databases. The node does not delete them: one may be the last copy of
         data that the cluster has lost."""
-        names = (path.name for path in self._replica.directory.path.iterdir())
+        names = (path.name for path in self.replica.directory.path.iterdir())
         others = (n for n in names if n not in _LIVE and not n.startswith((_TEMPORARY, INCOMING)))
         copies = sorted(name for name in others if name.startswith(_COPIES))
         return copies[:ERASURE_LEFTOVERS_MAX]

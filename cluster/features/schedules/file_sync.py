@@ -6,6 +6,7 @@ If the files of several nodes differ, apply decides which one is active.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -32,22 +33,17 @@ A node without schedules does not poll.
 _REMEDY: Final = "Make all files match the active schedule: `cluster schedule show NAME`."
 
 
+@dataclass(eq=False, repr=False)
 class ScheduleFileSync:
     """Keeps the cluster up to date with this node's files. Call `recheck` after a reload."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        runtime: HookRuntime,
-        client: LocalClient,
-        wall_ms: Callable[[], int],
-        log: NodeLog,
-    ) -> None:
-        self._replica = replica
-        self._runtime = runtime
-        self._client = client
-        self._wall_ms = wall_ms
-        self._log = log
+    replica: Replica
+    runtime: HookRuntime
+    client: LocalClient
+    wall_ms: Callable[[], int]
+    log: NodeLog
+
+    def __post_init__(self) -> None:
         self._requested = trio.Event()
         self._refused: dict[str, str] = {}  # schedule -> reason, to log it only once
 
@@ -58,12 +54,12 @@ class ScheduleFileSync:
 
     def findings(self) -> Iterator[Finding]:
         """Yield the schedules in this node's files that are not active."""
-        if self._replica.storage is None:
+        if self.replica.storage is None:
             return
         for name, reason in sorted(self._refused.items()):
             yield Finding("schedules", "problem", f"{name} was refused: {reason}", _REMEDY)
-        for name, node in file_state.differing(self._replica.machine.connection):
-            if node == self._replica.name:
+        for name, node in file_state.differing(self.replica.machine.connection):
+            if node == self.replica.name:
                 text = f"the file of {node} differs from the active schedule {name}"
                 yield Finding("schedules", "warning", text, _REMEDY)
 
@@ -73,14 +69,14 @@ class ScheduleFileSync:
             self._requested = trio.Event()
             for change in self._changes():
                 await self._propose(change)
-            has_any = self._runtime.schedules or file_state.has_any(
-                self._replica.machine.connection, self._replica.name
+            has_any = self.runtime.schedules or file_state.has_any(
+                self.replica.machine.connection, self.replica.name
             )
             with trio.move_on_after(POLL_INTERVAL_S if has_any else float("inf")):
                 await self._requested.wait()
 
     def _changes(self) -> list[Change]:
-        runtime, replica = self._runtime, self._replica
+        runtime, replica = self.runtime, self.replica
         wanted = {schedule.name: dict(schedule.definition) for schedule in runtime.schedules}
         found = file_state.changes(
             replica.machine.connection, replica.name, wanted, is_complete=not runtime.problems
@@ -88,21 +84,21 @@ class ScheduleFileSync:
         return [change for change in found if change.name not in self._refused]
 
     async def _propose(self, change: Change) -> None:
-        replica, name = self._replica, change.name
+        replica, name = self.replica, change.name
         arguments: list[object] = [replica.name, name, change.definition]
         if change.definition is not None:
-            now_ms = max(replica.machine.wall_ms, self._wall_ms())
+            now_ms = max(replica.machine.wall_ms, self.wall_ms())
             arguments += next_times(name, parse(change.definition["timing"]), now_ms)
         try:
-            verdict = await self._client.submit("schedule.declare", arguments)
+            verdict = await self.client.submit("schedule.declare", arguments)
         except Unavailable:
             return  # the next poll finds the change again
         if isinstance(verdict, Rejection):
             if verdict.code in ("unknown_operation", "unknown_member"):
                 return  # until all nodes are upgraded, or this one is a member
             self._refused[name] = str(verdict)
-            self._log.error("schedule refused", schedule=name, reason=verdict.detail)
+            self.log.error("schedule refused", schedule=name, reason=verdict.detail)
         elif verdict == file_state.KEPT and change.definition is not None:
-            self._log.warning("another node's schedule is active", schedule=name)
+            self.log.warning("another node's schedule is active", schedule=name)
         else:
-            self._log.info("schedule of a file", schedule=name, verdict=verdict)
+            self.log.info("schedule of a file", schedule=name, verdict=verdict)
