@@ -67,6 +67,7 @@ async def test_every_effect_is_checked() -> None:
     """
     harmless = {"delayed.cancel", "job.cancel"}
     others = {"group.checkpoint", "group.settle", "lease.revoke", "lock.acquire", "lock.release"}
+    others |= {"workflow.step", "workflow.spawn", "workflow.restart"}
     effects = {name for name, row in REQUESTS.items() if row.effect}
     assert effects - harmless == set(OPERATIONS) - others - {"etcd.txn"}
 
