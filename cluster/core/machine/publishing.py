@@ -35,6 +35,8 @@ _TOPIC_CACHE_SIZE: Final = 4_096
 EXPECTED: Final = "expected_last_revision"
 MESSAGE_ID: Final = "message_id"
 SCHEMA_VERSION: Final = "schema_version"
+TYPED_PLAIN_SINCE: Final = 11
+"""The entry version from which plain events may have a content type, and must have a topic."""
 
 
 def publish(
@@ -70,9 +72,9 @@ def publish_each(apply: ApplyContext, items: list[Any]) -> list[int] | None:
     Does nothing and returns None unless they all have the most common shape, and no quota
     applies. Hot path.
     """
-    if (apply.quotas and apply.is_metered) or not _are_plain(items):
+    if (apply.quotas and apply.is_metered) or not _are_plain(items, apply.version):
         return None
-    first, count = _publish_plain(apply, items)
+    first, count = publish_plain(apply, items)
     return list(range(first, first + count))
 
 
@@ -88,8 +90,8 @@ def publish_batch(apply: ApplyContext, items: Any) -> list[Any] | Rejection:
         return Rejection(
             "limit_exceeded", f"publish_batch: at most {PUBLISH_BATCH_EVENTS_MAX} events"
         )
-    if _are_plain(items):
-        return _publish_plain(apply, items)
+    if _are_plain(items, apply.version):
+        return publish_plain(apply, items)
     for item in items:
         problem = publish_item_problem(item)
         if problem is not None:
@@ -98,22 +100,33 @@ def publish_batch(apply: ApplyContext, items: Any) -> list[Any] | Rejection:
     return apply.atomically(write) if any(map(is_conditional, items)) else write()
 
 
-def _are_plain(items: list[Any]) -> bool:
-    """Check for valid events of the most common shape: five arguments, the last two nil, in runs of
+def leading_events(items: list[Any], version: int) -> list[Any]:
+    """Return the arguments for `publish_plain` of the events with which a transaction begins."""
+    events = []
+    for item in items if version >= TYPED_PLAIN_SINCE else ():
+        if item.__class__ is not list or item[:1] != ["publish"] or item[6:] not in ([], [None]):
+            break
+        events.append(item[1:6])
+    return events if _are_plain(events, version) else []
+
+
+def _are_plain(items: list[Any], version: int) -> bool:
+    """Check for valid events of the most common shape: five arguments and no headers, in runs of
     one topic. One loop costs a third as much as validating each event separately. Hot path."""
-    known = ""  # the last valid topic
+    is_old = version < TYPED_PLAIN_SINCE
+    known_topic, known_type = "" if is_old else object(), None  # the last valid ones
     for item in items:
         if item.__class__ is not list or len(item) != 5:
             return False
         topic, key, payload, content_type, headers = item
-        if topic != known:
-            if publish_problem(topic, None, b"", None, None) is not None:
+        if topic != known_topic or content_type != known_type:
+            problem = publish_problem(topic, None, b"", content_type, None)
+            if problem is not None or (is_old and content_type is not None):
                 return False
-            known = topic
+            known_topic, known_type = topic, content_type
         if (
             payload.__class__ is not bytes
             or len(payload) > PAYLOAD_BYTES_MAX
-            or content_type is not None
             or headers is not None
             or not (key is None or (key.__class__ is str and 0 < len(key) * 4 <= KEY_BYTES_MAX))
         ):
@@ -121,11 +134,12 @@ def _are_plain(items: list[Any]) -> bool:
     return True
 
 
-def _publish_plain(apply: ApplyContext, items: list[Any]) -> list[Any]:
+def publish_plain(apply: ApplyContext, items: list[Any]) -> list[Any]:
+    """Publish events that were checked to be plain, and return `[first, count]`."""
     first = apply.revision + 1
     meta = apply.meta
     apply.emit_all(
-        [(topic, key, (payload, None, None), meta) for topic, key, payload, _, _ in items]
+        [(topic, key, (payload, kind, None), meta) for topic, key, payload, kind, _ in items]
     )
     published = apply.published
     for revision, item in enumerate(items, first):

@@ -35,9 +35,11 @@ from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import (
     is_conditional,
+    leading_events,
     publish,
     publish_item_problem,
     publish_later,
+    publish_plain,
 )
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
@@ -57,6 +59,7 @@ from tremula.values.rejection import Rejection
 BOUNDED_SINCE: Final = 4
 """The entry version from which rows are limited, and not only the bytes of the result."""
 FEWER_ROWS_SINCE: Final = 10
+BULK_ITEMS_MIN: Final = 8  # in a shorter transaction, publishing events together gains nothing
 _OLDER_ROWS_MAX: Final = 20_000
 MIXED_BATCH_SINCE: Final = 10
 """The entry version from which a batch takes the same items as a transaction."""
@@ -91,6 +94,9 @@ def txn(apply: ApplyContext, compares: Any, thens: Any, elses: Any = None) -> li
     """`txn [compares, thens, elses]` -> [succeeded, [result of each item of that branch]]."""
     elses = elses if elses is not None else []
     known = _txn_items(apply.version)
+    is_long = thens.__class__ is list and BULK_ITEMS_MIN <= len(thens) <= BATCH_OPERATIONS_MAX
+    if events := leading_events(thens, apply.version) if is_long else []:  # as from an outbox
+        thens = thens[len(events) :]
     problem = (
         _compares_problem(apply, compares)
         or _items_problem(apply, thens, "txn", known, empty=True)
@@ -108,7 +114,8 @@ def txn(apply: ApplyContext, compares: Any, thens: Any, elses: Any = None) -> li
     items = thens if succeeded else elses
 
     def run() -> list[Any] | Rejection:
-        results: list[Any] = []
+        first, count = publish_plain(apply, events) if events and succeeded else (0, 0)
+        results: list[Any] = list(range(first, first + count))
         for name, *args in items:
             result = known[name].run(apply, budget, args)
             if result.__class__ is Rejection:
