@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from cluster.cli.events import cluster_id_of, event_line, show_event
 from cluster.cli.files import OutputFile, open_output, progress_bar
-from cluster.cli.import_export.events import EventImporter, Imported, Trace, read_events
+from cluster.cli.import_export.batches import batches
+from cluster.cli.import_export.events import group_by_trace, read_events
 from cluster.cli.importing import IMPORT_TIMEOUT_S, Encoding, Import, ImportContext, Restart
 from cluster.cli.lazy_commands import Lazy
 from cluster.cli.outcome import Failure
@@ -228,20 +231,6 @@ async def _export(
     cli.out.note(count_of(number, "event"))
 
 
-class ClientTarget:
-    """The importer's interface to the cluster."""
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-
-    async def publish(self, items: list[list[Any]], trace: Trace) -> int:
-        """Publish one atomic batch. The client retries it safely until the timeout."""
-        correlation_id, causation_id, traceparent = trace
-        meta = [correlation_id, causation_id, None, traceparent] if any(trace) else None
-        _, count, *_ = await self._client.request("publish_batch", [items], trace=meta)
-        return int(count)
-
-
 async def _write_events(
     cli: Cli, client: Client, cluster_id: str, event_filter: EventFilter, file: Path | None
 ) -> int:
@@ -272,14 +261,6 @@ async def _import(
     break_glass: BreakGlass = None,
 ) -> None:
     """Publish the user events of a file, in order. An interrupted import can be resumed."""
-
-    async def publish(context: ImportContext) -> Imported:
-        target = ClientTarget(context.client)
-        importer = EventImporter(
-            target, context.progress, save=context.save, records_max=batch, notify=context.notify
-        )
-        return await importer.run(read_events(context.text))
-
     job = Import(
         cli=cli,
         file=file,
@@ -288,7 +269,7 @@ async def _import(
         break_glass=break_glass,
         deduplication_ms=MESSAGE_ID_WINDOW_MS,
     )
-    result = await job.run(publish)
+    result = await job.run(partial(_publish_events, batch))
     if isinstance(result, int):
         cli.out.print_result(
             f"{file} was already imported ({result} lines); use --restart to repeat it",
@@ -296,10 +277,36 @@ async def _import(
         )
         return
     cli.out.print_result(
-        f"{count_of(result.published, 'event')} published, {result.known} duplicates, "
-        f"{result.skipped} system events skipped",
-        {**result._asdict(), "complete": True},
+        f"{count_of(result['published'], 'event')} published, {result['known']} duplicates, "
+        f"{result['skipped']} system events skipped",
+        {**result, "complete": True},
     )
+
+
+async def _publish_events(records_max: int, context: ImportContext) -> dict[str, int]:
+    """Publish all records, and return the totals. Only `lines` includes earlier runs.
+
+    Progress is saved even on an error or cancellation.
+    """
+    progress, totals = context.progress, {"published": 0, "known": 0, "skipped": 0}
+    records = read_events(context.text)
+    try:
+        for batch in batches(records, progress, records_max):
+            progress = replace(progress, sent=batch.end)
+            context.save(progress)  # before anything is sent
+            for trace_ids, items in group_by_trace(batch.records):
+                correlation_id, causation_id, traceparent = trace_ids
+                meta = [correlation_id, causation_id, None, traceparent] if any(trace_ids) else None
+                _, fresh, *_ = await context.client.request("publish_batch", [items], trace=meta)
+                totals["published"] += fresh
+                totals["known"] += len(items) - fresh  # recent duplicates
+            totals["skipped"] += sum(record.item is None for record in batch.records)
+            progress = replace(progress, written=batch.end, digest=batch.digest)
+            context.notify(len(batch.records))
+        progress = replace(progress, complete=True)
+    finally:
+        context.save(progress)
+    return {"lines": progress.written, **totals}
 
 
 COMMANDS = {

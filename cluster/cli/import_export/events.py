@@ -1,4 +1,4 @@
-"""Republish the events of a file that holds CloudEvents in JSON format.
+"""Read the events to republish from a file that holds CloudEvents in JSON format.
 
 Only user events are published. System events describe the source cluster's history, so they are
 counted and skipped. Events are published in order, one atomic batch at a time. Each message id is
@@ -8,18 +8,15 @@ sent are deduplicated if it resumes within MESSAGE_ID_WINDOW_MS.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from itertools import groupby
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from cluster.cli.import_export.batches import batches
 from cluster.cli.import_export.documents import Document, documents
 from cluster.cli.import_export.lines import BadRecord
-from cluster.cli.import_export.progress import Progress
 from tremula.events.cloudevents import InvalidCloudEvent, from_structured, to_publication
 from tremula.events.topics import is_reserved
 
@@ -39,66 +36,12 @@ class EventRecord(NamedTuple):
         return len(self.identity)
 
 
-class Imported(NamedTuple):
-    """The totals of an event import. Only `lines` includes the runs that it resumed from."""
-
-    lines: int
-    published: int  # by this run
-    known: int  # rejected by the cluster as recent duplicates
-    skipped: int  # system events seen by this run
-
-
-class EventTarget(Protocol):
-    """The cluster operations that an event import needs."""
-
-    async def publish(self, items: list[list[Any]], trace: Trace) -> int:
-        """Publish the items atomically, and return how many were not duplicates."""
-
-
 def read_events(chunks: Iterator[str]) -> Iterator[EventRecord]:
     """Parse the CloudEvents in the input. Raise BadRecord on reaching an invalid one."""
     return map(_record, documents(chunks))
 
 
-class EventImporter:
-    """One run of an event import."""
-
-    def __init__(
-        self,
-        target: EventTarget,
-        progress: Progress,
-        *,
-        save: Callable[[Progress], None],
-        records_max: int,
-        notify: Callable[[int], None] = lambda records: None,
-    ) -> None:
-        self.progress = progress
-        self._target = target
-        self._save = save
-        self._records_max = records_max
-        self._notify = notify
-        self._published = self._duplicates = self._skipped = 0
-
-    async def run(self, records: Iterable[EventRecord]) -> Imported:
-        """Publish all records. Progress is saved even on an error or cancellation."""
-        try:
-            for batch in batches(records, self.progress, self._records_max):
-                self.progress = replace(self.progress, sent=batch.end)
-                self._save(self.progress)  # before anything is sent
-                for trace, items in _requests(batch.records):
-                    fresh = await self._target.publish(items, trace)
-                    self._published += fresh
-                    self._duplicates += len(items) - fresh
-                self._skipped += sum(record.item is None for record in batch.records)
-                self.progress = replace(self.progress, written=batch.end, digest=batch.digest)
-                self._notify(len(batch.records))
-            self.progress = replace(self.progress, complete=True)
-        finally:
-            self._save(self.progress)
-        return Imported(self.progress.written, self._published, self._duplicates, self._skipped)
-
-
-def _requests(records: Iterable[EventRecord]) -> Iterator[tuple[Trace, list[list[Any]]]]:
+def group_by_trace(records: Iterable[EventRecord]) -> Iterator[tuple[Trace, list[list[Any]]]]:
     """Group consecutive user events that share a trace, one group per request."""
     user_records = (record for record in records if record.item is not None)
     for trace, group in groupby(user_records, lambda record: record.trace):
