@@ -7,7 +7,7 @@ import ssl
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -83,39 +83,29 @@ UntilEof = Annotated[
 Reason = Annotated[str | None, typer.Option("--reason", help="A reason to show in status output.")]
 
 
+@dataclass(eq=False, repr=False)
 class Cli:
     """The output and connection settings of one command invocation."""
 
-    def __init__(
-        self,
-        out: Output,
-        *,
-        endpoints: list[Endpoint],
-        tls: ssl.SSLContext | None,
-        certificate: Path | None,
-        timeout_s: float,
-        options: ClientOptions | None = None,
-        secret_files: Sequence[Path | None] = (),
-    ) -> None:
-        self.out = out
-        self.options = options or ClientOptions()
-        self.secret_files = secret_files
-        self._endpoints = endpoints
-        self.tls = tls
-        self.certificate = certificate
-        self.timeout_s = timeout_s
+    out: Output
+    addresses: list[Endpoint]  # see `endpoints`
+    tls: ssl.SSLContext | None
+    certificate: Path | None
+    timeout_s: float
+    options: ClientOptions = field(default_factory=ClientOptions)
+    secret_files: Sequence[Path | None] = ()
 
     @property
     def endpoints(self) -> list[Endpoint]:
         """The node addresses. Raises Failure if there are none."""
-        if not self._endpoints:
+        if not self.addresses:
             raise Failure(
                 "no cluster endpoints are configured",
                 hint="Start a local cluster with `cluster dev`, or use --endpoints HOST:PORT "
                 "or TREMULA_ENDPOINTS.",
                 code=Exit.USAGE,
             )
-        return self._endpoints
+        return self.addresses
 
     def client(
         self, endpoints: Sequence[Endpoint] | None = None, *, timeout_s: float | None = None
@@ -149,7 +139,9 @@ def add_command(app: typer.Typer, name: str, function: Callable[..., Any]) -> No
     if first.name not in ("cli", "out"):
         app.command(name)(function)
         return
-    options = dict(_COMMON) if first.name == "cli" else {"as_json": _COMMON["as_json"]}
+    _, *connection = inspect.signature(_connect_options, eval_str=True).parameters.values()
+    options = {each.name: each for each in connection} if first.name == "cli" else {}
+    options["as_json"] = parameter("as_json", AsJson, False)
     if any(each.name == "timeout_ms" for each in own):  # it has its own --timeout
         options["timeout_s"] = parameter("timeout_s", RequestTimeoutSeconds, 10.0)
 
@@ -198,13 +190,14 @@ def _run(out: Output, common: dict[str, Any], function: Callable[[Cli], Awaitabl
 def _connect_options(
     out: Output,
     *,
-    endpoints: str | None,
-    tls_ca: Path | None,
-    tls_certificate: Path | None,
-    tls_key: Path | None,
-    token_file: Path | None,
-    timeout_s: float,
+    endpoints: Endpoints = None,
+    tls_ca: CaFile = None,
+    tls_certificate: CertificateFile = None,
+    tls_key: KeyFile = None,
+    token_file: TokenFile = None,
+    timeout_s: TimeoutSeconds = 10.0,
 ) -> Cli:
+    """Resolve the options that `add_command` gives to every command that connects."""
     dev = None if endpoints else read_dev_file(dev_file_path(os.environ))
     if dev and dev.ca and dev.certificate and dev.key:
         tls_ca = tls_ca or Path(dev.ca)
@@ -218,10 +211,7 @@ def _connect_options(
         raise Failure(str(error), code=Exit.USAGE) from None
     if dev and not options.has_token:
         options = ClientOptions(token=dev.token)
-    return Cli(
-        out, endpoints=addresses, tls=tls, certificate=tls_certificate, timeout_s=timeout_s,
-        options=options, secret_files=(tls_key, token_file),
-    )  # fmt: skip
+    return Cli(out, addresses, tls, tls_certificate, timeout_s, options, (tls_key, token_file))
 
 
 def unwrap_error(error: BaseException) -> BaseException:
@@ -239,14 +229,3 @@ def unwrap_error(error: BaseException) -> BaseException:
 def parameter(name: str, annotation: object, default: object) -> inspect.Parameter:
     kind = inspect.Parameter.KEYWORD_ONLY
     return inspect.Parameter(name, kind, annotation=annotation, default=default)
-
-
-_COMMON = {
-    "endpoints": parameter("endpoints", Endpoints, None),
-    "tls_ca": parameter("tls_ca", CaFile, None),
-    "tls_certificate": parameter("tls_certificate", CertificateFile, None),
-    "tls_key": parameter("tls_key", KeyFile, None),
-    "token_file": parameter("token_file", TokenFile, None),
-    "timeout_s": parameter("timeout_s", TimeoutSeconds, 10.0),
-    "as_json": parameter("as_json", AsJson, False),
-}

@@ -16,7 +16,7 @@ from cluster.cli.own_grants import has_grant
 from cluster.cli.paging import MaxResults
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option, durations_option, with_durations
-from cluster.cli.session import BreakGlass, Cli, Wide, parameter
+from cluster.cli.session import BreakGlass, Cli, Wide, Yes, parameter
 from cluster.cli.times import show_time
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
@@ -27,6 +27,7 @@ from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
 from tremula.jobs.validation import REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.limits.events import JOBS_CHANGED_MAX
+from tremula.values import exact_json
 from tremula.values.units import format_duration
 
 Command = Callable[..., Awaitable[None]]
@@ -43,6 +44,10 @@ IdArgument = Annotated[int, typer.Argument(help="Job ID, as shown by `job list`.
 IdsArgument = Annotated[
     list[int] | None,
     typer.Argument(help="Job IDs. Alternatively, use the filter options or --all."),
+]
+All = Annotated[bool, typer.Option("--all", help="Select all jobs in the queue.")]
+Priority = Annotated[
+    str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
 ]
 Wait = Annotated[
     bool,
@@ -64,8 +69,8 @@ class Selection(NamedTuple):
     """The selection of jobs for a command that was given no IDs."""
 
     filters: Filters
-    every: bool
-    yes: bool  # skip the confirmation
+    every: bool = False
+    yes: bool = False  # skip the confirmation
 
 
 async def _submit(
@@ -75,9 +80,7 @@ async def _submit(
     name: Annotated[str, typer.Argument(help="Job name, such as send.")],
     payload: Payload = None,
     file: PayloadFile = None,
-    priority: Annotated[
-        str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
-    ] = None,
+    priority: Priority = None,
     delay_ms: Annotated[
         int | None, duration_option("--delay", help="Start the job after this delay.")
     ] = None,
@@ -191,7 +194,7 @@ async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
 async def _list(
     cli: Cli,
     queue: QueueArgument,
-    filters: Filters,
+    chosen: Selection,
     limit: MaxResults = LIST_DEFAULT,
     wide: Wide = False,
 ) -> None:
@@ -200,7 +203,7 @@ async def _list(
     async with cli.client() as client:
         while len(found) <= limit:
             after = found[-1]["id"] if found else 0
-            page = await client.queue(queue).list(after, **filters)
+            page = await client.queue(queue).list(after, **chosen.filters)
             found += page
             if not page:
                 break
@@ -318,9 +321,7 @@ async def _move(
     queue: QueueArgument,
     chosen: Selection,
     ids: IdsArgument = None,
-    priority: Annotated[
-        str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
-    ] = None,
+    priority: Priority = None,
     delay_ms: Annotated[
         int | None,
         duration_option("--delay", help="Start the jobs after this delay, counted from now."),
@@ -383,43 +384,25 @@ async def _change_in_batches(
     return done
 
 
-def _with_filters(command: Command) -> Command:
-    """Add the job filter options to a command, which receives them as `filters`."""
-    return _with_options(command, "filters", {}, lambda filters: filters)
+def _with_filters(command: Command, **switches: object) -> Command:
+    """Add the filter options and `switches` to a command, which receives them as `chosen`."""
 
-
-def _with_selection(command: Command) -> Command:
-    """Add the filter options, --all and --yes to a command, which receives them as `chosen`."""
-    more = {
-        "every": ("--all", "Select all jobs in the queue."),
-        "yes": ("--yes", "Do not prompt for confirmation."),
-    }
-    return _with_options(command, "chosen", more, Selection)
-
-
-def _with_options(
-    command: Command,
-    target: str,
-    switches: Mapping[str, tuple[str, str]],
-    make: Callable[..., object],
-) -> Command:
     async def run(cli: Cli, **arguments: Any) -> None:
         given = {name: arguments.pop(name) for name in _FILTERS}
-        filters = {name: value for name, value in given.items() if value is not None}
-        arguments[target] = make(filters, *(arguments.pop(name) for name in switches))
-        await command(cli, **arguments)
+        filters: Any = {name: value for name, value in given.items() if value is not None}
+        chosen = Selection(filters, **{name: arguments.pop(name) for name in switches})
+        await command(cli, chosen=chosen, **arguments)
 
     options = [
         parameter(name, Annotated[str | None, typer.Option(f"--{name}", help=text)], None)
         for name, text in _FILTERS.items()
     ]
-    for name, (option, text) in switches.items():
-        options.append(parameter(name, Annotated[bool, typer.Option(option, help=text)], False))
+    options += [parameter(name, annotation, False) for name, annotation in switches.items()]
     signature = inspect.signature(command, eval_str=True)
     own = [
         each.replace(kind=inspect.Parameter.KEYWORD_ONLY) if number else each
         for number, each in enumerate(signature.parameters.values())
-        if each.name != target
+        if each.name != "chosen"
     ]
     run.__signature__ = signature.replace(parameters=[*own, *options])  # type: ignore[attr-defined]
     run.__doc__ = command.__doc__
@@ -456,8 +439,6 @@ def _text(result: object) -> str:
         return result.decode(errors="replace")
     if isinstance(result, str):
         return result
-    from tremula.values import exact_json
-
     return exact_json.dumps(result, ensure_ascii=False)
 
 
@@ -471,8 +452,8 @@ COMMANDS = {
     "job list": _with_filters(_list),
     "job show": _show,
     "job wait": wait_command,
-    "job cancel": _with_selection(_cancel),
-    "job retry": _with_selection(_retry),
-    "job move": _with_selection(_move),
+    "job cancel": _with_filters(_cancel, every=All, yes=Yes),
+    "job retry": _with_filters(_retry, every=All, yes=Yes),
+    "job move": _with_filters(_move, every=All, yes=Yes),
     **job_worker.COMMANDS,
 }

@@ -441,7 +441,7 @@ def test_a_condition_is_shown_once_for_all_groups(capsys: pytest.CaptureFixture[
     ]  # fmt: skip
     event = {"revision": 1, "topic": "t", "key": None, "triggered": False, "replayed": False}
     out = Output(as_json=False)
-    cli = Cli(out, endpoints=[], tls=None, certificate=None, timeout_s=1.0)
+    cli = Cli(out, addresses=[], tls=None, certificate=None, timeout_s=1.0)
     _show_explanation(cli, {"event": event, "handlers": rows}, whole=True)
     assert capsys.readouterr().out.count("the condition of h") == 1
 
