@@ -15,7 +15,7 @@ from cluster.cli.members import PROBE_TIMEOUT_S, request_all
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import Cli
-from cluster.cli.times import show_time
+from cluster.cli.times import show_time, wall_ms_of
 from cluster.core.security import rotation
 from cluster.core.security.ca_directory import CaDirectory, CertificateFile, find_ca
 from cluster.core.security.certs import (
@@ -138,7 +138,7 @@ def _renew(
         ca.renew(each, now=now, not_after=not_after, hosts=hosts, new_key=new_key) for each in files
     ]
     rows = [
-        {"name": info.name, "kind": info.kind, "expires_ms": _in_ms(info.not_after),
+        {"name": info.name, "kind": info.kind, "expires_ms": wall_ms_of(info.not_after),
          "serial": info.serial, "certificate": str(path)}
         for path, _, info in renewed
     ]  # fmt: skip
@@ -333,10 +333,6 @@ def _problems(nodes: list[dict[str, Any]], ca: CaDirectory | None) -> list[str]:
 
 def _date(wall_ms: int) -> str:
     return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%F}"
-
-
-def _in_ms(moment: datetime) -> int:
-    return int(moment.timestamp() * 1000)
 
 
 async def _default_role(

@@ -15,7 +15,7 @@ from cluster.cli.jobs import print_attempts
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import has_action, has_grant
-from cluster.cli.paging import AllResults, MaxResults
+from cluster.cli.paging import AllResults, MaxResults, take
 from cluster.cli.publish import parse_headers
 from cluster.cli.session import Cli, Wide
 from cluster.cli.times import show_time
@@ -62,19 +62,13 @@ async def _list(
     wide: Wide = False,
 ) -> None:
     """List the dead letters of a group, handler or queue."""
-    letters: list[dict[str, Any]] = []
-    more = False
     async with cli.client() as client:
         group = await _resolve_group(client, group)
         async with aclosing(_iter_dead_letters(client, group)) as found:
             if by_error:
                 await _list_errors(cli, group, found)
                 return
-            async for letter in found:
-                if not every and len(letters) == limit:
-                    more = True
-                    break
-                letters.append(letter)
+            letters, more = await take(found, None if every else limit)
     cli.out.show_table(
         {"letters": letters, "more": more},
         COLUMNS,

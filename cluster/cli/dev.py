@@ -4,7 +4,6 @@ import os
 import shlex
 import shutil
 import signal
-import ssl
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -278,16 +277,10 @@ def _describe(nodes: list[DevNode], data: Path) -> DevCluster:
 
 
 def _client(nodes: list[DevNode], cluster: DevCluster) -> AbstractAsyncContextManager[Client]:
-    options = ClientOptions(token=cluster.token)
-    return open_client(
-        [node.config.listen.client for node in nodes], tls=_tls(cluster), options=options
-    )
-
-
-def _tls(cluster: DevCluster) -> ssl.SSLContext | None:
-    if cluster.ca is None or cluster.certificate is None or cluster.key is None:
-        return None
-    return client_context(Path(cluster.ca), Path(cluster.certificate), Path(cluster.key))
+    options, tls = ClientOptions(token=cluster.token), None
+    if cluster.ca and cluster.certificate and cluster.key:
+        tls = client_context(Path(cluster.ca), Path(cluster.certificate), Path(cluster.key))
+    return open_client([node.config.listen.client for node in nodes], tls=tls, options=options)
 
 
 COMMANDS = {"dev": _dev}

@@ -87,12 +87,12 @@ async def _import_etcd(
         raise Failure("the libraries for etcd's API are missing", hint=hint, code=Exit.USAGE)
     from cluster.cli.import_export.etcd.channel import CallFailed, Channel, NoResponse
     from cluster.cli.import_export.etcd.snapshot import Snapshot
-    from cluster.cli.import_export.etcd.source import Credentials, Source
+    from cluster.cli.import_export.etcd.source import Source
 
     address, tls = _connection(url, from_ca, from_certificate, from_key)
     password = _password(user, password_file)
     channel = Channel(address, tls, cli.timeout_s)
-    source = Source(channel, None if user is None else Credentials(user, password))
+    source = Source(channel, user, password)
     timeout_s = max(cli.timeout_s, IMPORT_TIMEOUT_S)
     with closing(Snapshot()) as snapshot:
         async with aclosing(channel):

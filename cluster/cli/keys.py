@@ -1,6 +1,5 @@
 """`cluster kv list | watch`: commands for a range of keys."""
 
-from contextlib import aclosing
 from typing import Annotated
 
 import typer
@@ -9,10 +8,9 @@ from cluster.cli import transfer
 from cluster.cli.events import cluster_id_of, show_events
 from cluster.cli.kv import entry_fields
 from cluster.cli.output import Brief
-from cluster.cli.paging import AllResults, MaxResults
+from cluster.cli.paging import AllResults, MaxResults, take
 from cluster.cli.session import Cli, Local
 from cluster.cli.start_position import Count, Start, parse_start
-from tremula.client import Client, Entry
 from tremula.protocol import LINEARIZABLE, LOCAL, prefix_range
 
 LIST_KEYS_DEFAULT = 1_000
@@ -37,7 +35,8 @@ async def _list(
             number = await client.count(start, end, level=level)
             cli.out.print_result(number, {"prefix": prefix, "count": number})
             return
-        entries, more = await _page(client, prefix, None if every else limit, keys_only, level)
+        found = transfer.entries(client, prefix, keys_only=keys_only, level=level)
+        entries, more = await take(found, None if every else limit)
     columns = ["key", "revision", "version"] + ([] if keys_only else ["value"])
 
     rows = (
@@ -61,21 +60,6 @@ async def _watch(
         cluster_id = await cluster_id_of(cli, client)
         async with client.watch(prefix, parse_start(start)) as changes:
             await show_events(cli.out, changes, cluster_id, count)
-
-
-async def _page(
-    client: Client, prefix: str, limit: int | None, keys_only: bool, level: str
-) -> tuple[list[Entry], bool]:
-    """Return the first `limit` keys, and whether there are more."""
-    entries: list[Entry] = []
-    async with aclosing(
-        transfer.entries(client, prefix, keys_only=keys_only, level=level)
-    ) as every:
-        async for entry in every:
-            if limit is not None and len(entries) == limit:
-                return entries, True
-            entries.append(entry)
-    return entries, False
 
 
 COMMANDS = {"kv list": _list, "kv watch": _watch}

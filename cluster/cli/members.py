@@ -7,6 +7,7 @@ import trio
 import typer
 
 from cluster.cli.joining import Joining, request_health
+from cluster.cli.output import cells_of
 from cluster.cli.quantities import seconds_option
 from cluster.cli.session import BreakGlass, Cli, Yes
 from cluster.core.system.findings import PAUSED
@@ -88,9 +89,7 @@ async def _status(cli: Cli) -> None:
 
     def print_text() -> None:
         responding = [node for node in nodes if "unreachable" not in node]
-        cli.out.table(
-            tuple(COLUMNS), [[node.get(field) for field in COLUMNS.values()] for node in responding]
-        )
+        cli.out.table(tuple(COLUMNS), [cells_of(node, COLUMNS.values()) for node in responding])
         for node in nodes:
             if "unreachable" in node:
                 cli.out.note(node["unreachable"], style="red")

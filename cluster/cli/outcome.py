@@ -130,40 +130,34 @@ def report(failure: Failure, out: Output) -> None:
 
 
 def _hint(error: TremulaError) -> str:
-    if isinstance(error, Unreachable):
-        return (
-            "Is a node running there? `cluster dev` starts a cluster on this machine. "
-            "If the node uses TLS, pass --ca (TREMULA_CA), --certificate and --key-file, even with"
-            " a token; see `cluster docs access`."
-        )
-    if isinstance(error, (NoLeader, NoMajority)):
-        return "A majority of the voters must be running. `cluster doctor` says what to do."
-    if isinstance(error, Unauthorized):
-        return (
-            "Authenticate with --token-file (or TREMULA_TOKEN), or with a --certificate that has "
-            "rights. On a node's machine, use DATA_DIR/operator-token."
-        )
-    if isinstance(error, Forbidden):
-        return (
-            "An administrator can grant it. `cluster token change NAME --grant ...` replaces all "
-            "of a token's grants, so repeat those in `cluster token show NAME`. "
-            "See `cluster docs access`."
-        )
-    if isinstance(error, QuotaExceeded):
-        return "An administrator can raise it. See `cluster docs quota-exceeded`."
-    if isinstance(error, DiskFull):
-        return "`cluster usage` shows what takes the space. See `cluster docs disk-full`."
-    if isinstance(error, OutcomeUnknown):
-        return "The request may have been applied. Check before you retry it."
-    if isinstance(error, LimitExceeded):
-        return "`cluster docs limits` says which limits can be raised."
-    if isinstance(error, UnknownRequest):
-        return "The node may be older than this command: `cluster status` shows versions."
-    if isinstance(error, Rejected):
-        return _REJECTION_HINTS.get(error.code, "")
-    return ""
+    by_code = _REJECTION_HINTS.get(error.code, "") if isinstance(error, Rejected) else ""
+    return next((hint for kind, hint in _HINTS.items() if isinstance(error, kind)), by_code)
 
 
+_HINTS: dict[type | tuple[type, ...], str] = {
+    Unreachable: (
+        "Is a node running there? `cluster dev` starts a cluster on this machine. "
+        "If the node uses TLS, pass --ca (TREMULA_CA), --certificate and --key-file, even with"
+        " a token; see `cluster docs access`."
+    ),
+    (NoLeader, NoMajority): (
+        "A majority of the voters must be running. `cluster doctor` says what to do."
+    ),
+    Unauthorized: (
+        "Authenticate with --token-file (or TREMULA_TOKEN), or with a --certificate that has "
+        "rights. On a node's machine, use DATA_DIR/operator-token."
+    ),
+    Forbidden: (
+        "An administrator can grant it. `cluster token change NAME --grant ...` replaces all "
+        "of a token's grants, so repeat those in `cluster token show NAME`. "
+        "See `cluster docs access`."
+    ),
+    QuotaExceeded: "An administrator can raise it. See `cluster docs quota-exceeded`.",
+    DiskFull: "`cluster usage` shows what takes the space. See `cluster docs disk-full`.",
+    OutcomeUnknown: "The request may have been applied. Check before you retry it.",
+    LimitExceeded: "`cluster docs limits` says which limits can be raised.",
+    UnknownRequest: "The node may be older than this command: `cluster status` shows versions.",
+}
 _REJECTION_HINTS = {
     "unknown_group": (
         "`cluster group list` shows all groups. The group of a handler is hook.NAME, "

@@ -12,7 +12,7 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -192,14 +192,17 @@ def cell(value: object, *, whole: bool = False) -> str:
     return text if text.isprintable() else json.dumps(text, ensure_ascii=False)[1:-1]
 
 
+def cells_of(record: Mapping[str, Any], columns: Iterable[str], brief: str = "") -> list[object]:
+    """Return fields of a record as a table row. The one named `brief` is a `Brief`."""
+    return [Brief(record.get(name)) if name == brief else record.get(name) for name in columns]
+
+
 def readable(data: bytes, characters_max: int = 200) -> str:
     """Format bytes as truncated text, or as their size if they are not UTF-8."""
     try:
-        text = data.decode()
+        text = cell(data.decode())
     except UnicodeDecodeError:
         return f"({len(data)} bytes)"
-    if not text.isprintable():
-        text = json.dumps(text, ensure_ascii=False)[1:-1]
     return text if len(text) <= characters_max else f"{text[:characters_max]}… ({len(data)} bytes)"
 
 

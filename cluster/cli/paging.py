@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from typing import Annotated, Any
 
 import typer
@@ -29,3 +30,14 @@ def note_next_page(
     """Say how to continue if the page is full. `field` holds the name in each row."""
     if len(rows) == limit:
         out.note(f"there may be more; continue with --after {rows[-1][field]}")
+
+
+async def take(results: AsyncGenerator[Any, None], limit: int | None) -> tuple[list[Any], bool]:
+    """Return the first `limit` results, and whether there are more."""
+    found: list[Any] = []
+    async with aclosing(results):
+        async for each in results:
+            if len(found) == limit:
+                return found, True
+            found.append(each)
+    return found, False

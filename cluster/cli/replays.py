@@ -10,6 +10,7 @@ import typer
 
 from cluster.cli.dead_letters import GroupArgument
 from cluster.cli.outcome import Failure
+from cluster.cli.output import cells_of
 from cluster.cli.session import Cli, Wide
 from cluster.cli.times import parse_time
 from cluster.core.system.terminal import count_of
@@ -18,9 +19,12 @@ from tremula.client.event_store import EventFilter
 from tremula.errors import HistoryChanged, UnknownRequest
 from tremula.events.topics import validate_pattern
 
-COLUMNS = (
-    "id", "group", "state", "from", "to", "next", "emitted", "pattern", "key", "rate", "by",
-)  # fmt: skip
+# The title of each column, and its field.
+COLUMNS = {
+    "id": "id", "group": "group", "state": "state", "from": "from_revision", "to": "to_revision",
+    "next": "next_revision", "emitted": "emitted", "pattern": "pattern", "key": "key",
+    "rate": "rate_per_s", "by": "actor",
+}  # fmt: skip
 POLL_INTERVAL_S = 0.5
 EARLIEST = "earliest"
 RETENTION_HINT = "Retention may have removed the events. See `cluster retention list`."
@@ -79,7 +83,8 @@ async def _replay(
 async def _list(cli: Cli, wide: Wide = False) -> None:
     """List running and recently finished replays."""
     replays = await cli.request("replay.list")
-    cli.out.show_table({"replays": replays}, COLUMNS, map(_row, replays), wide=wide)
+    rows = (cells_of(each, COLUMNS.values()) for each in replays)
+    cli.out.show_table({"replays": replays}, tuple(COLUMNS), rows, wide=wide)
     if not replays:
         cli.out.note("no replays")
 
@@ -172,14 +177,6 @@ async def revision_at(client: Client, text: str, option: str, *, before: bool = 
                 return page.events[0].revision
     when = "before" if before else "since"
     raise Failure(f"{option}: there is no event {when} {text}", hint=RETENTION_HINT)
-
-
-def _row(replay: dict[str, Any]) -> list[object]:
-    names = (
-        "id", "group", "state", "from_revision", "to_revision", "next_revision", "emitted",
-        "pattern", "key", "rate_per_s", "actor",
-    )  # fmt: skip
-    return [replay[name] for name in names]
 
 
 COMMANDS = {"event replay": _replay, "event replays": _list, "event replay-cancel": _cancel}

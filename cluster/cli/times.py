@@ -19,7 +19,7 @@ def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) ->
     except ValueError:
         pass
     try:
-        return max(0, _end_of_day(text) if is_end else _wall_ms(datetime.fromisoformat(text)))
+        return max(0, _end_of_day(text) if is_end else wall_ms_of(datetime.fromisoformat(text)))
     except (ValueError, OverflowError, OSError):
         return None
 
@@ -36,9 +36,9 @@ def _end_of_day(text: str) -> int:
     try:
         day = date.fromisoformat(text)
     except ValueError:  # it includes a time of day
-        return _wall_ms(datetime.fromisoformat(text))
-    return _wall_ms(datetime.combine(day + timedelta(days=1), datetime.min.time())) - 1
+        return wall_ms_of(datetime.fromisoformat(text))
+    return wall_ms_of(datetime.combine(day + timedelta(days=1), datetime.min.time())) - 1
 
 
-def _wall_ms(moment: datetime) -> int:
+def wall_ms_of(moment: datetime) -> int:
     return int(moment.timestamp() * 1_000)

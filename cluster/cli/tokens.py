@@ -268,7 +268,7 @@ def _row(found: dict[str, Any]) -> list[object]:
     return [
         found["name"],
         found["state"],
-        _format_expiry(found),
+        _format_minute(found["expires_ms"]) or NEVER,
         Brief(", ".join((*found["roles"], *found["grants"])), 40),
         found["kind"],
         found["creator"],
@@ -286,12 +286,6 @@ def _format_quota(found: dict[str, Any]) -> str:
         return NO_QUOTA
     quota, used = format_size(found["quota_bytes"]), format_size(found["used_bytes"])
     return f"{quota} per day, {used} used, resets {_format_minute(found['quota_reset_ms'])}"
-
-
-def _format_expiry(found: dict[str, Any]) -> str | None:
-    if found["expires_ms"] is None:
-        return NEVER
-    return _format_minute(found["expires_ms"])
 
 
 def _format_minute(wall_ms: int | None) -> str | None:

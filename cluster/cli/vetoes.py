@@ -123,21 +123,18 @@ async def _remove(cli: Cli, name: Name) -> None:
 
 async def _enable(cli: Cli, name: Name) -> None:
     """Enable a disabled rule."""
-    await _set_enabled(cli, name, "enable")
+    async with cli.client() as client:
+        changed = await client.vetoes.enable(name)
+    word = "enabled" if changed else "already enabled"
+    cli.out.print_result(f"{word}: {name}", {"name": name, "changed": changed})
 
 
 async def _disable(cli: Cli, name: Name) -> None:
     """Disable a rule, even one defined in a configuration file."""
-    await _set_enabled(cli, name, "disable")
-
-
-async def _set_enabled(cli: Cli, name: str, what: str) -> None:
     async with cli.client() as client:
-        changed = await (client.vetoes.enable if what == "enable" else client.vetoes.disable)(name)
-    cli.out.print_result(
-        f"{what}d: {name}" if changed else f"already {what}d: {name}",
-        {"name": name, "changed": changed},
-    )
+        changed = await client.vetoes.disable(name)
+    word = "disabled" if changed else "already disabled"
+    cli.out.print_result(f"{word}: {name}", {"name": name, "changed": changed})
 
 
 def _schema(given: str | None) -> object:

@@ -7,18 +7,16 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli.files import PayloadFile, value_bytes
-from cluster.cli.hooks.attempts import warn_of_missing_nodes
+from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
 from cluster.cli.lazy_commands import Lazy
-from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName
-from cluster.cli.output import Brief
+from cluster.cli.output import cells_of
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide
 from cluster.features.support.diagnosis import format_load_problem
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import Pattern, is_reserved, validate_topic
 
 LIST_COLUMNS = (
@@ -115,17 +113,14 @@ async def _metrics(
     wide: Wide = False,
 ) -> None:
     """Show handler counters: cluster totals, and node counters since each node started."""
-    responses = await request_all(cli, "hooks.metrics", [name])
-    reached = [response for response in responses if not isinstance(response, TremulaError)]
-    if not reached:
-        raise next((a for a in responses if isinstance(a, Rejected)), responses[0])
+    reached = await query_nodes(cli, "hooks.metrics", [name])
     handlers = sum_metrics(reached)
     rare = [name for name in RARE_COLUMNS if any(handler[name] for handler in handlers)]
     columns = (*METRICS_COLUMNS, *rare)
     # These are not part of `failures`, which must not be the only one that fits on a terminal.
     failed = [name for name in OTHER_FAILURES if any(handler[name] for handler in handlers)]
     cli.out.show_table(
-        {"handlers": handlers, "nodes_asked": len(responses), "nodes_answered": len(reached)},
+        {"handlers": handlers, "nodes_asked": len(cli.endpoints), "nodes_answered": len(reached)},
         columns,
         _rows(handlers, columns),
         first=(
@@ -139,7 +134,7 @@ async def _metrics(
         ),
         wide=wide,
     )
-    warn_of_missing_nodes(cli, responses, reached, "their attempts are not included")
+    warn_of_missing_nodes(cli, reached, "their attempts are not included")
 
 
 async def _trigger(
@@ -221,10 +216,7 @@ def sum_metrics(responses: Iterable[list[dict[str, Any]]]) -> list[dict[str, Any
 
 
 def _rows(dicts: list[dict[str, Any]], columns: tuple[str, ...]) -> list[list[object]]:
-    return [
-        [Brief(each[name]) if name == "problem" else each.get(name) for name in columns]
-        for each in dicts
-    ]
+    return [cells_of(each, columns, "problem") for each in dicts]
 
 
 COMMANDS = {

@@ -1,12 +1,14 @@
-"""Output shared by the handler commands: attempt rows, and warnings about missing nodes."""
+"""Shared parts of the handler commands: attempt rows, and requests to all nodes."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from cluster.cli.output import Brief
+from cluster.cli.members import request_all
+from cluster.cli.output import Brief, cells_of
 from cluster.cli.session import Cli
 from cluster.cli.times import show_time
+from tremula.errors import Rejected, TremulaError
 
 # The revision of a batch is that of its newest event.
 ATTEMPT_COLUMNS = ("started", "node", "revision", "events", "attempt", "outcome", "ms", "said")
@@ -17,20 +19,19 @@ def attempt_row(attempt: dict[str, Any]) -> list[object]:
     started = attempt.get("started_ms")
     error, output = attempt.get("error"), attempt.get("output")
     message = f"{error}: {output}" if error and output and output not in error else error or output
-    return [
-        show_time(started) if started else None,
-        attempt.get("node"),
-        attempt.get("revision"),
-        attempt.get("events"),
-        attempt.get("attempt"),
-        attempt.get("outcome"),
-        attempt.get("duration_ms"),
-        Brief(message),
-    ]
+    fields = ("node", "revision", "events", "attempt", "outcome", "duration_ms")
+    return [show_time(started) if started else None, *cells_of(attempt, fields), Brief(message)]
 
 
-def warn_of_missing_nodes(cli: Cli, responses: list[Any], reached: list[Any], what: str) -> None:
+async def query_nodes(cli: Cli, request: str, args: list[Any]) -> list[Any]:
+    """Return the responses of the endpoints that succeed, or raise an error if none does."""
+    responses = await request_all(cli, request, args)
+    if reached := [each for each in responses if not isinstance(each, TremulaError)]:
+        return reached
+    raise next((each for each in responses if isinstance(each, Rejected)), responses[0])
+
+
+def warn_of_missing_nodes(cli: Cli, reached: list[Any], what: str) -> None:
     """Warn if some nodes did not respond. `what` says what is missing as a result."""
-    if len(reached) < len(responses):
-        missing = len(responses) - len(reached)
-        cli.out.note(f"{missing} of {len(responses)} nodes did not respond: {what}", style="yellow")
+    if missing := len(cli.endpoints) - len(reached):
+        cli.out.note(f"{missing} of {len(cli.endpoints)} nodes did not respond: {what}", "yellow")

@@ -8,14 +8,18 @@ import typer
 
 from cluster.cli.event_store import parse_identifier
 from cluster.cli.events import cluster_id_of
-from cluster.cli.hooks.attempts import ATTEMPT_COLUMNS, attempt_row, warn_of_missing_nodes
-from cluster.cli.members import request_all
+from cluster.cli.hooks.attempts import (
+    ATTEMPT_COLUMNS,
+    attempt_row,
+    query_nodes,
+    warn_of_missing_nodes,
+)
+from cluster.cli.output import cells_of
 from cluster.cli.publish import json_value
 from cluster.cli.session import Cli
 from cluster.core.system.terminal import escape_line
 from hooks.control.stage import Stage, merge
 from hooks.routing import Verdict
-from tremula.errors import Rejected, TremulaError
 
 
 async def _explain(
@@ -54,21 +58,18 @@ async def _explain(
     else:
         assert topic is not None
         query |= {"topic": topic, **_payload(topic, payload), **({"key": key} if key else {})}
-    responses = await request_all(cli, "hooks.explain", [query])
-    reached = [response for response in responses if not isinstance(response, TremulaError)]
-    if not reached:
-        raise next((a for a in responses if isinstance(a, Rejected)), responses[0])
+    reached = await query_nodes(cli, "hooks.explain", [query])
     newest = max(reached, key=lambda response: int(response["applied_revision"]))
     rows = merge(response["handlers"] for response in reached)
     shown = {
         "event": newest["event"],
         "publish_topics": newest["publish_topics"],
         "handlers": rows,
-        "nodes_asked": len(responses),
+        "nodes_asked": len(cli.endpoints),
         "nodes_answered": len(reached),
     }
     cli.out.show(shown, lambda: _show_explanation(cli, shown, whole=handler is not None))
-    warn_of_missing_nodes(cli, responses, reached, "their in-flight events are not shown")
+    warn_of_missing_nodes(cli, reached, "their in-flight events are not shown")
 
 
 def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
@@ -85,7 +86,9 @@ def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     cli.out.line("")
     several = len({row["handler"] for row in rows}) < len(rows)
     columns = ("handler", *(["group"] if several else []), "stage", "node", "attempt", "because")
-    cli.out.table(columns, [[_cell(row, column) for column in columns] for row in rows])
+    # The reason is never truncated, because it is the point of the command.
+    records = [{**row, "node": row.get("owner"), "because": _format_reason(row)} for row in rows]
+    cli.out.table(columns, [cells_of(each, columns) for each in records])
     printed: list[tuple[str, list[Any]]] = []  # groups of one handler usually share their clauses
     for row in rows:
         if (row["handler"], row["clauses"]) in printed:
@@ -109,14 +112,6 @@ def _payload(topic: str, text: str | None) -> dict[str, Any]:
     if not topic.startswith("hooks."):
         return {"payload": text}
     return {"payload": json_value(text)}
-
-
-def _cell(row: dict[str, Any], column: str) -> object:
-    if column == "node":
-        return row.get("owner")
-    if column == "because":
-        return _format_reason(row)  # never truncated, because it is the point of the command
-    return row.get(column)
 
 
 def _format_reason(row: dict[str, Any]) -> str | None:

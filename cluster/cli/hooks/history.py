@@ -11,12 +11,12 @@ import typer
 from cluster.cli.hooks.attempts import (
     ATTEMPT_COLUMNS,
     attempt_row,
+    query_nodes,
     warn_of_missing_nodes,
 )
-from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import Brief, cell
+from cluster.cli.output import cell, cells_of
 from cluster.cli.paging import MaxResults
 from cluster.cli.replays import (
     EARLIEST,
@@ -33,7 +33,7 @@ from cluster.core.system.terminal import count_of
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import Verdict
 from tremula.client import Client
-from tremula.errors import Rejected, TremulaError
+from tremula.errors import TremulaError
 from tremula.events.topics import did_you_mean
 
 SHOWN_DEFAULT = 20
@@ -86,7 +86,7 @@ async def _test(
                 run=run,
                 policy=policy,
                 limit=limit,
-                timeout_ms=_page_timeout_ms(cli, run),
+                timeout_ms=max(int(cli.timeout_s * 1000), RUN_TIMEOUT_MS if run else 0),
             )
             total |= {"node": page["node"], "from": first, "to": page["to"]}
             last = page["to"]
@@ -123,13 +123,12 @@ def _show_test_results(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
     columns = ("revision", "topic", "key")
     if total["errors"]:
         cli.out.line("\nevents whose condition cannot be evaluated")
-        cli.out.table(
-            (*columns, "error"), [_row(each, *columns, "error") for each in total["errors"]]
-        )
+        failed = (*columns, "error")
+        cli.out.table(failed, [cells_of(each, failed, "error") for each in total["errors"]])
     if run:
         cli.out.line(f"\nattempts on {total['node']} (dry run, nothing was stored)")
         ran = (*columns, "outcome", "duration_ms", "error")
-        cli.out.table(ran, [_row(each, *ran) for each in total["runs"]])
+        cli.out.table(ran, [cells_of(each, ran, "error") for each in total["runs"]])
         for each in total["runs"]:
             for effect, arguments in each["effects"]:
                 text = _format_arguments(arguments, whole=not cli.out.is_interactive)
@@ -140,7 +139,7 @@ def _show_test_results(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
             )
     elif total["matches"]:
         cli.out.line("\nfirst matches")
-        cli.out.table(columns, [_row(each, *columns) for each in total["matches"]])
+        cli.out.table(columns, [cells_of(each, columns) for each in total["matches"]])
 
 
 def _policy(file: Path, name: str) -> dict[str, Any]:
@@ -181,10 +180,7 @@ async def _history(
     cli: Cli, name: HandlerName, limit: MaxResults = SHOWN_DEFAULT, wide: Wide = False
 ) -> None:
     """List a handler's recent attempts, newest first."""
-    responses = await request_all(cli, "hooks.history", [name, limit])
-    reached = [response for response in responses if not isinstance(response, TremulaError)]
-    if not reached:
-        raise next((a for a in responses if isinstance(a, Rejected)), responses[0])
+    reached = await query_nodes(cli, "hooks.history", [name, limit])
     attempts = [
         {**attempt, "node": response["node"]}
         for response in reached
@@ -201,7 +197,7 @@ async def _history(
     )
     if not attempts:
         cli.out.note("no recent attempts; nodes forget them when they restart")
-    warn_of_missing_nodes(cli, responses, reached, "their attempts are not included")
+    warn_of_missing_nodes(cli, reached, "their attempts are not included")
 
 
 async def _replay(
@@ -247,17 +243,6 @@ async def _range(client: Client, text: str) -> tuple[int, int | None]:
             raise typer.BadParameter(f"FROM..TO: {first} comes after {last}")
         raise Failure(f"there are no events between {first} and {last}", hint=RETENTION_HINT)
     return begin, end
-
-
-def _page_timeout_ms(cli: Cli, run: bool) -> int:
-    """Return the timeout for one page of a test."""
-    return max(int(cli.timeout_s * 1000), RUN_TIMEOUT_MS if run else 0)
-
-
-def _row(each: dict[str, Any], *columns: str) -> list[object]:
-    return [
-        Brief(each.get(column)) if column == "error" else each.get(column) for column in columns
-    ]
 
 
 def _format_arguments(arguments: list[Any], *, whole: bool) -> str:

@@ -32,14 +32,14 @@ class Target(Protocol):
         """Return the current entry of each key, or None if it does not exist."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Imported:
     """The totals of a key import."""
 
-    records: int  # records of the file processed so far, by all runs
-    written: int  # by this run
-    unchanged: int  # skipped by this run because the cluster already had them
-    expired: int  # skipped by this run because they had expired
+    records: int = 0  # records of the file processed so far, by all runs
+    written: int = 0  # by this run
+    unchanged: int = 0  # skipped by this run because the cluster already had them
+    expired: int = 0  # skipped by this run because they had expired
 
 
 class Importer:
@@ -58,7 +58,7 @@ class Importer:
         notify: Callable[[int], None] = lambda records: None,
     ) -> None:
         self.progress = progress
-        self.written = self.unchanged = self.expired = 0
+        self._totals = Imported()
         self._target = target
         self._save = save
         self._wall_ms = wall_ms
@@ -87,12 +87,7 @@ class Importer:
             self.progress = replace(self.progress, complete=True)
         finally:
             self._save(self.progress)
-        return Imported(
-            records=self.progress.written,
-            written=self.written,
-            unchanged=self.unchanged,
-            expired=self.expired,
-        )
+        return replace(self._totals, records=self.progress.written)
 
     async def _start(self, batch: Batch[Record], nursery: trio.Nursery) -> None:
         await self._slots.acquire()
@@ -122,9 +117,9 @@ class Importer:
             ]
         if records:
             await self._target.write(records)
-        self.written += len(records)
-        self.unchanged += len(alive) - len(records)
-        self.expired += len(batch.records) - len(alive)
+        self._totals.written += len(records)
+        self._totals.unchanged += len(alive) - len(records)
+        self._totals.expired += len(batch.records) - len(alive)
         self._keys_in_flight.difference_update(record.key for record in batch.records)
         self._done[batch.first] = batch.end, batch.digest
         while (reached := self._done.pop(self.progress.written, None)) is not None:

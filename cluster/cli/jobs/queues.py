@@ -8,6 +8,7 @@ import typer
 
 from cluster.cli.jobs import QueueArgument
 from cluster.cli.outcome import Exit, Failure
+from cluster.cli.output import cells_of
 from cluster.cli.quantities import duration_option, durations_option, show_size, with_durations
 from cluster.cli.session import Cli, Wide, Yes
 from cluster.core.system.terminal import count_of
@@ -28,7 +29,8 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
     async with cli.client() as client:
         while page := await client.queues(found[-1]["queue"] if found else ""):
             found += page
-    cli.out.show_table({"queues": found}, COLUMNS, map(_row, found), wide=wide)
+    rows = (cells_of({**each, "size": show_size(each["bytes"])}, COLUMNS) for each in found)
+    cli.out.show_table({"queues": found}, COLUMNS, rows, wide=wide)
     if not found:
         cli.out.note("no queues; `cluster job submit QUEUE NAME` creates one")
 
@@ -115,13 +117,6 @@ async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
             if jobs_left // JOBS_CHANGED_MAX % 20 == 0:
                 cli.out.note(f"{count_of(jobs_left, 'job')} left")
     cli.out.print_result(f"{queue} is removed", {"queue": queue, "removed": True})
-
-
-def _row(found: dict[str, Any]) -> list[object]:
-    return [
-        found["queue"], found["waiting"], found["running"], found["dead"], found["ended"],
-        found["workers"], found["paused"], found["claimed"], show_size(found["bytes"]),
-    ]  # fmt: skip
 
 
 def _options(options: dict[str, Any]) -> dict[str, object]:

@@ -1,5 +1,6 @@
 """`cluster lease run`: keep a key registered while a command runs and its health check passes."""
 
+from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Final
 
@@ -82,20 +83,18 @@ async def _run(
         raise await service.exit()
 
 
+@dataclass(eq=False, repr=False)
 class _Registration:
     """A key on a lease of its own."""
 
-    def __init__(
-        self, client: Client, out: Output, key: str, value: bytes, ttl_ms: int | None
-    ) -> None:
-        self._client = client
-        self._out = out
-        self._key = key
-        self._value = value
-        self._ttl_ms = ttl_ms
-        self._lease_id: int | None = None
-        self._has_registered = False
-        self._last_state = ""
+    _client: Client
+    _out: Output
+    _key: str
+    _value: bytes
+    _ttl_ms: int | None
+    _lease_id: int | None = None
+    _has_registered: bool = False
+    _last_state: str = ""
 
     async def follow(self, check: HealthCheck) -> None:
         """Keep the key registered while the check passes, until cancelled."""

@@ -14,7 +14,7 @@ import typer
 
 from cluster.cli.files import STDIN, open_output, output_path, read_file
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import Brief
+from cluster.cli.output import cells_of
 from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.quantities import duration_option
 from cluster.cli.schedules.zones import check_zone, local_zone
@@ -289,9 +289,7 @@ def _show(cli: Cli, found: Crontab, results: Mapping[int, str], removed: list[st
             "notes": list(entry.notes),
         }
     listed = [rows[line] for line in sorted(rows)]
-    cells = [
-        [Brief(row.get(n)) if n == "command" else row.get(n) for n in COLUMNS] for row in listed
-    ]
+    cells = [cells_of(row, COLUMNS, "command") for row in listed]
     cli.out.show_table({"lines": listed, "removed": removed}, COLUMNS, cells)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import Final, NamedTuple
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -17,19 +17,12 @@ PAGE_KEYS_MAX: Final = 1_000
 PAGE_BYTES: Final = 4 << 20  # the number of keys adapts to this
 
 
-class Credentials(NamedTuple):
-    """An etcd user."""
-
-    name: str
-    password: str
-
-
 class Source:
     """One etcd endpoint. All methods raise NoResponse or CallFailed."""
 
-    def __init__(self, channel: Channel, credentials: Credentials | None) -> None:
+    def __init__(self, channel: Channel, user: str | None, password: str) -> None:
         self._channel = channel
-        self._credentials = credentials
+        self._credentials = None if user is None else {"name": user, "password": password}
         self._metadata: dict[str, str] = {}
         self._cluster_id = 0
 
@@ -39,7 +32,7 @@ class Source:
         if self._credentials is None:
             return
         try:
-            response = await self._send("Auth/Authenticate", **self._credentials._asdict())
+            response = await self._send("Auth/Authenticate", **self._credentials)
         except CallFailed as error:
             if error.code != AUTH_NOT_ENABLED[0]:
                 raise
