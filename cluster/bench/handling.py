@@ -54,14 +54,15 @@ async def run_handling(plan: Plan, clients: list[Client]) -> Result:
         newest = await _publish_all(clients, batches)
         await clients[0].hooks.wait(HANDLER, newest, timeout_ms=HANDLED_TIMEOUT_MS)
         while True:
-            handled = await _counter_deltas(clients[0], before)
-            if _events(handled) >= plan.events:
+            (row,) = await clients[0].hooks.metrics(HANDLER)
+            handled = {name: row[name] - count for name, count in before.items()}
+            if sum(handled.values()) >= plan.events:
                 break
             await trio.sleep(POLL_S)
     result = watch.stop(plan)
     dead_letters = handled.get("dead_letters", 0)
     return result(
-        requests=min(plan.events, _events(handled)),
+        requests=min(plan.events, sum(handled.values())),
         errors={"given up": dead_letters} if dead_letters else {},
     )
 
@@ -74,15 +75,6 @@ async def _wait_until_idle(client: Client, handler: str = HANDLER) -> dict[str, 
             if not row["lag"]:
                 return {name: row[name] for name in ("completed", "dead_letters")}
             await trio.sleep(POLL_S)
-
-
-async def _counter_deltas(client: Client, before: dict[str, int]) -> dict[str, int]:
-    (row,) = await client.hooks.metrics(HANDLER)
-    return {name: row[name] - count for name, count in before.items()}
-
-
-def _events(handled: dict[str, int]) -> int:
-    return handled.get("completed", 0) + handled.get("dead_letters", 0)
 
 
 async def _publish_all(clients: Sequence[Client], batches: list[tuple[str, list[Any]]]) -> int:
@@ -190,10 +182,10 @@ async def run_reaction(plan: Plan, clients: list[Client]) -> Result:
     return result(
         requests=len(meter.latencies),
         errors=errors,
-        latency_ms=dict(meter.latencies.summary_ms()),
+        latency_ms=meter.latencies.summary_ms(),
         parts_ms={
-            "written": dict(marks.to_response.summary_ms()),
-            f"written to {'received' if sends else 'started'}": dict(marks.to_start.summary_ms()),
+            "written": marks.to_response.summary_ms(),
+            f"written to {'received' if sends else 'started'}": marks.to_start.summary_ms(),
         },
     )
 

@@ -7,7 +7,7 @@ jobs; by then a majority of the nodes has every completion on disk.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from secrets import token_hex
 from time import perf_counter
 from typing import Final
@@ -59,7 +59,8 @@ async def run_jobs(plan: Plan, clients: list[Client]) -> Result:
     queue = clients[0].queue(f"bench-{token_hex(4)}")
     await queue.define(keep_ms=0)
     try:
-        return await _MEASURES[plan.workload](plan, clients, queue)
+        measures = {SUBMIT: _submit, WORK: _work, BOTH: _work, START: _measure_start_latency}
+        return await measures[plan.workload](plan, clients, queue)
     finally:
         with trio.move_on_after(REMOVAL_TIMEOUT_S, shield=True):
             await queue.remove()
@@ -72,30 +73,23 @@ async def _submit(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result
 
 
 async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
-    """Submit all jobs, then time the workers from the start of the first job."""
-    await _submit_all(plan, clients, queue.name)
+    """Time the workers on a backlog from their first job, or for BOTH, with the submissions."""
+    if plan.workload == WORK:
+        await _submit_all(plan, clients, queue.name)
     workers = _Workers()
     watch = Stopwatch()
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(workers.work, client, queue.name)
-        await _wait_until_empty(plan, workers, queue)
-        watch.started = workers.first_at
-        result = watch.stop(plan)
-        nursery.cancel_scope.cancel()
-    return result(requests=plan.events)
-
-
-async def _submit_and_work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
-    """Time submitting and working together, with the workers connected in advance."""
-    workers = _Workers()
-    async with trio.open_nursery() as nursery:
-        for client in clients:
-            nursery.start_soon(workers.work, client, queue.name)
-        await _poll_until(queue, lambda found: found["workers"] == len(clients))
-        watch = Stopwatch()
-        await _submit_all(plan, clients, queue.name)
-        await _wait_until_empty(plan, workers, queue)
+        if plan.workload == BOTH:
+            await _poll_until(queue, lambda found: found["workers"] == len(clients))
+            watch = Stopwatch()
+            await _submit_all(plan, clients, queue.name)
+        with trio.fail_after(RUN_TIMEOUT_S):
+            await workers.wait_until_started(plan.events)
+            await _poll_until(queue, lambda found: not found["waiting"] + found["running"])
+        if plan.workload == WORK:
+            watch.started = workers.first_at
         result = watch.stop(plan)
         nursery.cancel_scope.cancel()
     return result(requests=plan.events)
@@ -124,17 +118,9 @@ async def _measure_start_latency(plan: Plan, clients: Sequence[Client], queue: Q
         nursery.cancel_scope.cancel()
     return result(
         requests=submitted,
-        latency_ms=dict(to_start.summary_ms()),
-        parts_ms={"submitted": dict(to_response.summary_ms())},
+        latency_ms=to_start.summary_ms(),
+        parts_ms={"submitted": to_response.summary_ms()},
     )
-
-
-_MEASURES: Final[dict[str, Callable[[Plan, Sequence[Client], Queue], Awaitable[Result]]]] = {
-    SUBMIT: _submit,
-    WORK: _work,
-    BOTH: _submit_and_work,
-    START: _measure_start_latency,
-}
 
 
 async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None:
@@ -152,13 +138,6 @@ async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(submit, client)
-
-
-async def _wait_until_empty(plan: Plan, workers: _Workers, queue: Queue) -> None:
-    """Wait until all jobs have finished."""
-    with trio.fail_after(RUN_TIMEOUT_S):
-        await workers.wait_until_started(plan.events)
-        await _poll_until(queue, lambda found: not found["waiting"] + found["running"])
 
 
 async def _poll_until(queue: Queue, condition: Callable[[Details], bool]) -> None:

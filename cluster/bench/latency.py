@@ -1,7 +1,6 @@
 """Exact percentiles of measured latencies."""
 
 from array import array
-from collections.abc import Mapping
 from math import ceil
 from typing import Final
 
@@ -18,7 +17,7 @@ class Latencies:
     def __len__(self) -> int:
         return len(self._seconds)
 
-    def summary_ms(self) -> Mapping[str, float]:
+    def summary_ms(self) -> dict[str, float]:
         """Return the mean, percentiles and maximum in milliseconds, or {} without samples."""
         ordered = sorted(self._seconds)
         if not ordered:

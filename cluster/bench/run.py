@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from cluster.bench.latency import Latencies
-from cluster.bench.workload import MARK_BYTES, PREFIX, RATE_DEFAULT, TOPIC, Plan, Requests
+from cluster.bench.workload import MARK_BYTES, PREFIX, RATE_DEFAULT, READ, TOPIC, Plan, Requests
 from tremula.client import Client
 from tremula.errors import TremulaError
 
@@ -82,7 +82,13 @@ async def run(plan: Plan, clients: list[Client]) -> Result:
         await client.request("ping")  # connect and greet before timing starts
     meter = Meter()
     async with trio.open_nursery() as nursery:
-        await _drive(plan, clients, requests, meter, nursery)
+        if plan.workload in READ:
+            nursery.start_soon(_read, plan, clients, requests, meter)
+        elif plan.rate:
+            nursery.start_soon(_open_loop, plan, clients, requests, meter)
+        else:
+            for client in clients:
+                nursery.start_soon(_closed_loop, plan, client, requests, meter)
         await trio.sleep(plan.warm_up_s)
         meter.on = True
         watch = Stopwatch()
@@ -93,22 +99,8 @@ async def run(plan: Plan, clients: list[Client]) -> Result:
     return result(
         requests=len(meter.latencies),
         errors=dict(meter.errors),
-        latency_ms=dict(meter.latencies.summary_ms()),
+        latency_ms=meter.latencies.summary_ms(),
     )
-
-
-async def _drive(
-    plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter, nursery: trio.Nursery
-) -> None:
-    if plan.reads:
-        reader = clients[-1]
-        events = reader.watch(PREFIX) if plan.workload == "watch" else reader.subscribe(TOPIC)
-        nursery.start_soon(_read, events, plan, clients, requests, meter)
-    elif plan.rate:
-        nursery.start_soon(_open_loop, plan, clients, requests, meter)
-    else:
-        for client in clients:
-            nursery.start_soon(_closed_loop, plan, client, requests, meter)
 
 
 async def _closed_loop(plan: Plan, client: Client, requests: Requests, meter: Meter) -> None:
@@ -170,10 +162,10 @@ async def _open_loop(
         await trio.sleep(min(TICK_S, max(0.0, due - perf_counter())))
 
 
-async def _read(
-    events: Any, plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter
-) -> None:
+async def _read(plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter) -> None:
     """Write at a fixed rate, and measure the time from each write until its event arrives."""
+    reader = clients[-1]
+    events = reader.watch(PREFIX) if plan.workload == "watch" else reader.subscribe(TOPIC)
     sent: dict[bytes, tuple[float, bool]] = {}  # keyed by the mark at the start of the value
     interval = 1.0 / (plan.rate or RATE_DEFAULT)
     marked = requests.marked_write_factory()

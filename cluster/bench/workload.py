@@ -68,7 +68,7 @@ class Plan:
             parts.append(f"x{self.batch}")
         if self.local:
             parts.append("local")
-        if self.consumes:
+        if self.workload in CONSUME:
             return f"consume {self.workload} by {self.connections} members"
         if self.rate:
             parts.append(f"at {self.rate:g}/s")
@@ -76,21 +76,6 @@ class Plan:
             parts.append(f"{self.connections * self.depth} in flight")
         parts.append(f"on {self.connections} connection{'s' if self.connections > 1 else ''}")
         return " ".join(parts)
-
-    @property
-    def hooks(self) -> bool:
-        """Whether the workload needs the benchmark's handlers."""
-        return self.workload in (HANDLE, REACT, SEND)
-
-    @property
-    def consumes(self) -> bool:
-        """Whether the workload consumes events in a group instead of sending requests."""
-        return self.workload in CONSUME
-
-    @property
-    def reads(self) -> bool:
-        """Whether the workload measures the latency from a write to a reader."""
-        return self.workload in READ
 
 
 # The default suite: the figures that a new user wants first, and those that we compare with etcd.
@@ -147,7 +132,7 @@ class Requests:
 
     def preload(self) -> list[Request]:
         """Return the requests that populate the store before the measurement."""
-        if self.plan.consumes:
+        if self.plan.workload in CONSUME:
             return self._events(CONSUMED)
         if self.plan.workload == HANDLE:
             return self._events(HANDLED)

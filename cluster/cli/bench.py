@@ -14,6 +14,7 @@ from cluster.bench.hook import HANDLER, WEBHOOK
 from cluster.bench.jobs import run_jobs
 from cluster.bench.run import OpenClient, Result, run
 from cluster.bench.workload import (
+    CONSUME,
     HANDLE,
     HOOK_SUITE,
     JOB_SUITE,
@@ -119,7 +120,7 @@ async def _bench(
     chosen = {"connections": connections, "depth": depth, "batch": batch, "local": local}
     plans = _plans(_SUITES[part], workload, common, {**chosen, "rate": rate})
     open_numbered = await _opener(cli, to)
-    if any(plan.hooks for plan in plans):
+    if any(plan.workload in (HANDLE, REACT, SEND) for plan in plans):
         sends = any(plan.workload == SEND for plan in plans)
         await _require_handler(open_numbered, WEBHOOK if sends else HANDLER)
     results: list[Result] = []
@@ -135,7 +136,7 @@ async def _bench(
 
 
 async def _measure(plan: Plan, open_numbered: OpenClient) -> Result:
-    measure, count = run_consumers if plan.consumes else run, plan.connections
+    measure, count = run_consumers if plan.workload in CONSUME else run, plan.connections
     if plan.workload == HANDLE:
         measure = run_handling
     elif plan.workload in (REACT, SEND):
