@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -239,7 +239,7 @@ def no_function(handler_id: str) -> Failed:
 def outcome_of_error(
     error: BaseException, context: HookContext, limits: HookLimits, loop_advice: str = ""
 ) -> Outcome:
-    errors = list(_leaves(error))
+    errors = list(callables.errors_in(error))
     delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
     if context.job is not None and len(delays) == len(errors):
         return Postponed(max(delays))
@@ -251,7 +251,7 @@ def failed(error: BaseException, limits: HookLimits, loop_advice: str = "") -> F
 
     The failure is final if the handler gave up and nothing else went wrong.
     """
-    errors = list(_leaves(error))
+    errors = list(callables.errors_in(error))
     if isinstance(errors[0], TryAgain):
         reason = keep_tail(str(errors[0]), limits.error_bytes_max)
         retry_after_ms, hold_handler_ms = errors[0].retry_after_ms, errors[0].hold_handler_ms
@@ -285,15 +285,6 @@ def _encode_result(returned: object) -> str | bytes:
             f"a result of {size} bytes; at most {RESULT_BYTES_MAX}: put it under a key"
         )
     return result
-
-
-def _leaves(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exceptions inside any groups, such as those from a handler's nursery."""
-    if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from _leaves(each)
-    else:
-        yield error
 
 
 def _describe_error(error: BaseException) -> str:

@@ -20,6 +20,7 @@ from tremula.events.event import Event, Identifier
 from tremula.events.topics import is_reserved, validate_topic
 from tremula.limits.events import MESSAGE_ID_BYTES_MAX
 from tremula.values import exact_json
+from tremula.values.containers import containers_by_depth
 
 Attribute = str | int | bool
 
@@ -217,7 +218,7 @@ def _data_members(event: CloudEvent) -> dict[str, Any]:
         return {"data": text}
     try:
         value = exact_json.loads(text)
-        if _nests_within(value, JSON_LEVELS_MAX):
+        if sum(1 for _ in containers_by_depth(value)) <= JSON_LEVELS_MAX:
             # possibly a lone surrogate, which cannot be encoded
             if "\\ud" in text or "\\uD" in text:
                 exact_json.dumps(value, ensure_ascii=False).encode()
@@ -314,10 +315,3 @@ def _text(value: Attribute) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     return str(value)
-
-
-def _nests_within(value: Any, levels: int) -> bool:
-    if not isinstance(value, list | dict):
-        return True
-    children = value.values() if isinstance(value, dict) else value
-    return levels > 0 and all(_nests_within(child, levels - 1) for child in children)

@@ -9,12 +9,13 @@ import base64
 import json
 from collections.abc import Callable, Mapping, Sequence
 from itertools import zip_longest
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from tremula.events import cloudevents
 from tremula.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
 from tremula.values import exact_json
+from tremula.values.exact_json import refuse_constant
 from tremula.values.lease_ids import format_lease_id
 
 Payload = dict[str, Any]
@@ -80,14 +81,10 @@ def decode_content(body: bytes, content_type: str | None) -> Any:
         return body
     if media_type in _UNTYPED:
         try:
-            return json.loads(decoded.removeprefix("\ufeff"), parse_constant=_refuse_constant)
+            return json.loads(decoded.removeprefix("\ufeff"), parse_constant=refuse_constant)
         except (ValueError, RecursionError):
             pass  # it is plain text
     return decoded
-
-
-def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not JSON")
 
 
 def cloud_event(event: Event, cluster_id: str) -> Payload:

@@ -7,7 +7,6 @@
 nodes. The code that loads a module collects its marked functions.
 """
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +18,7 @@ Loop = Literal["asyncio", "trio"]
 
 LOOP: Final = "__tremula_loop__"
 MARK: Final = "__tremula_hook__"
-_NON_OPTIONS: Final = ("pattern", "name", "loop")  # arguments of @hook that are not options
+_NON_OPTIONS: Final = ("pattern", "name", "loop", "unknown")  # among the parameters of `hook`
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
@@ -88,7 +87,7 @@ def hook(
     given = dict(locals())
     if callable(pattern):
         raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
-    options = {key: given[key] for key in _OPTIONS if given[key] is not None} | unknown
+    options = {k: v for k, v in given.items() if k not in _NON_OPTIONS and v is not None} | unknown
 
     def mark(function: _F) -> _F:
         setattr(function, MARK, Mark(pattern, name, options))
@@ -133,10 +132,3 @@ def validate_function(function: object) -> str | None:
     if (loop := getattr(function, LOOP, None)) not in (None, *get_args(Loop)):
         return f'has loop={loop!r}: expected "asyncio" or "trio"'
     return validate_callable(function)
-
-
-_OPTIONS: Final = tuple(
-    name
-    for name, parameter in inspect.signature(hook).parameters.items()
-    if name not in _NON_OPTIONS and parameter.kind is not inspect.Parameter.VAR_KEYWORD
-)

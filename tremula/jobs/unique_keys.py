@@ -46,10 +46,7 @@ def _number(text: str) -> int | exact_json.Number:
 
 
 def _sorted_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(sorted(members, key=lambda member: member[0]))
-    if len(found) < len(members):
-        raise ValueError("duplicate name")
-    return found
+    return exact_json.unique_members(sorted(members, key=lambda member: member[0]))
 
 
 _DECODER: Final = json.JSONDecoder(

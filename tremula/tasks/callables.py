@@ -45,11 +45,18 @@ def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(_call_target(function))
 
 
+def errors_in(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, or those inside a group, such as the one from a nursery."""
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from errors_in(each)
+    elif error is not None:
+        yield error
+
+
 def is_wrong_loop(error: BaseException) -> bool:
     """Return whether an error comes from asyncio code under trio, or the reverse."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(map(is_wrong_loop, error.exceptions))
-    messages = [each for each in error.args if isinstance(each, str)]
+    messages = [arg for each in errors_in(error) for arg in each.args if isinstance(arg, str)]
     return any(text in message for message in messages for text in _WRONG_LOOP)
 
 

@@ -103,11 +103,11 @@ def _fraction(text: str) -> float | Number:
     return value if repr(value) == text else Number(text)
 
 
-def _constant(text: str) -> NoReturn:
+def refuse_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not valid JSON")
 
 
-def _object(members: list[tuple[str, Any]]) -> dict[str, Any]:
+def unique_members(members: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(members)
     if len(found) < len(members):
         counts = Counter(name for name, _ in members)
@@ -117,8 +117,8 @@ def _object(members: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 DECODER: Final = json.JSONDecoder(
-    object_pairs_hook=_object,
-    parse_constant=_constant,
+    object_pairs_hook=unique_members,
+    parse_constant=refuse_constant,
     parse_float=_fraction,
     parse_int=_integer,
 )

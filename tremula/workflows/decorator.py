@@ -16,10 +16,10 @@ from tremula.handlers.decorators import hook, job
 from tremula.handlers.exceptions import GiveUp, Snooze
 from tremula.jobs.options import EVENT_HEADER
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
-from tremula.tasks.callables import is_async, validate_callable
+from tremula.tasks.callables import errors_in, is_async, validate_callable
 from tremula.values import typed_json
 from tremula.workflows import steps
-from tremula.workflows.journal import Journal, leaves
+from tremula.workflows.journal import Journal
 from tremula.workflows.run import BlockingRun, Run
 from tremula.workflows.runtimes import BlockingRuntime, Runtime, finish, take_turns
 from tremula.workflows.starting import result_type, start_workflow
@@ -117,7 +117,7 @@ async def _execute(definition: _Definition, context: Any, runtime: Runtime) -> A
         try:
             return await _call(definition, journal, Run(journal, name, context))
         except BaseException as error:
-            await _abort(journal, list(leaves(error)))
+            await _abort(journal, list(errors_in(error)))
             raise
     except Suspended:
         assert journal.outcome is not None, "`stop` has set it"
@@ -168,5 +168,5 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and what led to it, back to the nearest failed steps."""
     yield error
     if isinstance(error, Exception) and not isinstance(error, StepFailed):
-        for cause in leaves(error.__cause__ or error.__context__):
+        for cause in errors_in(error.__cause__ or error.__context__):
             yield from _causes(cause)

@@ -7,7 +7,7 @@ as a lost lease, unwinds it with `Suspended`: a replay would not take the same `
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from tremula.effects import Effect
@@ -15,6 +15,7 @@ from tremula.errors import Forbidden, LimitExceeded, Malformed, Rejected, Tremul
 from tremula.handlers.exceptions import GiveUp, Refused, Snooze
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import NAME_BYTES_MAX, REDELIVERY_DELAY_MS_MAX
+from tremula.tasks.callables import errors_in
 from tremula.values import typed_json
 from tremula.workflows.runtimes import Runtime
 from tremula.workflows.types import CURRENT_STEP, On, RunCancelled, StepFailed, Suspended
@@ -114,7 +115,7 @@ class Journal:
     ) -> Coroutine[Any, Any, T]:
         """Number a name now, in the order of the calls, and perform the operation when awaited."""
         self.check()
-        for error in leaves(sys.exception()):
+        for error in errors_in(sys.exception()):
             if not isinstance(error, Exception | RunCancelled):
                 raise error  # the worker is stopping, which a `finally` must not take for the end
         if CURRENT_STEP.get() is not None:
@@ -188,12 +189,3 @@ class Journal:
             return typed_json.decode(data, hint)
         except Exception as error:
             raise self.stop(GiveUp(f"{what} does not fit its annotation: {error}")) from None
-
-
-def leaves(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception, or those inside a group."""
-    if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from leaves(each)
-    elif error is not None:
-        yield error

@@ -13,9 +13,10 @@ This module is pure and does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from hooks.capture import NONE
+from tremula.client.results import Entry
 from tremula.effects import Effect, delete, publish, put
 from tremula.events import publisher
 from tremula.events.ancestry import all_ids, event_id
@@ -47,19 +48,6 @@ _WRITTEN, _DELETED, _EXPIRED = (
 )
 
 
-class Stored(Protocol):
-    """A stored key-value entry."""
-
-    @property
-    def key(self) -> str: ...
-    @property
-    def value(self) -> bytes | None: ...
-    @property
-    def mod_revision(self) -> int: ...
-    @property
-    def expires_ms(self) -> int | None: ...
-
-
 class Closed(TryAgain):
     """The target accepts nothing from this handler until an operator reopens its position key."""
 
@@ -77,7 +65,7 @@ class ForwardPosition(NamedTuple):
     revision: int = 0  # of the position key; 0 if it does not exist
 
     @classmethod
-    def of(cls, name: str, stored: Stored | None) -> ForwardPosition:
+    def of(cls, name: str, stored: Entry | None) -> ForwardPosition:
         """Parse the position from the target's key. Raise Closed if it is closed."""
         if stored is None:
             return cls()
@@ -198,7 +186,7 @@ def has_new_state(delivery: Delivery) -> bool:
 
 
 def mirror_effect(
-    delivery: Delivery, read: Mapping[str, Stored | None], now_ms: int
+    delivery: Delivery, read: Mapping[str, Entry | None], now_ms: int
 ) -> Effect | None:
     """Return the effect that mirrors a key change. `read` has the keys for which `has_new_state` is
     false.
@@ -219,13 +207,13 @@ def mirror_effect(
     return _put(key, value, expires_ms, now_ms)
 
 
-def copy_effect(stored: Stored, now_ms: int) -> Effect:
+def copy_effect(stored: Entry, now_ms: int) -> Effect:
     """Return the effect that copies an entry with its remaining TTL."""
     return _put(stored.key, stored.value or b"", stored.expires_ms, now_ms)
 
 
 def missing_effects(
-    local: Iterable[Stored], remote: Mapping[str, Stored], now_ms: int
+    local: Iterable[Entry], remote: Mapping[str, Entry], now_ms: int
 ) -> Iterator[Effect]:
     """Yield the effects that copy the local entries that are missing or different in the target."""
     for each in local:
@@ -236,7 +224,7 @@ def missing_effects(
             yield copy_effect(each, now_ms)
 
 
-def _has_same_expiry(one: Stored, other: Stored) -> bool:
+def _has_same_expiry(one: Entry, other: Entry) -> bool:
     if one.expires_ms is None or other.expires_ms is None:
         return one.expires_ms is other.expires_ms
     return abs(one.expires_ms - other.expires_ms) < _EXPIRY_TOLERANCE_MS

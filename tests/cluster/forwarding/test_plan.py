@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import json
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.plan import ORIGIN, PATH, Closed, ForwardPosition, Item
 from tests.hooks.workbench import write_event
+from tremula.client.results import Entry
 from tremula.effects import Effect
 from tremula.events.ancestry import ClusterId
 from tremula.events.event import Event
@@ -26,13 +27,8 @@ SEEDS = 50
 WRITES = 60
 
 
-class Row(NamedTuple):
-    """A key stored at a site."""
-
-    key: str
-    value: bytes
-    mod_revision: int
-    expires_ms: int | None = None
+def _entry(key: str, value: bytes, revision: int, expires_ms: int | None = None) -> Entry:
+    return Entry(key, value, revision, revision, 1, expires_ms)
 
 
 class Site:
@@ -40,7 +36,7 @@ class Site:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.keys: dict[str, Row] = {}
+        self.keys: dict[str, Entry] = {}
         self.log: list[Event] = []
         self.handled = 0
 
@@ -57,7 +53,7 @@ class Site:
             assert isinstance(value, bytes)
             ttl_ms = rest[0] if rest else None
             expires_ms = NOW_MS + ttl_ms if isinstance(ttl_ms, int) else None
-            self.keys[key] = Row(key, value, revision, expires_ms)
+            self.keys[key] = _entry(key, value, revision, expires_ms)
             data: tuple[Any, ...] = (value, revision, 1, 0, expires_ms)
             if key.endswith("secret"):  # simulates a capture rule
                 data = (None, revision, 1, 0, expires_ms, "none", len(value), None)
@@ -111,7 +107,11 @@ def find_violation(seed: int) -> str | None:
     else:
         return "it goes in circles"
     mirrored = [
-        {key: row[1::2] for key, row in site.keys.items() if key.startswith("shop/")}
+        {
+            key: (row.value, row.expires_ms)
+            for key, row in site.keys.items()
+            if key.startswith("shop/")
+        }
         for site in (east, west)
     ]
     if mirrored[0] != mirrored[1]:
@@ -156,7 +156,7 @@ def test_replayed_change_forwards_the_current_value() -> None:
     """A replayed change forwards the key's current state, so it cannot overwrite a newer value."""
     replayed = Delivery(write_event(3, "k", b"old"), "hooks.kv.write_committed", False, fact=9)
     assert not plan.has_new_state(replayed)
-    now = plan.mirror_effect(replayed, {"k": Row("k", b"new", 7)}, NOW_MS)
+    now = plan.mirror_effect(replayed, {"k": _entry("k", b"new", 7)}, NOW_MS)
     assert now == Effect("put", ("k", b"new", None, None))
     assert plan.mirror_effect(replayed, {"k": None}, NOW_MS) == Effect("delete", ("k", None))
 
@@ -177,9 +177,9 @@ def test_key_keeps_its_remaining_ttl() -> None:
 def test_closed_position_rejects_forwarding() -> None:
     """A position key that the target closed on takeover raises `Closed`, and others round-trip."""
     with pytest.raises(Closed, match=r"takes no more.*forwarded/east/h"):
-        ForwardPosition.of("tremula/forwarded/east/h", Row("k", b"closed\n", 4))
+        ForwardPosition.of("tremula/forwarded/east/h", _entry("k", b"closed\n", 4))
     copying = ForwardPosition(7, "shop/a b", 3)
-    assert ForwardPosition.of("k", Row("k", copying.text.encode(), 3)) == copying
+    assert ForwardPosition.of("k", _entry("k", copying.text.encode(), 3)) == copying
 
 
 def user_event(headers: dict[str, str], cause: str | None = None) -> Delivery:
