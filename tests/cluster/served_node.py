@@ -74,3 +74,8 @@ async def served(
         nursery.cancel_scope.cancel()
     assert node.on_flush == []
     assert node.on_applied == []
+
+
+def parked_fetches(server: Server) -> int:
+    """Count the fetches that wait at a server."""
+    return sum(len(group.parked) for group in server.fetches._groups.values())

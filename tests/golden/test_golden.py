@@ -179,7 +179,7 @@ def check_access(machine: Machine) -> None:
     """Check the tokens in every state, the certificate's grants, and the audit event."""
     access = access_state.load_snapshot(machine.connection)
     assert access.is_on
-    rows = {row.name: row for row in access_state.rows(machine.connection)}
+    rows = {row.name: row for row in access_state.scan(machine.connection)}
     added = ["admin-token", "reused"] if machine.entry_version >= 11 else []
     assert list(rows) == sorted(["ci", "old", "operator", "web", *added])
     assert rows["old"].is_revoked

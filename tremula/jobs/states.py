@@ -11,7 +11,6 @@ DEAD: Final = 5
 CANCELLED: Final = 6
 
 NAMES: Final = ("scheduled", "ready", "held", "running", "completed", "dead", "cancelled")
-ENDED: Final = (COMPLETED, DEAD, CANCELLED)
 
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 """The names of the priorities 2, 1, 0 and -1."""

@@ -286,11 +286,6 @@ class Backup:
         with translate_errors(self._source.filename):
             return self._backup.step(pages)
 
-    @property
-    def progress(self) -> tuple[int, int]:
-        """The remaining pages and the total number of pages."""
-        return self._backup.remaining, self._backup.page_count
-
     def close(self) -> None:
         """Release both databases. An incomplete copy is unusable."""
         self._backup.close(True)

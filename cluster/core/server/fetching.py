@@ -126,11 +126,6 @@ class Fetches:
         self._leaderless_at: float | None = None
         self._work = trio.Event()
 
-    @property
-    def parked(self) -> int:
-        """The number of parked fetches."""
-        return sum(len(group.parked) for group in self._groups.values())
-
     def start(
         self,
         caller: FetchCaller,

@@ -32,7 +32,6 @@ from tremula.net.reloading import ReloadingContext
 from tremula.net.tls import client_context
 from tremula.values.encoding import decode_secret
 
-FACTORY: Final = "cluster.features.forwarding.handler:open_forwards"
 ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
 _TARGET: Final = (
     "target_cluster", "target_token_file", "target_ca", "target_certificate", "target_key",

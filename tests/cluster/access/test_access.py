@@ -193,7 +193,7 @@ def test_revoked_tokens_are_purged(driver: Driver) -> None:
     assert expire(driver) == 0
     driver.wall_ms += 1
     assert expire(driver) == 1
-    assert access_state.rows(driver.connection) == []
+    assert list(access_state.scan(driver.connection)) == []
     for number in range(TOKENS_MAX):
         create(driver, f"t{number}")
     driver.do("token.revoke", "t7")

@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.core.machine.access.grants import ACTIONS, Grant, Need, first_missing, parse
+from cluster.core.machine.access.grants import Grant, Need, first_missing, parse
 from tremula.errors import Malformed
 from tremula.events.topics import Pattern, validate_pattern
 from tremula.protocol import prefix_range
+from tremula.requests.grants import SCOPES
 
 LETTERS = ("a", "b", chr(0x10FFFF))
 KEYS = ["".join(text) for length in range(4) for text in product(LETTERS, repeat=length)]
@@ -86,7 +87,7 @@ def test_invalid_grant_is_rejected_with_a_hint(text: object, reason: str) -> Non
 
 def test_every_grant_round_trips() -> None:
     """Formatting and parsing a grant round-trips for every action."""
-    for action in ACTIONS:
+    for action in SCOPES:
         text = str(Grant(action, "a"))  # cluster-wide actions omit the scope
         assert str(parse(text)) == text
 

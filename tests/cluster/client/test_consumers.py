@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
+from tests.cluster.served_node import parked_fetches
 from tests.waiting import until
 from tremula.client import Client
 from tremula.client.consumer import Consumer
@@ -337,7 +338,7 @@ async def test_a_waiting_fetch_writes_no_log_entry() -> None:
         cluster_with_group("competing") as (cluster, client),
         client.group("g").consume() as consumer,
     ):
-        await until(lambda: sum(server.fetches.parked for server in cluster.servers) == 1)
+        await until(lambda: sum(parked_fetches(server) for server in cluster.servers) == 1)
         before = cluster.node.operations
         await trio.sleep(0.3)
         assert cluster.node.operations == before
@@ -348,7 +349,7 @@ async def test_a_waiting_fetch_writes_no_log_entry() -> None:
 async def test_a_parked_fetch_does_not_block_other_mutations() -> None:
     """More mutations than fit in the client's window complete while a fetch waits."""
     async with cluster_with_group("competing") as (cluster, client), client.group("g").consume():
-        await until(lambda: sum(server.fetches.parked for server in cluster.servers) == 1)
+        await until(lambda: sum(parked_fetches(server) for server in cluster.servers) == 1)
         for number in range(300):
             await client.put("k", b"%d" % number)
 

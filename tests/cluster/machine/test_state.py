@@ -296,7 +296,7 @@ def test_incremental_backup_includes_concurrent_writes(tmp_path: Path) -> None:
         driver.do("put", f"new/{steps:04}", b"y" * 500)
         steps += 1
     assert steps > 5
-    assert copy.progress[0] == 0
+    assert copy._backup.remaining == 0
     copy.close()
     check_copy(tmp_path / "copy.db", driver)
     driver.connection.close()

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.core.access.permissions import needs_of
 from cluster.core.machine.access import secrets
-from cluster.core.machine.access.grants import ACTIONS, Grant
+from cluster.core.machine.access.grants import Grant
 from cluster.core.machine.operations import pack
 from cluster.core.server.admission import Credentials, Rights
 from cluster.core.server.connection import Connection
@@ -28,6 +28,7 @@ from tremula.errors import (
     UnknownRequest,
 )
 from tremula.requests import REQUESTS, Kind
+from tremula.requests.grants import SCOPES
 from tremula.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
@@ -245,7 +246,7 @@ async def test_every_request_declares_a_permission() -> None:
             if row.permission.endswith("()") or " " in row.permission:
                 continue
             (need,) = needs_of(row, ["name"], state)
-            assert need.action in ACTIONS, name
+            assert need.action in SCOPES, name
             unscoped = "observe", "handlers", "vetoes.write", "admin", "leases.use", "leases.read"
             assert need.action in unscoped, f"{name} declares no scope"
 

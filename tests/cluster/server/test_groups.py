@@ -9,7 +9,16 @@ import pytest
 from cluster.core.machine.operations import pack
 from cluster.core.server import ServerLimits
 from tests.cluster.raw_client import RawClient
-from tests.cluster.served_node import BOOKMARK, ERROR, EVENTS, NO_SESSION, OK, Port, served
+from tests.cluster.served_node import (
+    BOOKMARK,
+    ERROR,
+    EVENTS,
+    NO_SESSION,
+    OK,
+    Port,
+    parked_fetches,
+    served,
+)
 from tests.waiting import until
 
 pytestmark = pytest.mark.idle_clock
@@ -148,7 +157,7 @@ async def test_parked_fetches_are_woken_in_order() -> None:
         client = await prepared(port, "competing", events=0)
         for request_id in (10, 11, 12):
             client.send([request_id, "group.fetch", ["g", "m", 1, 10_000, 5_000], [0, 0, 6000]])
-        await until(lambda: port.server.fetches.parked == 3)
+        await until(lambda: parked_fetches(port.server) == 3)
         operations = port.node.operations
         client.send([13, "publish", ["t.a", "k", b"", None, None], NO_SESSION])
         responses = [await client.receive() for _ in range(2)]
@@ -157,7 +166,7 @@ async def test_parked_fetches_are_woken_in_order() -> None:
         client.send([14, "publish", ["t.a", "k", b"", None, None], NO_SESSION])
         responses = [await client.receive() for _ in range(2)]
         assert {response[0] for response in responses} == {14, 11}
-        assert port.server.fetches.parked == 1
+        assert parked_fetches(port.server) == 1
 
 
 async def test_a_fetch_returns_empty_after_its_wait_time() -> None:
@@ -188,7 +197,7 @@ async def test_non_matching_events_wake_no_fetch() -> None:
     async with served() as port:
         client = await prepared(port, "competing", events=0)
         client.send([10, "group.fetch", ["g", "m", 1, 10_000, 5_000], [0, 0, 6000]])
-        await until(lambda: port.server.fetches.parked == 1)
+        await until(lambda: parked_fetches(port.server) == 1)
         before = port.node.operations
         for request_id in range(11, 21):
             await client.request(request_id, "publish", "u.a", None, b"")
@@ -201,7 +210,7 @@ async def test_a_fetch_of_a_client_that_is_gone_leases_nothing() -> None:
         client = await prepared(port, "competing", events=0)
         gone = await port.open()
         gone.send([1, "group.fetch", ["g", "m", 1, 10_000, 5_000], [0, 0, 6000]])
-        await until(lambda: port.server.fetches.parked == 1)
+        await until(lambda: parked_fetches(port.server) == 1)
         gone.session.close()
         await until(lambda: len(port.server.connections) == 1)
         await client.request(10, "publish", "t.a", None, b"")
@@ -214,7 +223,7 @@ async def test_a_stopping_node_fails_parked_fetches() -> None:
     async with served() as port:
         client = await prepared(port, "competing", events=0)
         client.send([10, "group.fetch", ["g", "m", 1, 10_000, 5_000], [0, 0, 6000]])
-        await until(lambda: port.server.fetches.parked == 1)
+        await until(lambda: parked_fetches(port.server) == 1)
         await port.server.drain(1)
         assert (await client.receive())[2][1] == "stopping"
 

@@ -194,7 +194,6 @@ _COVERS: Final[dict[Scope, Covers]] = {
     "owner": _is_owner,
 }
 _SCOPES: Final = {action: scope and _COVERS[scope] for action, scope in SCOPES.items()}
-ACTIONS: Final = tuple(SCOPES)
 _WIDEST: Final[dict[Covers, str]] = {_in_prefix: "", _in_pattern: ALL_TOPICS, _in_names: ALL_NAMES}
 _EXAMPLES: Final[dict[Covers, Callable[[str], str]]] = {
     _in_prefix: lambda action: f'{action}:app/ for keys that begin with "app/", {action}: for all',

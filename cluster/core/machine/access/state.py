@@ -217,11 +217,6 @@ def describe_certificate_role(connection: apsw.Connection) -> dict[str, Any]:
     return {"role": role, "is_admin": role != NO_ROLE and ADMIN in roles_of(connection)[role]}
 
 
-def rows(connection: apsw.Connection) -> list[Row]:
-    """Return all tokens and certificates that have a row, sorted by name."""
-    return list(scan(connection))
-
-
 def scan(connection: apsw.Connection, after: str = "") -> Iterator[Row]:
     """Yield the tokens and certificates after a name, in order."""
     return map(_row, connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)))
