@@ -8,6 +8,7 @@ This is the only module that uses Typer's private names, so pyproject.toml pins 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, get_args
 
@@ -51,23 +52,16 @@ class _Converter(RuntimeParam):
         return value
 
 
-def _integer(word: Any) -> int:
+def _number(kind: Callable[[Any], float], expected: str, word: Any) -> float:
     try:
-        return int(word)
+        return kind(word)
     except ValueError:
-        raise ValueError(f"expected an integer, got {word!r}") from None
-
-
-def _number(word: Any) -> float:
-    try:
-        return float(word)
-    except ValueError:
-        raise ValueError(f"expected a number, got {word!r}") from None
+        raise ValueError(f"expected {expected}, got {word!r}") from None
 
 
 _READERS: Final[dict[Any, Callable[[Any], Any]]] = {
     str: str,
-    int: _integer,
-    float: _number,
+    int: partial(_number, int, "an integer"),
+    float: partial(_number, float, "a number"),
     Path: Path,
 }

@@ -44,14 +44,11 @@ def _check(
         problems += [f"{file}: {problem}" for problem in missing_files(config)]
     for warning in warnings:
         out.note(warning, style="yellow")
+    result = {"file": str(file), "problems": problems, "warnings": warnings}
     if config and not problems:
-        sentence = f"{file}: ok (node {config.node.name}, {_start(config)})"
-        out.print_result(sentence, {"file": str(file), "problems": [], "warnings": warnings})
+        out.print_result(f"{file}: ok (node {config.node.name}, {_start(config)})", result)
         return
-    out.show(
-        {"file": str(file), "problems": problems, "warnings": warnings},
-        lambda: out.line("\n".join(problems)),
-    )
+    out.show(result, lambda: out.line("\n".join(problems)))
     out.note(count_of(len(problems), "problem"), style="red")
     raise typer.Exit(Exit.USAGE)
 

@@ -261,7 +261,7 @@ _INCLUDED: Final = re.compile(r"\Ainclude = .*\n")
 _HOOKS_MARK: Final = "\n# From --hooks:\n"
 
 
-def _config_text(name: str, ports: dict[str, tuple[int, int, int, int]], *, tls: bool) -> str:
+def _config_text(name: str, ports: dict[str, range], *, tls: bool) -> str:
     client, peer, http, gateway = ports[name]
     peers = "".join(
         f'  {{ name = "{each}", address = "127.0.0.1:{ports[each][1]}" }},\n' for each in NAMES
@@ -315,7 +315,7 @@ def _make_certificates(directory: Path) -> None:
     issue(directory, CLIENT, kind=Kind.CLIENT, hosts=(), days=days, now=now)
 
 
-def _choose_ports() -> dict[str, tuple[int, int, int, int]]:
+def _choose_ports() -> dict[str, range]:
     """Return the ports of configs/three-node, or the next free block with the same layout.
 
     Ephemeral ports are unsuitable: the kernel also uses them for outgoing connections, and the
@@ -323,10 +323,8 @@ def _choose_ports() -> dict[str, tuple[int, int, int, int]]:
     """
     for block in range(PORT_BLOCKS):
         first = FIRST_PORT + block * 10 * len(NAMES)
-        chosen = {
-            name: (at, at + 1, at + 2, at + GATEWAY_PORT_OFFSET)
-            for name, at in zip(NAMES, range(first, first + 10 * len(NAMES), 10), strict=True)
-        }
+        starts = {name: first + 10 * number for number, name in enumerate(NAMES)}
+        chosen = {name: range(at, at + GATEWAY_PORT_OFFSET + 1) for name, at in starts.items()}
         if all(is_free(port) for ports in chosen.values() for port in ports):
             return chosen
     raise Failure(f"no free ports from {FIRST_PORT} to {first + 10 * len(NAMES)}")

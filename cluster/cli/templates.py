@@ -2,7 +2,7 @@
 
 import os
 import signal
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -58,14 +58,12 @@ async def _render(
     handler = _find_handler(file, name) or _handler(template=str(file), path=f"{file}.out")
     source = _load_template(handler)
     updater = FileUpdater(os.environ, DEFAULT_LIMITS)
-    async with cli.client() as client:
+    async with cli.client() as client, aclosing(updater):
         try:
             store = ClusterStore(client, DEFAULT_LIMITS)
             rendering = await updater.render(_managed_file(handler, store, source))
         except RenderError as error:
             raise _failure(error) from None
-        finally:
-            await updater.aclose()
     for entry, reason in rendering.omitted:
         cli.out.note(f"left out: {entry}: {reason}", style="yellow")
     cli.out.show(value_fields(rendering.content), lambda: cli.out.raw(rendering.content))
@@ -142,7 +140,7 @@ class _Watcher:
     async def run(self, debounce_s: float, once: bool) -> None:
         problem: str | None = None
         retry_s, is_first = inf, True
-        try:
+        async with aclosing(self._updater):
             while True:
                 self._store.changed = trio.Event()
                 try:
@@ -165,8 +163,6 @@ class _Watcher:
                 with trio.move_on_after(retry_s):
                     await self._store.changed.wait()
                 await trio.sleep(debounce_s)
-        finally:
-            await self._updater.aclose()
 
     async def handle_signals(self, scope: trio.CancelScope, once: bool) -> None:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGHUP) as signals:

@@ -341,20 +341,17 @@ def _words(text: str, number: int) -> tuple[str, int, str]:
 
 def _command(text: str) -> tuple[str, str | None]:
     """Split a command from its input: the first % starts the input, and later ones are newlines."""
-    parts = list(_parts(text))
-    command, *rest = [part.replace("\\%", "%") for part in parts]
+    command, *rest = [part.replace("\\%", "%") for part in _parts(text)]
     return command.strip(), "\n".join(rest) or None
 
 
 def _parts(text: str) -> Iterator[str]:
     at = 0
-    while True:
+    while at <= len(text):
         found = _PART.match(text, at)
         assert found is not None, "it matches nothing as well"
         yield found[0]
         at = found.end() + 1
-        if at > len(text):
-            return
 
 
 def _unquoted(value: str) -> str:

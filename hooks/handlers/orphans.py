@@ -92,11 +92,6 @@ class StrayReaper:
         except OSError:
             return False
 
-    @property
-    def known(self) -> int:
-        """The number of strays that were seen and not yet reaped."""
-        return sum(orphan.is_stray for orphan in self._orphans.values())
-
     async def spawn(self, command: Any, *, env: Mapping[str, str], **options: Any) -> trio.Process:
         """Call `trio.lowlevel.open_process` with this process's marker in the environment."""
         self._serial += 1

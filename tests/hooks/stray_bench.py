@@ -43,13 +43,13 @@ async def main(folder: Path, *before: str) -> None:
             outcome = await runner.execute(attempt(quick))
             await until(lambda: pid_file.exists() and pid_file.read_text())
             pid = int(pid_file.read_text())
-            await until(lambda: strays.known)
+            await until(lambda: any(each.is_stray for each in strays._orphans.values()))
             spared = is_alive(pid)
             if (folder / "helper").exists():
                 await until(lambda: is_reaped(folder / "orphan"))
             resume.touch()
         await until(lambda: not is_alive(pid))
-        await until(lambda: not strays.known)  # reaped
+        await until(lambda: not any(each.is_stray for each in strays._orphans.values()))  # reaped
         children = [
             pid for pid in os.listdir("/proc") if pid.isdigit() and parent(pid) == os.getpid()
         ]

@@ -237,9 +237,5 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     if isinstance(value, dict):
-        return {_key(key): _plain(item) for key, item in value.items()}
+        return {str(_plain(key)): _plain(item) for key, item in value.items()}
     return value
-
-
-def _key(key: Any) -> str:
-    return key if isinstance(key, str) else str(_plain(key))
