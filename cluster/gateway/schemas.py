@@ -488,8 +488,8 @@ class Gone(_Receipt):
     gone: bool
 
 
-class Fetched(TypedDict):
-    events: list[Leased | Gone]
+class Fetched(TypedDict, total=False):
+    events: Required[list[Leased | Gone]]
     waited_ms: Annotated[int, Doc("The lease started at least this long after the request.")]
     lease_ms: Annotated[int, Doc("How long the lease lasts from then.")]
 

@@ -102,7 +102,7 @@ def _fetch_response(lease: Lease, items: list[Any], events: list[Event | None]) 
         for (attempt, fields, *_), event in zip(items, events, strict=True)
     ]
     times = {"waited_ms": lease.waited_ms, "lease_ms": lease.remaining_ms or 0}
-    return json_response({"events": found, **times})
+    return json_response({"events": found, **(times if found else {})})
 
 
 def _receipt(receipt: str) -> tuple[int, int]:

@@ -104,8 +104,8 @@ export class Member {
     );
     return {
       events: fetched.events,
-      ttlMs: Number(fetched.lease_ms),
-      since: sentAt + Number(fetched.waited_ms),
+      ttlMs: Number(fetched.lease_ms ?? 0),
+      since: sentAt + Number(fetched.waited_ms ?? 0),
     };
   }
 
