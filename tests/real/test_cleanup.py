@@ -49,12 +49,12 @@ def test_signal_stops_a_suspended_server_and_its_child(number: int, tmp_path: Pa
 
 def test_scripts_register_the_processes_that_they_start() -> None:
     """A module that starts a background process for a benchmark or proof calls `kill_at_exit`."""
-    ends_with_its_pipe = {"packages.py"}
+    ends_with_its_parent = {"packages.py", "celery_program.py"}  # by a pipe, by its process group
     forgotten = [
         str(path)
         for folder in ("peers", "real")
         for path in (ROOT / "tests" / folder).rglob("*.py")
-        if not path.name.startswith("test_") and path.name not in ends_with_its_pipe
+        if not path.name.startswith("test_") and path.name not in ends_with_its_parent
         if re.search(r"\b(Popen|open_process)\(", source := path.read_text())
         if "kill_at_exit(" not in source
     ]

@@ -27,7 +27,7 @@ class TcpListener:
 
     def __init__(self, sock: socket.socket, connections_max: int, kept: int) -> None:
         self.port: int = sock.getsockname()[1]
-        self.open = 0
+        self.open = self.accepted = 0
         self.refused_full = 0
         self.refused_handshake = 0
         self.on_full: Callable[[bool, str], None] | None = None
@@ -58,6 +58,7 @@ class TcpListener:
                         await trio.sleep(OUT_OF_DESCRIPTORS_PAUSE_S)
                     continue
                 if self._has_capacity(client):
+                    self.accepted += 1
                     self.open += 1
                     nursery.start_soon(self._serve, client, serve)
                     continue
