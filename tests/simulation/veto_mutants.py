@@ -60,7 +60,7 @@ def a_verdict_is_good_for_every_rule(patch: pytest.MonkeyPatch) -> None:
 
 def unevaluated_requests_pass(patch: pytest.MonkeyPatch) -> None:
     """A node that does not know a rule yet can write what the rule forbids."""
-    patch.setattr(veto_operations, "may_apply", lambda standing, name, args: False)
+    patch.setattr(veto_operations, "may_apply", lambda *arguments: False)
 
 
 def a_lagging_node_refuses_by_a_stale_key(patch: pytest.MonkeyPatch) -> None:
