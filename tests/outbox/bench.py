@@ -1,6 +1,7 @@
 """Compare the relay with direct publishing, on Postgres and three nodes.
 
-throughput: a backlog against `publish_batch` with the same events and batch size.
+throughput: a backlog against `publish_batch` with the same events, in batches of the relay's size
+and of the size that the comparison with NATS uses.
 latency: from the start of COMMIT, or of `publish`, until a subscriber has the event.
 memory: the relay's peak memory after a backlog of a tenth of the rows, and after all of them.
 """
@@ -31,7 +32,8 @@ EVENTS = {
     "JSON": publish("bench.events", PAYLOAD, key="customer-17"),
     "bytes": publish("bench.events", b"x" * 100, key="customer-17"),
 }
-ROUNDS = 3
+BATCHING = ((100, 16), (OUTBOX_BATCH_ROWS_MAX, 1), (OUTBOX_BATCH_ROWS_MAX, 4))  # size, in flight
+ROUNDS = 5
 SAMPLES = 300
 
 
@@ -60,9 +62,9 @@ def relay_rate(
         return rows / (time.perf_counter() - started)
 
 
-def direct_rate(client: Client, rows: int, in_flight: int, kind: str) -> float:
+def direct_rate(client: Client, rows: int, size: int, in_flight: int, kind: str) -> float:
     """The events are encoded beforehand, which favors direct publishing."""
-    batches = [[EVENTS[kind]] * OUTBOX_BATCH_ROWS_MAX] * (rows // OUTBOX_BATCH_ROWS_MAX)
+    batches = [[EVENTS[kind]] * size] * (rows // size)
     started = time.perf_counter()
     with ThreadPoolExecutor(in_flight) as threads:
         count = sum(written.number for written in threads.map(client.publish_batch, batches))
@@ -70,15 +72,15 @@ def direct_rate(client: Client, rows: int, in_flight: int, kind: str) -> float:
 
 
 def throughput(client: Client, database: psycopg.Connection, rows: int, kind: str) -> None:
-    ratios: dict[int, list[float]] = {1: [], 4: []}
+    ratios: dict[tuple[int, int], list[float]] = {each: [] for each in BATCHING}
     for _ in range(ROUNDS):
         relayed = relay_rate(client, database, rows, kind)
-        for in_flight, found in ratios.items():
-            direct = direct_rate(client, rows, in_flight, kind)
+        for (size, in_flight), found in ratios.items():
+            direct = direct_rate(client, rows, size, in_flight, kind)
             found.append(relayed / direct)
-            print(f"relay {relayed:,.0f}/s, publish_batch ({in_flight} in flight) {direct:,.0f}/s")
-    for in_flight, found in ratios.items():
-        print(f"ratio for {kind}, {in_flight} in flight: {median(found):.2f} (target: 0.5 or more)")
+            print(f"relay {relayed:,.0f}/s, publish_batch ({in_flight} x {size}) {direct:,.0f}/s")
+    for (size, in_flight), found in ratios.items():
+        print(f"ratio for {kind}, {in_flight} x {size}: {median(found):.2f} (target: 0.5 or more)")
 
 
 def latency(client: Client, database: psycopg.Connection) -> None:

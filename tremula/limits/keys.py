@@ -134,7 +134,7 @@ ERASURE_LEFTOVERS_MAX: Final = 20  # files that one node reports as not purged
 # SQL outbox. The relay and the inbox apply these, not the nodes.
 OUTBOX_ROW_BYTES_MAX: Final = 10 * MIB  # the largest value, with every byte escaped in JSON
 OUTBOX_SCAN_ROWS_MAX: Final = 10_000  # rows that one query reads
-OUTBOX_BATCH_ROWS_MAX: Final = 500  # rows in one transaction of the cluster
+OUTBOX_BATCH_ROWS_MAX: Final = 999  # rows in one transaction of the cluster, beside their receipt
 OUTBOX_BATCH_BYTES_MAX: Final = 512 * KIB  # their size, unless a single row is larger
 OUTBOX_ERROR_BYTES_MAX: Final = 500  # the reason in a refused row; a longer one is shortened
 INBOX_ID_BYTES_MAX: Final = 512  # an id that the inbox records
