@@ -102,6 +102,8 @@ async def fan_out(side: Side, seconds: float) -> Result:
         enter = stack.enter_async_context
         clients = [await enter(side.cluster.client(leader)) for _ in range(10)]
         readers = [await enter(client.subscribe("bench.all")) for client in clients * 100]
+        for client in clients:
+            await client.status()  # its subscriptions have started by the time of the response
         began, delivered = perf_counter(), 0
         while perf_counter() < began + seconds:
             await clients[0].publish("bench.all", bytes(100))
