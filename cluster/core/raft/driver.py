@@ -21,7 +21,7 @@ APPLY_S_MAX = 0.005
 """Limits on what one step applies, so that it ends well within a heartbeat."""
 BATCH_S, BATCH_S_MAX = 0.004, 0.006
 """While nothing on a follower waits for its state, it applies at most once in BATCH_S, because
-entries in a row cost half as much. If no further message arrives, a timer ends the wait."""
+entries in a row share warm caches. If no further message arrives, a timer ends the wait."""
 BATCHED_ENTRY_BYTES_MAX = 2048
 """A larger entry is a batch already, and several would delay the next acknowledgement."""
 
