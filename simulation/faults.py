@@ -197,7 +197,8 @@ class Faults:
         self, random: Random, name: str, choices: tuple[float, ...] = (0.05, 0.5, 2.0)
     ) -> None:
         """Restart a dead node after a random delay, unless it is running by then."""
-        self.later(random.choice(choices), lambda: self.stage.start(name))
+        after = self.stage.after if self.is_over else self.later  # an ambush may outlast `heal_all`
+        after(random.choice(choices), lambda: self.stage.start(name))
 
     def separate(self, side: list[str], breaks: bool, seconds: float) -> None:
         """Block the traffic between `side` and the other nodes.

@@ -189,9 +189,16 @@ class Invariants:
         self._ends[node.name] = (log, last)
 
     def check_truncation(self, node: ObservedNode, removed: Sequence[LogEntry]) -> None:
-        """Check that no truncated entry is committed (§5.4)."""
+        """Check that no truncated entry is committed (§5.4).
+
+        A node that has not reached the term of the commit was not counted for it, and a deposed
+        leader may still overwrite its copy.
+        """
         for entry in removed:
-            if self._committed.get(entry.index) == entry.term:
+            is_committed = self._committed.get(entry.index) == entry.term
+            if is_committed and self._disks[node.uid].term >= self._committed_in.get(
+                entry.index, 0
+            ):
                 raise Violation(f"{node.name} drops the committed entry {entry.index}")
 
     def check_apply(self, node: ObservedNode, entry: LogEntry) -> None:

@@ -25,6 +25,16 @@ def test_a_session_is_not_opened_between_the_dead() -> None:
     World(50743, 5).run()
 
 
+def test_a_node_that_an_ambush_kills_after_the_faults_is_restarted() -> None:
+    """Otherwise it could never apply the last entries."""
+    World(6000574, 3).run()
+
+
+def test_a_deposed_leader_may_overwrite_an_uncounted_copy() -> None:
+    """The leader of term 7 replaces an entry on a node outside of term 8's majority."""
+    World(6001317, 5).run()
+
+
 def test_the_same_seed_gives_the_same_trace_in_another_process() -> None:
     """Whatever order strings hash in: a seed that fails can be replayed."""
     one, other = fingerprints("simulation.core.world", 3)
