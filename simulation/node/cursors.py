@@ -255,7 +255,8 @@ def _is_valid(claim: Claim, before: Partition) -> bool:
 def _check_partition(
     where: str, before: Partition, after: Partition, valid: list[Claim], *, skipped: bool
 ) -> None:
-    if after.token < before.token:
+    # A group that sleeps and is stored again in one step has partitions without owners or tokens.
+    if after.token < before.token and (after.token or after.owner):
         raise Violation(f"the token of {where} went from {before.token} back to {after.token}")
     if after.token == before.token and after.owner not in (before.owner, None):
         raise Violation(f"{where} went to {after.owner} under the token of {before.owner}")
