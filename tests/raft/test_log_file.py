@@ -306,3 +306,19 @@ def test_a_database_that_may_not_grow_fails_the_commit(path: Path) -> None:
     with pytest.raises(StorageFailed, match="full"):
         log.commit()
     log.close()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_failed_commit_is_not_followed_by_one_that_skips_its_entries(
+    path: Path, count: int
+) -> None:
+    log = SqliteLog.open(path)
+    persisted = log.persisted_index
+    log._connection.pragma("max_page_count", log._connection.pragma("page_count"))
+    for _ in range(count):
+        log.append(LogEntry(b"x" * 100_000, log.last.index + 1, log.last.term))
+    for _ in range(2):
+        with pytest.raises(StorageFailed):
+            log.commit()
+    assert log.persisted_index == persisted
+    log.close()

@@ -194,7 +194,8 @@ class SqliteLog(LogStore):
         if not self.dirty:
             return
         if not self._open and len(self._unwritten) == 1:
-            self._write(_INSERT, self._unwritten.pop())  # a statement is its own transaction
+            self._write(_INSERT, self._unwritten[0])  # a statement is its own transaction
+            self._unwritten.clear()
         else:
             self._begin()
             if self._meta_dirty:
@@ -229,9 +230,9 @@ class SqliteLog(LogStore):
         if not self._open:
             self._write("BEGIN IMMEDIATE", ())
             self._open = self.dirty = True
-        unwritten, self._unwritten = self._unwritten, []
-        for row in unwritten:
+        for row in self._unwritten:
             self._write(_INSERT, row)
+        self._unwritten.clear()  # only now: after a failure, no commit may succeed without them
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         try:
