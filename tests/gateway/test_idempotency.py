@@ -98,10 +98,12 @@ def test_keys_belong_to_a_token_whose_grants_are_checked_again(
     rotated = manage("POST", "/ann/rotate")["token"]
     assert content(publish(rotated)) == content(first)
     manage("PUT", "/ann", {"grants": ["observe"]})
+    # The node now closes the token's connection. A write that crosses that has an unknown outcome,
+    # whereas a read is repeated.
+    assert live.api("GET", "/status", Authorization=f"Bearer {rotated}").status == 200
     assert publish(rotated).status == 403
     manage("DELETE", "/ann")
-    # The node now closes the token's connection. A write that crosses that has an unknown outcome,
-    # whereas a read is repeated, and its refusal makes the gateway drop the connection too.
+    # Likewise, and the refusal of the read makes the gateway drop the connection too.
     assert live.api("GET", "/kv/k", Authorization=f"Bearer {rotated}").status == 401
     assert publish(rotated).status == 401
     assert publish(manage("POST", "", definition)["token"]).json != first.json
