@@ -30,11 +30,13 @@ from tests.outbox.support import (
 from tests.real.ports import HOST, free_port_numbers
 from tests.waiting import until_sync
 from tremula import Client, LockLost, QuotaExceeded, Vetoed, effects, outbox, publish, put
-from tremula.limits.keys import LEASE_KEYS_MAX, MIB
+from tremula.limits.keys import LEASE_KEYS_MAX, MIB, OUTBOX_BATCH_ROWS_MAX
 from tremula.limits.workflows import SIGNALS_MAX
 from tremula.outbox.connections import insert
 from tremula.outbox.table import RelayTable
 from tremula.outbox.term import Replaced, Term
+
+MORE_THAN_A_BATCH = OUTBOX_BATCH_ROWS_MAX + 100
 
 
 @contextmanager
@@ -122,10 +124,10 @@ def test_rows_that_were_delivered_but_not_deleted_arrive_once(
     client: Client, url: str, topic: str
 ) -> None:
     """The next relay finds them in the receipt."""
-    commit(url, *(publish(topic, each) for each in range(600)))
+    commit(url, *(publish(topic, each) for each in range(MORE_THAN_A_BATCH)))
     crash_before_deleting(client, url)
     drain(client, url)
-    assert contents(client, topic) == [*range(600)]
+    assert contents(client, topic) == [*range(MORE_THAN_A_BATCH)]
 
 
 def test_a_receipt_does_not_match_a_reused_id(client: Client, url: str, topic: str) -> None:
@@ -159,7 +161,7 @@ def test_a_relay_that_wakes_after_its_term_changes_nothing(
     client: Client, url: str, topic: str
 ) -> None:
     """It can neither deliver rows, nor delete a reused id, nor set a row aside."""
-    commit(url, *(publish(topic, each) for each in range(600)))
+    commit(url, *(publish(topic, each) for each in range(MORE_THAN_A_BATCH)))
     with elected(client, url) as (table, term):
         paused = term.deliver(Event())
         next(paused)
@@ -174,7 +176,7 @@ def test_a_relay_that_wakes_after_its_term_changes_nothing(
         with elected(client, url) as (current, _):
             table.mark(current.scan(), "stale")
     drain(client, url)
-    assert contents(client, topic) == [*range(600), "new"]
+    assert contents(client, topic) == [*range(MORE_THAN_A_BATCH), "new"]
 
 
 def test_relays_take_over_and_survive_recreated_tables(
