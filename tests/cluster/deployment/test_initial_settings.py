@@ -28,7 +28,7 @@ def test_settings_apply_once_and_invalidate_earlier_rights() -> None:
     assert driver.entry(packed, packed).results == [True, False]
     assert driver.machine.fingerprints is not fingerprints
     assert access.certificate_role(driver.connection) == "none"
-    (row,) = access.rows(driver.connection)
+    (row,) = access.scan(driver.connection)
     assert (row.name, row.roles, row.expires_ms) == ("admin", ("admin",), None)
     rule, cap = retention_rules.listing(driver.connection)
     assert (rule["pattern"], rule["max_age_ms"], cap["max_bytes"]) == (">", 1000, 4096)
@@ -62,7 +62,7 @@ def test_an_older_entry_version_refuses_the_token() -> None:
     """Release 0.3 would not apply such an operation either."""
     driver = Driver(version=10)
     result = driver.do(OPERATION, *SETTINGS, TOKEN_HASH)
-    assert (result.code, access.rows(driver.connection)) == ("malformed", [])
+    assert (result.code, list(access.scan(driver.connection))) == ("malformed", [])
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
