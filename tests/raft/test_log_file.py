@@ -312,6 +312,7 @@ def test_a_database_that_may_not_grow_fails_the_commit(path: Path) -> None:
 def test_a_failed_commit_is_not_followed_by_one_that_skips_its_entries(
     path: Path, count: int
 ) -> None:
+    """One entry is written by a single statement, and several in a transaction."""
     log = SqliteLog.open(path)
     persisted = log.persisted_index
     log._connection.pragma("max_page_count", log._connection.pragma("page_count"))
