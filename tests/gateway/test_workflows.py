@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -152,3 +153,31 @@ def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
     page.wait_for("may start now")
     assert handle.wait(timeout="60s") == 9007199254740993
     assert page.unnamed_controls() == page.console_errors == page.failed_requests == []
+
+
+def test_each_route_needs_one_grant_for_its_queue(tmp_path: Path) -> None:
+    """Another verb, or the same verb for another queue, is refused."""
+    with live_gateway(tmp_path) as live:
+        root = live.api("POST", "/tokens", {"name": "root", "roles": ["admin"]}).json["token"]
+        tokens = {}
+        for verb in ("submit", "read"):
+            for queue in ("orders", "other"):
+                grant = f"jobs.{verb}:{queue}"
+                definition = {"name": f"{verb}-{queue}", "grants": [grant]}
+                created = live.api("POST", "/tokens", definition, Authorization=f"Bearer {root}")
+                tokens[grant] = f"Bearer {created.json['token']}"
+
+        def check(needed: str, status: int, method: str, path: str, body: Any = None) -> Any:
+            responses = {
+                grant: live.api(method, f"/queues/orders/runs{path}", body, Authorization=token)
+                for grant, token in tokens.items()
+            }
+            statuses = {grant: each.status for grant, each in responses.items()}
+            assert statuses == dict.fromkeys(tokens, 403) | {needed: status}
+            return responses[needed].json
+
+        job = check("jobs.submit:orders", 201, "POST", "", {"name": "fulfil"})["id"]
+        check("jobs.submit:orders", 200, "POST", f"/{job}/signals", {"name": "approve"})
+        check("jobs.read:orders", 200, "GET", f"/{job}")
+        assert check("jobs.read:orders", 200, "GET", f"/{job}/children/1") == []
+        check("jobs.read:orders", 404, "GET", f"/{job + 1000}/children/1")
