@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     )
 
 
-@Request("whoami", CALLER_INFO, "cluster.core.server.admission:whoami", "", BOUNDED)
+@Request("whoami", CALLER_INFO, "cluster.core.server.admission:whoami", "")
 def whoami() -> t.Identity:
     """Return the caller's name and grants."""
 
@@ -91,7 +91,6 @@ def token_revoke(name: str) -> Changed:
     SEARCH,
     "cluster.core.server.listings:tokens",
     "admin",
-    BOUNDED,
     paged_by="name",
     ends_pages_early=True,
 )
@@ -104,7 +103,7 @@ def token_list(
     """List the tokens. `search` also matches their grants and roles."""
 
 
-@Request("token.show", READ, "cluster.core.server.listings:token", "admin", BOUNDED)
+@Request("token.show", READ, "cluster.core.server.listings:token", "admin")
 def token_show(name: str) -> t.Token:
     """Describe a token."""
 
@@ -127,7 +126,7 @@ def role_set(name: str, grants: t.Grants) -> IsNew:
     """Create or replace a role."""
 
 
-@Request("role.list", PAGE, "cluster.core.server.listings:roles", "admin", BOUNDED)
+@Request("role.list", PAGE, "cluster.core.server.listings:roles", "admin")
 def role_list() -> list[t.Role]:
     """List the roles."""
 
@@ -159,13 +158,7 @@ def certificate_role_set(role: str) -> Changed:
     token."""
 
 
-@Request(
-    "certificate_role.show",
-    READ,
-    "cluster.core.server.admission:certificate_role",
-    "admin",
-    BOUNDED,
-)
+@Request("certificate_role.show", READ, "cluster.core.server.admission:certificate_role", "admin")
 def certificate_role_show() -> t.CertificateRole:
     """Return the role of certificates that have no entry of their own."""
 
@@ -183,13 +176,7 @@ def certificate_revoke(name: str, key_id: t.KeyId) -> Changed:
     """Revoke all certificates with this key, permanently. `name` is for the list and the audit."""
 
 
-@Request(
-    "certificate.revoked",
-    PAGE,
-    "cluster.core.server.admission:revoked_certificates",
-    "admin",
-    BOUNDED,
-)
+@Request("certificate.revoked", PAGE, "cluster.core.server.admission:revoked_certificates", "admin")
 def certificate_revoked(after: t.AfterKeyId | None = None) -> list[t.Revocation]:
     """List the revoked certificates."""
 
@@ -199,7 +186,6 @@ def certificate_revoked(after: t.AfterKeyId | None = None) -> list[t.Revocation]
     QUERY,
     "cluster.core.node.certificate_status:status",
     "admin",
-    BOUNDED,
     is_local=True,
 )
 def certificate_status() -> t.CertificateStatus:

@@ -28,12 +28,12 @@ def erasure_start(
     nodes. Specify one of them. The erasure is complete only when its state is `done`."""
 
 
-@Request("erasure.get", READ, "cluster.features.erasure.queries:get", "admin", BOUNDED)
+@Request("erasure.get", READ, "cluster.features.erasure.queries:get", "admin")
 def erasure_get(id: t.ErasureId) -> t.Erasure:
     """Read the progress of an erasure. It returns to `purging` while a new member purges."""
 
 
-@Request("erasure.list", PAGE, "cluster.features.erasure.queries:listing", "admin", BOUNDED)
+@Request("erasure.list", PAGE, "cluster.features.erasure.queries:listing", "admin")
 def erasure_list(limit: Limit | None = None) -> list[t.Erasure]:
     """List the newest erasures, newest first."""
 

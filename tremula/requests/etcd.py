@@ -39,7 +39,7 @@ def etcd_txn(
     """Apply an etcd transaction. Its changes share one revision in the key history."""
 
 
-@Request("etcd.range", READ, "cluster.features.etcd.queries:range_", "etcd.range()", BOUNDED)
+@Request("etcd.range", READ, "cluster.features.etcd.queries:range_", "etcd.range()")
 def etcd_range(
     key: bytes, end: t.End | None = None, options: t.RangeOptions | None = None
 ) -> t.EtcdRange:
@@ -59,12 +59,12 @@ def etcd_compact(revision: int) -> t.EtcdHeader:
     """Discard the key history before a revision. The event log is not affected."""
 
 
-@Request("etcd.status", READ, "cluster.features.etcd.queries:status", "", BOUNDED)
+@Request("etcd.status", READ, "cluster.features.etcd.queries:status", "")
 def etcd_status() -> t.EtcdStatus:
     """Read the bounds of the key history, and the size of the state."""
 
 
-@Request("etcd.hash", SEARCH, "cluster.features.etcd.queries:hash_keys", "admin", BOUNDED)
+@Request("etcd.hash", SEARCH, "cluster.features.etcd.queries:hash_keys", "admin")
 def etcd_hash(revision: Count | None = None) -> t.EtcdHash:
     """Hash the keys that this node has, at the current revision or a past one."""
 
@@ -104,27 +104,23 @@ def etcd_trim(steady_ms: Count) -> int:
     """Delete a slice of the key history that is compacted, too old or too large."""
 
 
-@Request("etcd.watches", STREAM, "cluster.features.etcd.watch_stream:open_stream", "", BOUNDED)
+@Request("etcd.watches", STREAM, "cluster.features.etcd.watch_stream:open_stream", "")
 def etcd_watches(credits: Count) -> None:
     """Open a stream for the changes of etcd watches. Its credits are bytes."""
 
 
-@Request(
-    "etcd.watch", STREAM, "cluster.features.etcd.watch_stream:add_watch", "etcd.range()", BOUNDED
-)
+@Request("etcd.watch", STREAM, "cluster.features.etcd.watch_stream:add_watch", "etcd.range()")
 def etcd_watch(
     key: bytes, end: bytes, start: Count, stream: t.StreamId, options: t.WatchOptions | None = None
 ) -> None:
     """Watch a range of keys from the revision `start`, or from now on if that is 0."""
 
 
-@Request(
-    "etcd.progress", CALLER_INFO, "cluster.features.etcd.watch_stream:request_progress", "", BOUNDED
-)
+@Request("etcd.progress", CALLER_INFO, "cluster.features.etcd.watch_stream:request_progress", "")
 def etcd_progress(stream: t.StreamId) -> None:
     """Make a stream report the newest revision, once all its watches have caught up."""
 
 
-@Request("etcd.leases", PAGE, "cluster.features.etcd.lease_ttls:read", "leases()", BOUNDED)
+@Request("etcd.leases", PAGE, "cluster.features.etcd.lease_ttls:read", "leases()")
 def etcd_leases(ids: list[LeaseId]) -> t.LeaseTtls:
     """Read what the response to a renewal needs."""

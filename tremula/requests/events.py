@@ -121,12 +121,7 @@ def message_forget(elapsed_ms: Count) -> int:
 
 
 @Request(
-    "subscribe",
-    STREAM,
-    "cluster.core.server.streams:subscribe",
-    "subscribe()",
-    BOUNDED,
-    by_ticket=True,
+    "subscribe", STREAM, "cluster.core.server.streams:subscribe", "subscribe()", by_ticket=True
 )
 def subscribe(
     pattern: Pattern,
@@ -139,19 +134,17 @@ def subscribe(
     or a key prefix to watch. `queue` limits `hooks.job.cancelling` to one queue."""
 
 
-@Request("credit", ONE_WAY, "cluster.core.server.streams:credit", "", BOUNDED)
+@Request("credit", ONE_WAY, "cluster.core.server.streams:credit", "")
 def credit(request_id: Count, credits: Count) -> None:
     """Allow a stream to send more events."""
 
 
-@Request("cancel", ONE_WAY, "cluster.core.server.streams:cancel", "", BOUNDED)
+@Request("cancel", ONE_WAY, "cluster.core.server.streams:cancel", "")
 def cancel(request_id: Count) -> None:
     """End a stream."""
 
 
-@Request(
-    "events.read", PAGE, "cluster.core.server.event_store:read", "read()", BOUNDED, redact="page"
-)
+@Request("events.read", PAGE, "cluster.core.server.event_store:read", "read()", redact="page")
 def events_read(
     from_revision: Count, pattern: Pattern | None = None, limit: Limit | None = None
 ) -> t.LogPage:
@@ -159,32 +152,18 @@ def events_read(
     It fails with `compacted` or `history_changed` if events are missing."""
 
 
-@Request("events.get", PAGE, "cluster.core.server.event_store:get", "all_events()", BOUNDED)
+@Request("events.get", PAGE, "cluster.core.server.event_store:get", "all_events()")
 def events_get(revision: Count) -> EventRecord | None:
     """Read one event. Return null if it is not in the log."""
 
 
-@Request(
-    "events.kept",
-    PAGE,
-    "cluster.core.server.event_store:kept_from",
-    "read()",
-    BOUNDED,
-    by_ticket=True,
-)
+@Request("events.kept", PAGE, "cluster.core.server.event_store:kept_from", "read()", by_ticket=True)
 def events_kept(from_revision: Count, pattern: Pattern | None = None) -> int:
     """Return the first revision, at or after the given one, from which retention has removed no
     matching event."""
 
 
-@Request(
-    "events.query",
-    SEARCH,
-    "cluster.core.server.event_store:query",
-    "query()",
-    BOUNDED,
-    redact="page",
-)
+@Request("events.query", SEARCH, "cluster.core.server.event_store:query", "query()", redact="page")
 def events_query(
     filter: t.Filter | None = None,
     cursor: Count | None = None,
@@ -195,19 +174,17 @@ def events_query(
     removed are omitted without notice."""
 
 
-@Request("events.trace", SEARCH, "cluster.core.server.event_store:trace", "all_events()", BOUNDED)
+@Request("events.trace", SEARCH, "cluster.core.server.event_store:trace", "all_events()")
 def events_trace(correlation_id: TraceId, limit: Limit | None = None) -> t.TracePage:
     """Return the events with a correlation id. The oldest, or the root event, comes first."""
 
 
-@Request("topics.list", PAGE, "cluster.core.server.listings:topics", "observe", BOUNDED)
+@Request("topics.list", PAGE, "cluster.core.server.listings:topics", "observe")
 def topics_list(after: AfterName | None = None, limit: Limit | None = None) -> t.TopicPage:
     """List the topics that clients have published to."""
 
 
-@Request(
-    "delayed.list", PAGE, "cluster.core.server.listings:delayed_events", "all_events()", BOUNDED
-)
+@Request("delayed.list", PAGE, "cluster.core.server.listings:delayed_events", "all_events()")
 def delayed_list(after: AfterId | None = None, limit: Limit | None = None) -> t.DelayedPage:
     """List the delayed events."""
 
@@ -251,7 +228,7 @@ def respond(
     """Reply to a request. Return whether the reply was accepted."""
 
 
-@Request("reply.wait", AWAITED, "cluster.core.server.request_reply:ReplyWaiters.start", "", BOUNDED)
+@Request("reply.wait", AWAITED, "cluster.core.server.request_reply:ReplyWaiters.start", "")
 def reply_wait(
     id: t.RequestId, timeout_ms: Count | None = None
 ) -> t.ReplyRecord | tuple[()] | None:
@@ -295,7 +272,7 @@ def retention_trim(batches_max: Count) -> int:
     """Remove events that exceed the retention rules, and return their number."""
 
 
-@Request("retention.list", PAGE, "cluster.core.server.listings:retention_rules", "observe", BOUNDED)
+@Request("retention.list", PAGE, "cluster.core.server.listings:retention_rules", "observe")
 def retention_list() -> list[t.RetentionRule]:
     """List the retention rules in order of precedence, followed by the cap."""
 
@@ -317,6 +294,6 @@ def capture_seed(rules: list[tuple[str, t.CaptureMode, int | None]]) -> list[str
     another rule."""
 
 
-@Request("capture.list", PAGE, "cluster.core.server.listings:capture_rules", "observe", BOUNDED)
+@Request("capture.list", PAGE, "cluster.core.server.listings:capture_rules", "observe")
 def capture_list() -> list[t.CaptureRule]:
     """List the capture rules."""

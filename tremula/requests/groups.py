@@ -185,9 +185,7 @@ def group_checkpoint(
     atomic and safe to retry. It must complete each revision whose attempt it reports."""
 
 
-@Request(
-    "group.consume", STREAM, "cluster.core.server.consumption:consume", "group.work()", BOUNDED
-)
+@Request("group.consume", STREAM, "cluster.core.server.consumption:consume", "group.work()")
 def group_consume(group: str, member: str, credits: Count, packed: bool | None = None) -> None:
     """Stream the events and assignment changes of a member of a partitioned group."""
 
@@ -320,20 +318,13 @@ def group_discard(group: str, revisions: list[Count]) -> int:
     """Delete dead letters, and return their number."""
 
 
-@Request(
-    "group.describe", SEARCH, "cluster.core.server.consumption:describe", "group.read()", BOUNDED
-)
+@Request("group.describe", SEARCH, "cluster.core.server.consumption:describe", "group.read()")
 def group_describe(group: str) -> t.GroupDetails:
     """Describe a consumer group."""
 
 
 @Request(
-    "group.list",
-    SEARCH,
-    "cluster.core.server.consumption:list_groups",
-    "observe",
-    BOUNDED,
-    paged_by="name",
+    "group.list", SEARCH, "cluster.core.server.consumption:list_groups", "observe", paged_by="name"
 )
 def group_list(
     after: AfterName | None = None,
@@ -344,7 +335,7 @@ def group_list(
     """List the consumer groups."""
 
 
-@Request("totals", SEARCH, "cluster.core.server.totals:totals", "observe", BOUNDED)
+@Request("totals", SEARCH, "cluster.core.server.totals:totals", "observe")
 def totals() -> t.Totals:
     """Add up the lag, waiting jobs and failures of all groups and queues."""
 
@@ -354,7 +345,6 @@ def totals() -> t.Totals:
     SEARCH,
     "cluster.core.server.listings:letters",
     "group.read()",
-    BOUNDED,
     redact="[letter]",
     for_owner="letters",
 )
@@ -369,7 +359,6 @@ def dlq_list(
     PAGE,
     "cluster.core.server.listings:letter",
     "group.read()",
-    BOUNDED,
     also="letter",
     redact="letter",
     for_owner="letter",
@@ -441,25 +430,11 @@ def replay_step(id: Count, events_max: Count) -> int:
     """Continue a replay, and return the number of events replayed."""
 
 
-@Request(
-    "replay.list",
-    PAGE,
-    "cluster.core.server.listings:replays_",
-    "observe",
-    BOUNDED,
-    redact="[replay]",
-)
+@Request("replay.list", PAGE, "cluster.core.server.listings:replays_", "observe", redact="[replay]")
 def replay_list() -> list[t.Replay]:
     """List the running and recently finished replays."""
 
 
-@Request(
-    "replay.show",
-    READ,
-    "cluster.core.server.listings:replay",
-    "groups()",
-    BOUNDED,
-    redact="[replay]",
-)
+@Request("replay.show", READ, "cluster.core.server.listings:replay", "groups()", redact="[replay]")
 def replay_show(id: Count) -> list[t.Replay]:
     """Describe one replay. The list is empty if it is no longer kept."""

@@ -94,7 +94,6 @@ def hook_trigger(
     QUERY,
     "cluster.features.handlers.requests:list_",
     "observe",
-    BOUNDED,
     redact="[handler]",
     paged_by="handler",
 )
@@ -109,49 +108,39 @@ def hooks_list(
 
 
 @Request(
-    "hooks.info",
-    QUERY,
-    "cluster.features.handlers.requests:info",
-    "observe",
-    BOUNDED,
-    redact="handler",
+    "hooks.info", QUERY, "cluster.features.handlers.requests:info", "observe", redact="handler"
 )
 def hooks_info(handler: str) -> t.HandlerDetails:
     """Describe a handler."""
 
 
-@Request("hooks.metrics", QUERY, "cluster.features.handlers.requests:metrics", "observe", BOUNDED)
+@Request("hooks.metrics", QUERY, "cluster.features.handlers.requests:metrics", "observe")
 def hooks_metrics(handler: str | None = None) -> list[t.HandlerMetrics]:
     """Return the counters of one handler, or of all."""
 
 
-@Request("hooks.settings", QUERY, "cluster.features.handlers.requests:settings", "observe", BOUNDED)
+@Request("hooks.settings", QUERY, "cluster.features.handlers.requests:settings", "observe")
 def hooks_settings() -> t.ActiveSettings:
     """Return the hook settings."""
 
 
-@Request("hooks.events", QUERY, "cluster.features.handlers.requests:events", "observe", BOUNDED)
+@Request("hooks.events", QUERY, "cluster.features.handlers.requests:events", "observe")
 def hooks_events() -> t.Catalogue:
     """Return the catalogue of system events."""
 
 
-@Request("hooks.history", QUERY, "cluster.features.handlers.requests:history", "explain()", BOUNDED)
+@Request("hooks.history", QUERY, "cluster.features.handlers.requests:history", "explain()")
 def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
     """Return the recent attempts of a handler on this node."""
 
 
-@Request("hooks.explain", QUERY, "cluster.features.handlers.requests:explain", "explain()", BOUNDED)
+@Request("hooks.explain", QUERY, "cluster.features.handlers.requests:explain", "explain()")
 def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
     """Explain how handlers process an event. Of several nodes' rows, use the most detailed."""
 
 
 @Request(
-    "hooks.wait",
-    QUERY,
-    "cluster.features.handlers.requests:wait",
-    "observe",
-    BOUNDED,
-    redact="outcome",
+    "hooks.wait", QUERY, "cluster.features.handlers.requests:wait", "observe", redact="outcome"
 )
 def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -> t.HandlerOutcome:
     """Wait up to 10 seconds for a handler to finish an event. With the scope `node`, it waits for

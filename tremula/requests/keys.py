@@ -97,12 +97,12 @@ def kv_expire(steady_ms: Count, keys_max: Count | None = None) -> int:
     """Remove expired keys, and return their number."""
 
 
-@Request("get", READ, "cluster.core.server.keys:get", "keys.read key", BOUNDED, in_txn=True)
+@Request("get", READ, "cluster.core.server.keys:get", "keys.read key", in_txn=True)
 def get(key: str) -> t.KeyRecord | None:
     """Read a key. Return null if it does not exist."""
 
 
-@Request("range", PAGE, "cluster.core.server.keys:range_", "range()", BOUNDED, in_txn=True)
+@Request("range", PAGE, "cluster.core.server.keys:range_", "range()", in_txn=True)
 def range_(
     start: str,
     end: t.RangeEnd | None = None,
@@ -115,6 +115,6 @@ def range_(
     U+10FFFF."""
 
 
-@Request("count", SEARCH, "cluster.core.server.keys:count", "range()", BOUNDED)
+@Request("count", SEARCH, "cluster.core.server.keys:count", "range()")
 def count(start: str, end: t.RangeEnd | None = None) -> int:
     """Count the keys in a range."""

@@ -54,19 +54,12 @@ def lease_revoke(id: LeaseId) -> int:
     """Delete a lease and its keys atomically. Return the number of keys."""
 
 
-@Request(
-    "lease.get",
-    PAGE,
-    "cluster.features.leases.queries:get",
-    "lease.read()",
-    BOUNDED,
-    redact="lease",
-)
+@Request("lease.get", PAGE, "cluster.features.leases.queries:get", "lease.read()", redact="lease")
 def lease_get(id: LeaseId) -> t.LeaseDetails | None:
     """Read a lease with its keys. Return null if it is gone."""
 
 
-@Request("lease.list", PAGE, "cluster.features.leases.queries:page", "leases.read", BOUNDED)
+@Request("lease.list", PAGE, "cluster.features.leases.queries:page", "leases.read")
 def lease_list(after: LeaseId | None = None, limit: Limit | None = None) -> t.LeasePage:
     """Read a page of the leases whose ids are greater than `after`."""
 

@@ -48,7 +48,7 @@ def lock_release(key: t.LockKey, revoke: t.Revoke | None = None) -> t.LockReleas
     key's event is followed by `hooks.lock.released`, and then the next holder's `acquired`."""
 
 
-@Request("lock.wait", AWAITED, "cluster.features.locks.waiting:wait", "keys.write key", BOUNDED)
+@Request("lock.wait", AWAITED, "cluster.features.locks.waiting:wait", "keys.write key")
 def lock_wait(
     key: t.LockKey, token: Count, state: t.KnownState, timeout_ms: Count | None = None
 ) -> t.NewState | None:
@@ -56,20 +56,20 @@ def lock_wait(
     the node's own state, so stop using a lock one TTL after sending the last successful renewal."""
 
 
-@Request("lock.delay", PAGE, "cluster.features.locks.queries:delay", "keys.write key", BOUNDED)
+@Request("lock.delay", PAGE, "cluster.features.locks.queries:delay", "keys.write key")
 def lock_delay(key: t.LockKey) -> Count:
     """Return how many milliseconds a new holder should wait, because the lock was revoked from a
     holder that may still be stopping. A node forgets this when it restarts."""
 
 
-@Request("lock.get", PAGE, "cluster.features.locks.queries:get", "lock.read()", BOUNDED)
+@Request("lock.get", PAGE, "cluster.features.locks.queries:get", "lock.read()")
 def lock_get(
     name: str, after: t.AfterToken | None = None, limit: Limit | None = None
 ) -> t.LockPage:
     """Read a page of a lock's holders and waiters, in the order of the queue."""
 
 
-@Request("lock.list", PAGE, "cluster.features.locks.queries:list_", "locks.read()", BOUNDED)
+@Request("lock.list", PAGE, "cluster.features.locks.queries:list_", "locks.read()")
 def lock_list(
     prefix: str | None = None, after: AfterName | None = None, limit: Limit | None = None
 ) -> list[t.LockSummary]:

@@ -62,17 +62,17 @@ def idempotency_expire(steady_ms: Count) -> int:
     """Remove expired idempotency keys, and return their number."""
 
 
-@Request("ping", NODE_INFO, "cluster.core.server.keys:ping", "", BOUNDED, by_ticket=True)
+@Request("ping", NODE_INFO, "cluster.core.server.keys:ping", "", by_ticket=True)
 def ping() -> None:
     """Check that the node responds, even without a leader."""
 
 
-@Request("status", NODE_INFO, "cluster.core.server.keys:status", "observe", BOUNDED)
+@Request("status", NODE_INFO, "cluster.core.server.keys:status", "observe")
 def status() -> t.Status:
     """Return the status of this node."""
 
 
-@Request("members", READ, "cluster.core.server.keys:members", "observe", BOUNDED)
+@Request("members", READ, "cluster.core.server.keys:members", "observe")
 def members() -> list[t.Member]:
     """List the members of the cluster."""
 
@@ -95,7 +95,7 @@ def member_remove(name: str, members: list[str] | None = None) -> Revision:
     members."""
 
 
-@Request("member.health", QUERY, "cluster.core.server.membership:health", "observe", BOUNDED)
+@Request("member.health", QUERY, "cluster.core.server.membership:health", "observe")
 def member_health(stopping: list[str] | None = None) -> t.MemberHealth:
     """Return the leader's view of the members, and whether the quorum survives if those in
     `stopping` are stopped now, or by default any one voter. Only members that respond after the
@@ -119,7 +119,6 @@ def leader_transfer(name: str | None = None) -> None:
     QUERY,
     "cluster.core.node.doctor:findings",
     "observe",
-    BOUNDED,
     is_local=True,
     redact="[finding]",
 )

@@ -47,7 +47,7 @@ class Growth(Enum):
     """Whether a request is refused while the disks are nearly full."""
 
     BOUNDED = "bounded"
-    """Served: a read, a removal, or bookkeeping and repairs that need little space."""
+    """Served: a removal, or bookkeeping and repairs that need little space."""
     GROWS = "grows"
     """Refused: repeating it would fill the disk."""
     BY_CONTENT = "by content"
@@ -82,7 +82,7 @@ class _Columns(NamedTuple):
     kind: Kind
     function: str  # the implementation, as module:function
     permission: str  # the required grant (cluster/core/access/permissions.py); empty: none
-    growth: Growth
+    growth: Growth | None = None  # required if it changes the state
     since: int = 3  # the entry version that introduced it; older entries do not know it
     arguments_since: tuple[int, ...] = ()  # the same for its last arguments, if they came later
     changes_access: bool = False  # may change tokens, roles or the rights of certificates
@@ -121,6 +121,7 @@ class Request(_Columns):
     _declaration: Callable[..., Any]
 
     def __call__(self, declaration: Callable[..., Any]) -> Self:
+        assert self.growth or not self.changes_state, f"{self.name} must declare its growth"
         self._declaration = declaration
         return self
 

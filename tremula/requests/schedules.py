@@ -104,7 +104,6 @@ def schedule_run(name: str, from_ms: Count | None = None, to_ms: Count | None = 
     PAGE,
     "cluster.features.schedules.admin:page",
     "schedules()",
-    BOUNDED,
     redact="schedules",
     paged_by="name",
     ends_pages_early=True,
@@ -123,20 +122,13 @@ def schedule_list(
     READ,
     "cluster.features.schedules.admin:show",
     "schedules.read name",
-    BOUNDED,
     redact="schedule",
 )
 def schedule_show(name: str) -> t.ScheduleDetails:
     """Describe a schedule."""
 
 
-@Request(
-    "schedule.next",
-    QUERY,
-    "cluster.features.schedules.admin:coming",
-    "schedules.read name",
-    BOUNDED,
-)
+@Request("schedule.next", QUERY, "cluster.features.schedules.admin:coming", "schedules.read name")
 def schedule_next(name: str, number: Count | None = None) -> list[Time]:
     """Return the next times of a schedule: 5 by default, and at most 1,000."""
 

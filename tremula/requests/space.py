@@ -12,33 +12,17 @@ if TYPE_CHECKING:
     from tremula.requests.types.base import Pattern
 
 
-@Request(
-    "usage.summary",
-    QUERY,
-    "cluster.features.space.admin:summary",
-    "observe",
-    BOUNDED,
-    is_local=True,
-)
+@Request("usage.summary", QUERY, "cluster.features.space.admin:summary", "observe", is_local=True)
 def usage_summary() -> t.Usage:
     """Return what the files of this node's data directory consist of."""
 
 
-@Request(
-    "usage.keys", QUERY, "cluster.features.space.admin:keys", "prefix()", BOUNDED, is_local=True
-)
+@Request("usage.keys", QUERY, "cluster.features.space.admin:keys", "prefix()", is_local=True)
 def usage_keys(prefix: str | None = None, limit: t.Rows | None = None) -> t.Breakdown:
     """Add up the keys with a prefix, grouped up to the next `/` or `:`."""
 
 
-@Request(
-    "usage.topics",
-    QUERY,
-    "cluster.features.space.admin:topics",
-    "pattern()",
-    BOUNDED,
-    is_local=True,
-)
+@Request("usage.topics", QUERY, "cluster.features.space.admin:topics", "pattern()", is_local=True)
 def usage_topics(pattern: Pattern | None = None, limit: t.Rows | None = None) -> t.Breakdown:
     """Add up the events that match a pattern, by topic."""
 
@@ -56,8 +40,6 @@ def defrag_start() -> t.Defragmentation:
     needs no leader, and returns at once: poll `defrag.status`."""
 
 
-@Request(
-    "defrag.status", NODE_INFO, "cluster.features.space.admin:defrag_status", "observe", BOUNDED
-)
+@Request("defrag.status", NODE_INFO, "cluster.features.space.admin:defrag_status", "observe")
 def defrag_status() -> t.Defragmentation:
     """Return the progress or the outcome of this node's last defragmentation."""

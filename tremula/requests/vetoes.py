@@ -85,14 +85,7 @@ def veto_override(reason: str, name: str, args: list[Any]) -> Any:
     `publish_later`, `emit`, `job.submit`, `lease.revoke`, `lock.acquire` and `lock.release`."""
 
 
-@Request(
-    "veto.list",
-    PAGE,
-    "cluster.features.vetoes.admin:veto_rules",
-    "observe",
-    BOUNDED,
-    redact="[rule]",
-)
+@Request("veto.list", PAGE, "cluster.features.vetoes.admin:veto_rules", "observe", redact="[rule]")
 def veto_list() -> list[t.VetoRule]:
     """List the veto rules."""
 

@@ -105,7 +105,6 @@ def webhook_delete(webhook: str) -> Done:
     SEARCH,
     "cluster.features.webhooks.queries:list_",
     "observe",
-    BOUNDED,
     redact="[webhook]",
     for_owner="list",
     paged_by="webhook",
@@ -125,7 +124,6 @@ def webhook_list(
     READ,
     "cluster.features.webhooks.queries:show",
     "observe",
-    BOUNDED,
     redact="webhook",
     for_owner="own",
 )
@@ -150,7 +148,6 @@ def webhook_test(webhook: str, event: t.SampleEvent | None = None) -> t.TestDeli
     PAGE,
     "cluster.features.webhooks.queries:deliveries_",
     "observe",
-    BOUNDED,
     redact="[delivery]",
     for_owner="own",
 )
@@ -165,7 +162,6 @@ def webhook_deliveries(
     PAGE,
     "cluster.features.webhooks.queries:answer",
     "webhook.answer()",
-    BOUNDED,
     for_owner="own",
 )
 def webhook_answer(webhook: str, number: Count) -> bytes:
@@ -177,7 +173,6 @@ def webhook_answer(webhook: str, number: Count) -> bytes:
     QUERY,
     "cluster.features.webhooks.sent_request:rebuild",
     "webhook.test()",
-    BOUNDED,
     also="handler contents",
     for_owner="send",
 )

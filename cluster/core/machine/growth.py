@@ -23,7 +23,7 @@ _DEPTH_MAX: Final = 4  # an override of a checkpoint with a transaction; apply r
 def additions(name: Any, args: Any, depth: int = _DEPTH_MAX) -> Iterator[object]:
     """Yield the arguments of each write in a request that grows the state. Any shape is allowed."""
     row = REQUESTS.get(name) if type(name) is str else None
-    if row is None or type(args) is not list or row.growth is Growth.BOUNDED or depth < 0:
+    if row is None or type(args) is not list or row.growth in (None, Growth.BOUNDED) or depth < 0:
         return
     if not row.nests or not row.is_operation:  # `schedule.add` stores its effects
         yield args
