@@ -15,24 +15,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final, NamedTuple, cast
 
-import tomli
-
 from hooks.configuration.assembly import HandlersFile, parse_handlers_file
-from hooks.configuration.sections import (
-    ENTRY_POINT,
-    ENTRY_POINTS_GROUP,
-    CodeSources,
-    LoadProblem,
-)
-from hooks.configuration.toml_lines import describe_syntax_error, key_lines, line_of
+from hooks.configuration.sections import ENTRY_POINT, ENTRY_POINTS_GROUP, CodeSources, LoadProblem
+from hooks.configuration.toml_files import UnreadableFile, line_of, read_toml
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Function, Registry, is_marked, marked
 from tremula.events.topics import closest
 from tremula.handlers.decorators import CALLBACKS
 from tremula.shadowing import find_user_spec, import_user_module
-from tremula.values.encoding import NotText, TooLarge, decode_lines, keep_tail, read_whole
+from tremula.values.encoding import keep_tail
 
-FILE_BYTES_MAX: Final = 1 << 20  # the same limit as for a node's configuration file
 _FILES_PACKAGE: Final = (
     "tremula_hooks_directory"  # keeps these files from shadowing installed modules
 )
@@ -118,20 +110,10 @@ def read_handlers_file(path: Path, limits: HookLimits = DEFAULT_LIMITS) -> Handl
     if path.exists() and not path.is_file():
         return _unreadable(path, "is not a regular file")  # opening a pipe would block
     try:
-        with path.open("rb") as file:
-            text = decode_lines(read_whole(file, FILE_BYTES_MAX))
-        table = tomli.loads(text)
-    except TooLarge as error:
-        return _unreadable(path, str(error))
-    except OSError as error:
-        return _unreadable(path, f"cannot be read: {error.strerror}")
-    except NotText as error:
-        return _unreadable(path, error.detail, f"{path}:{error.line}")
-    except tomli.TOMLDecodeError as error:
-        return _unreadable(path, describe_syntax_error(error), f"{path}:{error.lineno}")
-    except RecursionError:
-        return _unreadable(path, "is nested too deeply")
-    lines = key_lines(text)
+        table, lines = read_toml(path)
+    except UnreadableFile as error:
+        has_line = error.location != str(path)
+        return _unreadable(path, error.reason, error.location if has_line else "")
 
     def location(where: tuple[str | int, ...]) -> str:
         line = line_of(lines, where)

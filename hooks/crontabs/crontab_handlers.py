@@ -16,9 +16,9 @@ from typing import Any, Final
 import tomli
 
 from hooks.configuration.config import parse_hooks
-from hooks.configuration.discovery import FILE_BYTES_MAX
 from hooks.configuration.sections import SHELL_PROGRAM
 from hooks.configuration.terms import Problem
+from hooks.configuration.toml_files import FILE_BYTES_MAX
 from hooks.crontabs.crontab import CronJob, Crontab, Remark
 from hooks.jobs.commands import POSTPONE_EXIT_CODE
 from hooks.limits import HookLimits

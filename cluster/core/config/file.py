@@ -26,15 +26,13 @@ from hooks.configuration.durations import without_unit
 from hooks.configuration.sections import HooksConfig
 from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
-from hooks.configuration.toml_lines import describe_syntax_error, key_lines, line_of
+from hooks.configuration.toml_files import UnreadableFile, line_of, read_text, read_toml
 from tremula.events.topics import closest
-from tremula.values.encoding import NotText, TooLarge, decode_lines, read_whole
 
 ENVIRONMENT_PREFIX = "TREMULA__"
 NOTHING: Mapping[str, Any] = {}
 ANY_NODE: Mapping[str, Any] = {"node": {"name": "any", "data_dir": "any"}}
 """A placeholder [node] section, for loading a file that has only [hooks]."""
-FILE_BYTES_MAX = 1 << 20  # a larger file is probably not a configuration
 
 
 def load(
@@ -49,7 +47,7 @@ def load(
 
     `instead` supplies sections that a partial file lacks. `text` replaces the content of the file.
     """
-    table, sources = _tables(path, _read(path) if text is None else text)
+    table, sources = _tables(path, text)
     table = {**{name: dict(section) for name, section in instead.items()}, **table}
     problems = [*_override(table, environment, sources), *_schemas(table, sources)]
     reader = _read_sections(table)
@@ -71,15 +69,16 @@ def located(
     path: FilePath, problems: Iterable[Problem], environment: Mapping[str, str] = NOTHING
 ) -> ConfigError:
     """Return a `ConfigError` for problems that appeared only after the file had loaded."""
-    _, sources = _tables(path, _read(path))
+    _, sources = _tables(path)
     for _ in _override({}, environment, sources):
         pass  # the file has loaded before, so there are no problems
     return ConfigError(tuple(sources.locate(problem) for problem in problems))
 
 
-def _tables(path: FilePath, text: str) -> tuple[dict[str, Any], _KeySources]:
+def _tables(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], _KeySources]:
     """Return the sections of a file and of the file that it includes."""
-    table, sources = _table(path, text), _KeySources(path, key_lines(text))
+    table, lines = _read(path, text)
+    sources = _KeySources(path, lines)
     if (name := table.pop("include", None)) is None:
         return table, sources
     if not isinstance(name, str):
@@ -89,25 +88,18 @@ def _tables(path: FilePath, text: str) -> tuple[dict[str, Any], _KeySources]:
         problem = Problem(("include",), f"there is no file {included}")
         raise ConfigError((sources.locate(problem),))
     sources.included = included
-    text = _read(included)
-    more = _table(included, text)
+    more, lines = _read(included)
     if twice := [Problem((each,), f"is also defined in {name}") for each in more if each in table]:
         raise ConfigError(tuple(sources.locate(problem) for problem in twice))
-    sources.included_lines = key_lines(text)
+    sources.included_lines = lines
     return {**table, **more}, sources
 
 
-def _table(path: FilePath, text: str) -> dict[str, Any]:
+def _read(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], dict[Path, int]]:
     try:
-        return tomli.loads(text)
-    except tomli.TOMLDecodeError as error:
-        raise _file_error(f"{path}:{error.lineno}", describe_syntax_error(error)) from None
-    except RecursionError:
-        raise _file_error(str(path), "is nested too deeply") from None
-
-
-def _file_error(location: str, message: str) -> ConfigError:
-    return ConfigError((LocatedProblem(location, Problem((), message)),))
+        return read_toml(path, text)
+    except UnreadableFile as error:
+        raise ConfigError((LocatedProblem(error.location, Problem((), error.reason)),)) from None
 
 
 class _KeySources:
@@ -135,18 +127,6 @@ class _KeySources:
         is_included = any(path[0] == section for path in self.included_lines)
         file = self.included if self.included and is_included else self._file
         return file.absolute().parent
-
-
-def _read(path: FilePath) -> str:
-    try:
-        with path.open("rb") as file:
-            return decode_lines(read_whole(file, FILE_BYTES_MAX))
-    except TooLarge as error:
-        raise _file_error(str(path), str(error)) from None
-    except OSError as error:
-        raise _file_error(str(path), f"cannot be read: {error.strerror}") from None
-    except NotText as error:
-        raise _file_error(f"{path}:{error.line}", error.detail) from None
 
 
 def _override(
@@ -188,16 +168,15 @@ def _schemas(table: dict[str, Any], sources: _KeySources) -> Iterator[Problem]:
     for number, rule in enumerate(rules if isinstance(rules, list) else ()):
         if not isinstance(rule, dict) or not isinstance(name := rule.get("schema"), str):
             continue
+        file, key = sources.folder_of("hooks") / name, ("hooks", "veto", number, "schema")
+        rule["schema"] = {}
         try:
-            file = sources.folder_of("hooks") / name
-            rule["schema"] = json.loads(_read(file))
+            rule["schema"] = json.loads(read_text(file))
             sources.schemas.append(str(file))
-        except (ConfigError, ValueError, RecursionError) as error:
-            rule["schema"] = {}
-            wrong = (
-                error if isinstance(error, ConfigError) else f"{name} is not valid JSON: {error}"
-            )
-            yield Problem(("hooks", "veto", number, "schema"), str(wrong))
+        except UnreadableFile as error:
+            yield Problem(key, f"{error.location}: {error.reason}")
+        except (ValueError, RecursionError) as error:
+            yield Problem(key, f"{name} is not valid JSON: {error}")
 
 
 def _value(path: tuple[str, ...], text: str) -> object:

@@ -14,9 +14,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
-import tomli
-
-from cluster.core.config.file import ANY_NODE, FILE_BYTES_MAX, NOTHING, load, located
+from cluster.core.config.file import ANY_NODE, NOTHING, load, located
 from cluster.core.config.models import NodeConfig
 from cluster.core.config.problems import ConfigError, LocatedProblem
 from hooks.conditions.condition import load_warning
@@ -26,11 +24,11 @@ from hooks.configuration.discovery import Directory, read_directory, read_handle
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
+from hooks.configuration.toml_files import UnreadableFile, read_toml
 from hooks.handlers import frames
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.registry import RegisteredFunction
 from hooks.schedules.cron_syntax import step_warning
-from tremula.values.encoding import decode_lines, read_whole
 
 
 class _ImportResult(NamedTuple):
@@ -109,9 +107,8 @@ def validate_hooks(
 def _table(path: Path, unreadable: Mapping[str, object]) -> Mapping[str, object]:
     """Read a file to detect its kind. Errors are reported later, when it is loaded."""
     try:
-        with path.open("rb") as file:
-            return tomli.loads(decode_lines(read_whole(file, FILE_BYTES_MAX)))
-    except (OSError, ValueError, RecursionError):
+        return read_toml(path)[0]
+    except UnreadableFile:
         return unreadable
 
 

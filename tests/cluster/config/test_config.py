@@ -16,7 +16,7 @@ from cluster.core.config.reference import key_paths
 from docs.tools.configuration import render_reference
 from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
-from hooks.configuration.toml_lines import key_lines, line_of
+from hooks.configuration.toml_files import key_lines, line_of
 from tremula.net.address import Address
 
 CONFIGS = Path(__file__).parents[3] / "configs"
