@@ -1,7 +1,5 @@
 """The definition of a handler, and the configuration keys that all handler types share."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Settings of `file` handlers, which render a file on every node from the members or from keys."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,6 +12,7 @@ from hooks.configuration.parsers import (
     choice,
     integer,
     is_integer,
+    path_string,
     short_string,
     size_problem,
     sorted_items,
@@ -129,11 +128,9 @@ class FileSettings(TypeSettings):
 
     required_key: ClassVar = "path"
 
-    path: str | None = setting(
-        string.checked(_path_problem), None, "The file to render.", is_path=True
-    )
+    path: str | None = setting(path_string.checked(_path_problem), None, "The file to render.")
     template: str | None = setting(
-        string, None, "A Jinja2 template file, instead of `renderer` and `source`.", is_path=True
+        path_string, None, "A Jinja2 template file, instead of `renderer` and `source`."
     )
     check_command: tuple[str, ...] = setting(
         _command.checked(_check_problem),

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 from hooks.configuration import parsers
-from hooks.configuration.parsers import size_problem, string
+from hooks.configuration.parsers import path_string, size_problem, string
 from hooks.configuration.tables import TableReader, setting
 from hooks.configuration.terms import OnFailure, OrderBy
 from hooks.configuration.type_settings import (
@@ -44,16 +44,16 @@ class ForwardSettings(TypeSettings):
         ' `start` defaults to `"earliest"`.',
     )
     target_token_file: str | None = setting(
-        string, None, "A file with a token of the target cluster.", is_path=True, is_secret=True
+        path_string, None, "A file with a token of the target cluster.", is_secret=True
     )
     target_ca: str | None = setting(
-        string, None, "The CA certificate of the target cluster. Enables TLS.", is_path=True
+        path_string, None, "The CA certificate of the target cluster. Enables TLS."
     )
     target_certificate: str | None = setting(
-        string, None, "A client certificate for the target cluster.", is_path=True
+        path_string, None, "A client certificate for the target cluster."
     )
     target_key: str | None = setting(
-        string, None, "The private key of `target_certificate`.", is_path=True, is_secret=True
+        path_string, None, "The private key of `target_certificate`.", is_secret=True
     )
 
     @classmethod

@@ -159,6 +159,7 @@ def _target_topic_problem(value: str) -> str | None:
     return validate_pattern(value) if is_prefix else validate_topic(value)
 
 
+path_string: Final = string._replace(is_path=True)
 resource_name: Final = _validated(validate_name)
 user_topic: Final = _validated(validate_topic).checked(_reserved_problem)
 user_pattern: Final = _validated(validate_pattern).checked(_reserved_problem)

@@ -1,7 +1,5 @@
 """The keys of the `[hooks]` section, and the types that describe the code that it loads."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -11,7 +9,7 @@ from hooks.configuration import handler_parsers, tables
 from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import HANDLERS
-from hooks.configuration.parsers import array, boolean, string, strings, variable_names
+from hooks.configuration.parsers import array, boolean, path_string, string, strings, variable_names
 from hooks.configuration.schedules import SCHEDULES, DeclaredSchedule
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.tables import TableReader, parser, setting
@@ -123,11 +121,10 @@ class HooksConfig:
         "Python modules with `@hook` functions, installed or next to the configuration file.",
     )
     directory: str | None = setting(
-        string,
+        path_string,
         None,
         "A directory of `*.py` modules with `@hook` functions and of `*.toml` files with"
         " `[[handlers]]` and `[[schedules]]`. Files that start with `_` or `.` are ignored.",
-        is_path=True,
     )
     entry_points: bool | tuple[str, ...] = setting(
         _entry_points,

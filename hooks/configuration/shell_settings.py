@@ -10,7 +10,7 @@ from hooks.configuration.parsers import (
     check_count,
     integer,
     is_integer,
-    string,
+    path_string,
     variable_names,
 )
 from hooks.configuration.tables import TableReader, parser, setting
@@ -78,7 +78,7 @@ class ShellSettings(TypeSettings):
     )
     shell: bool = setting(boolean, False, "Pass `command`, which must be a string, to `sh -c`.")
     working_dir: str | None = setting(
-        string, None, "The working directory; by default that of the node.", is_path=True
+        path_string, None, "The working directory; by default that of the node."
     )
     env: tuple[str, ...] = setting(
         variable_names, (), "The only environment variables of the node that the command inherits."

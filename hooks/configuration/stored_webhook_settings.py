@@ -18,7 +18,7 @@ FILE: Final = "_file"
 def content_keys() -> dict[str, str]:
     """Map each key that holds content to the `_file` key that it replaces."""
     keys = WebhookSettings.declared_keys()
-    return {name.removesuffix(FILE): name for name, key in keys.items() if key.is_path}
+    return {name.removesuffix(FILE): name for name, key in keys.items() if key.parser.is_path}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -60,6 +60,7 @@ class Parser(NamedTuple):
     parse: Callable[[Any, TableReader], Any]
     bounds: tuple[int, int | None] | None = None  # of an integer, under the default limits
     keys: Mapping[str, Key] | None = None  # of a table, or of each table in an array
+    is_path: bool = False  # a relative path starts at the directory of the configuration file
 
     def then(self, convert: Callable[[Any], object]) -> Parser:
         """Return a parser that also passes the value through `convert`."""
@@ -76,9 +77,11 @@ class Parser(NamedTuple):
         return self.then(check)
 
 
-def parser(type_name: str) -> Callable[[Callable[[Any, TableReader], Any]], Parser]:
+def parser(
+    type_name: str, *, is_path: bool = False
+) -> Callable[[Callable[[Any, TableReader], Any]], Parser]:
     """Turn the decorated function into a `Parser`."""
-    return partial(Parser, type_name)
+    return partial(Parser, type_name, is_path=is_path)
 
 
 class Key(NamedTuple):
@@ -87,21 +90,20 @@ class Key(NamedTuple):
     parser: Parser
     description: str
     default: object = None  # MISSING if the key is required
-    is_path: bool = False  # a relative path starts at the directory of the configuration file
     is_secret: bool = False  # the path of a file that holds a secret
 
 
-def setting(parser: Parser, default: T, description: str, **flags: bool) -> T:
+def setting(parser: Parser, default: T, description: str, *, is_secret: bool = False) -> T:
     """Declare a dataclass field as an optional key. `flags` are those of `Key`."""
-    metadata = {"key": Key(parser, description, default, **flags)}
+    metadata = {"key": Key(parser, description, default, is_secret)}
     if isinstance(default, dict):
         return field(default_factory=default.copy, metadata=metadata)  # type: ignore[return-value]
     return field(default=default, metadata=metadata)
 
 
-def required(parser: Parser, description: str, **flags: bool) -> Any:
+def required(parser: Parser, description: str) -> Any:
     """Declare a dataclass field as a required key."""
-    return setting(parser, MISSING, description, **flags)
+    return setting(parser, MISSING, description)
 
 
 def keys_of(cls: Any) -> Mapping[str, Key]:
@@ -115,7 +117,7 @@ def resolve_paths(section: T, folder: str | PurePath) -> T:
     paths = {
         name: type(path)(PurePath(folder) / path)
         for name, key in keys_of(original.__class__).items()
-        if key.is_path and (path := getattr(section, name))
+        if key.parser.is_path and (path := getattr(section, name))
     }
     resolved: T = replace(original, **paths)
     return resolved

@@ -56,7 +56,7 @@ class TypeSettings:
         return {
             name: path
             for name, key in self.declared_keys().items()
-            if key.is_path and (path := getattr(self, name))
+            if key.parser.is_path and (path := getattr(self, name))
         }
 
     def secret_paths(self) -> list[str]:

@@ -1,7 +1,5 @@
 """Settings of `webhook` handlers, which send each event as a signed HTTP request."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from enum import StrEnum
@@ -13,6 +11,7 @@ from hooks.configuration.parsers import (
     choice,
     integer,
     is_integer,
+    path_string,
     sorted_items,
     string,
     string_table,
@@ -124,7 +123,7 @@ _url: Final = string.checked(url_problem)
 
 
 def _secret_file(description: str) -> str | None:
-    return setting(string, None, description, is_path=True, is_secret=True)
+    return setting(path_string, None, description, is_secret=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +151,7 @@ class WebhookSettings(TypeSettings):
     template: Template | None = setting(
         choice(Template), None, "A built-in body template for a service with its own format."
     )
-    body_file: str | None = setting(string, None, "A custom body template.", is_path=True)
+    body_file: str | None = setting(path_string, None, "A custom body template.")
     gateway_url: str | None = setting(
         _url, None, "Send the event's URL at this gateway instead of the event's data."
     )

@@ -1,7 +1,5 @@
 """The keys of the `[backup]` section."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,10 +15,10 @@ class BackupSection:
     """The `[backup]` section."""
 
     directory: Path = required(
-        file_path, "Where the node stores its backups, preferably on another disk.", is_path=True
+        file_path, "Where the node stores its backups, preferably on another disk."
     )
     interval_ms: int = setting(integer(1_000, 366 * DAY_MS), DAY_MS, "The time between backups.")
     keep: int = setting(integer(1, 10_000), 7, "How many backups of this node are kept.")
     passphrase_file: Path | None = setting(
-        file_path, None, "Encrypt each backup with the passphrase in this file.", is_path=True
+        file_path, None, "Encrypt each backup with the passphrase in this file."
     )

@@ -1,7 +1,5 @@
 """The `[limits]` section. Its keys are the fields of the limit dataclasses of other components."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 import traceback
 from dataclasses import dataclass, fields
 from typing import Any

@@ -1,7 +1,5 @@
 """The keys of the `[etcd]` section, and the settings that the etcd port's process starts with."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -48,14 +46,13 @@ class EtcdSection:
         " derived from `listen`, and is required if that is a wildcard address.",
     )
     certificate: Path | None = setting(
-        file_path, None, "The TLS certificate; by default the node's, if it has one.", is_path=True
+        file_path, None, "The TLS certificate; by default the node's, if it has one."
     )
-    key: Path | None = setting(file_path, None, "The private key of `certificate`.", is_path=True)
+    key: Path | None = setting(file_path, None, "The private key of `certificate`.")
     client_ca: Path | None = setting(
         file_path,
         None,
         "The CAs of client certificates; by default the cluster's. Requires `[tls]`.",
-        is_path=True,
     )
     insecure: bool = setting(
         boolean, False, "Serve plaintext, even off loopback or on a node with certificates."

@@ -1,7 +1,5 @@
 """The keys of the `[gateway]` section, and the settings that a gateway process starts with."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -41,9 +39,9 @@ class GatewaySection:
         array(any_string), (), "Addresses or networks whose `X-Forwarded-For` header is trusted."
     )
     certificate: Path | None = setting(
-        file_path, None, "The TLS certificate; off loopback, by default the node's.", is_path=True
+        file_path, None, "The TLS certificate; off loopback, by default the node's."
     )
-    key: Path | None = setting(file_path, None, "The private key of `certificate`.", is_path=True)
+    key: Path | None = setting(file_path, None, "The private key of `certificate`.")
     insecure: bool = setting(
         boolean, False, "Allow plaintext off loopback, for a proxy that terminates TLS."
     )

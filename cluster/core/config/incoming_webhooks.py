@@ -1,7 +1,5 @@
 """The keys of `[[webhooks.incoming]]`: webhooks that the gateway publishes as events."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -42,12 +40,12 @@ class Incoming:
 
     path: str = required(any_string.checked(_path_problem), "The URL path at the gateway.")
     sender: str = required(choice(_SENDERS), "The signature scheme.")
-    secret_file: Path = required(file_path, "A file with one secret per line.", is_path=True)
+    secret_file: Path = required(file_path, "A file with one secret per line.")
     topic: str = required(
         target_topic, "The topic. With `PREFIX.>`, the sender's name for the event is appended."
     )
     token_file: Path | None = setting(
-        file_path, None, "A file with the token that publishes the events.", is_path=True
+        file_path, None, "A file with the token that publishes the events."
     )
     reply_within: int | None = setting(  # milliseconds
         _reply_timeout,

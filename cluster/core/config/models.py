@@ -3,8 +3,6 @@
 Checks that involve several keys are in `relations`.
 """
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -54,7 +52,6 @@ class NodeSection:
     data_dir: Path = required(
         values.file_path,
         "The directory for the Raft log and the state, on a local disk that honours fsync.",
-        is_path=True,
     )
     disk_reserve_bytes: int = setting(
         integer(0, None),
@@ -133,10 +130,9 @@ class JwtSection:
         _one_or_more, ("tremula",), "The audience that tokens must name, or one of several."
     )
     keys: str = setting(
-        any_string,
+        any_string._replace(is_path=True),
         "",
         "A PEM or JWKS file with the issuer's public keys. It is read again for each new client.",
-        is_path=True,
     )
     jwks_url: str = setting(any_string, "", "Instead of `keys`: the URL of the issuer's JWKS.")
     open_networks: tuple[str, ...] = setting(

@@ -1,7 +1,5 @@
 """The keys of the `[tls]` section."""
 
-# ruff: noqa: RUF009 - `setting` returns a dataclass field
-
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,9 +12,9 @@ from hooks.configuration.tables import setting
 class TlsSection:
     """The certificates of a node."""
 
-    ca: Path | None = setting(file_path, None, "The cluster's CA certificate.", is_path=True)
-    certificate: Path | None = setting(file_path, None, "The node's certificate.", is_path=True)
-    key: Path | None = setting(file_path, None, "The node's private key.", is_path=True)
+    ca: Path | None = setting(file_path, None, "The cluster's CA certificate.")
+    certificate: Path | None = setting(file_path, None, "The node's certificate.")
+    key: Path | None = setting(file_path, None, "The node's private key.")
     insecure: bool = setting(boolean, False, "Allow plaintext on addresses other than loopback.")
 
     @property

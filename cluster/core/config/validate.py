@@ -98,10 +98,7 @@ def validate_hooks(
     found = _assembly(hooks, listing, environment, (str(config.folder),), limits)
     inside = [as_problem(problem) for problem in found.problems if problem.path]
     outside = [_located(problem) for problem in found.problems if not problem.path]
-    problems = [*located(path, inside).problems, *outside, *_template_problems(found)]
-    warnings = [*config.warnings, *_warnings(found, hooks)]
-    rules = [veto.rule.name for veto in hooks.vetoes]
-    return ValidationResult(problems, _names(found), _schedules(found), warnings, rules)
+    return _result(found, hooks, [*located(path, inside).problems, *outside], [*config.warnings])
 
 
 def _table(path: Path, unreadable: Mapping[str, object]) -> Mapping[str, object]:
@@ -121,8 +118,7 @@ def _validate_alone(
     """
     found = _assembly(config, listing, environment, (), DEFAULT_LIMITS)
     wrong = [each for each in found.problems if each.suggestion or not each.may_be_elsewhere]
-    problems = [*map(_located, wrong), *_template_problems(found)]
-    return ValidationResult(problems, _names(found), _schedules(found), _warnings(found, config))
+    return _result(found, config, [*map(_located, wrong)], [])
 
 
 def _template_problems(found: Assembly) -> Iterator[LocatedProblem]:
@@ -134,28 +130,24 @@ def _template_problems(found: Assembly) -> Iterator[LocatedProblem]:
                 yield LocatedProblem(f"handler {handler.name}", Problem((), problem))
 
 
-def _warnings(found: Assembly, config: HooksConfig) -> list[str]:
+def _result(
+    found: Assembly, config: HooksConfig, problems: list[LocatedProblem], warnings: list[str]
+) -> ValidationResult:
+    """Add the findings about templates, schedules and conditions, and list what was found."""
+    for schedule in found.schedules:
+        if warning := step_warning(schedule.definition["timing"].get("cron")):
+            warnings.append(f"schedule {schedule.name}: {warning}")
     conditions = [(handler.name, handler.filter) for handler in found.handlers]
     conditions += [(veto.name, veto.rule.require) for veto in config.vetoes]
-    warnings = [f"{name}: {each}" for name, text in conditions if (each := load_warning(text))]
-    return [*_schedule_warnings(found), *warnings]
-
-
-def _names(found: Assembly) -> list[str]:
+    warnings += [f"{name}: {each}" for name, text in conditions if (each := load_warning(text))]
     elsewhere = [problem.handler for problem in found.problems if problem.may_be_elsewhere]
-    return [handler.name for handler in (*found.handlers, *elsewhere) if handler is not None]
-
-
-def _schedules(found: Assembly) -> list[str]:
-    return [schedule.name for schedule in found.schedules]
-
-
-def _schedule_warnings(found: Assembly) -> list[str]:
-    return [
-        f"schedule {schedule.name}: {warning}"
-        for schedule in found.schedules
-        if (warning := step_warning(schedule.definition["timing"].get("cron")))
-    ]
+    return ValidationResult(
+        problems=[*problems, *_template_problems(found)],
+        handlers=[each.name for each in (*found.handlers, *elsewhere) if each is not None],
+        schedules=[schedule.name for schedule in found.schedules],
+        warnings=warnings,
+        vetoes=[veto.name for veto in config.vetoes],
+    )
 
 
 def _assembly(
@@ -226,12 +218,7 @@ def _decode_output(output: bytes, limits: HookLimits, otherwise: str) -> _Import
         if message[0] == frames.REFUSED:
             return _failed_import(str(message[1]))
         if message[0] == frames.READY:
-            functions = [
-                RegisteredFunction(
-                    handler_id=each[0], where=each[1], pattern=each[2], options=each[3]
-                )
-                for each in message[1]
-            ]
+            functions = [RegisteredFunction(*each) for each in message[1]]
             problems = [
                 LoadProblem(name=name, text=text, suggestion=suggestion)
                 for name, text, suggestion in message[2]

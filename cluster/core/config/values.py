@@ -29,7 +29,7 @@ def address(value: object, reader: TableReader) -> Address:
     return parse_address(value)
 
 
-@parser("path")
+@parser("path", is_path=True)
 def file_path(value: object, reader: TableReader) -> Path:
     """Accept a path, and expand a leading `~`."""
     if not isinstance(value, str) or not value or "\0" in value:

@@ -63,7 +63,7 @@ def safe_setting(value: object, is_text_allowed: bool = False) -> Any:
 
 def _allows_text(name: str, metadata: Mapping[str, Any]) -> bool:
     key = metadata.get("key")
-    is_known = key is not None and (key.is_path or key.parser.type.startswith("one of"))
+    is_known = key is not None and (key.parser.is_path or key.parser.type.startswith("one of"))
     return is_known or name in _TEXT_KEYS
 
 
