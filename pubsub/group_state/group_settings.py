@@ -4,7 +4,6 @@ Only groups that were defined with options have a row. All others are partitione
 defaults. The options of a definition are complete: an omitted option gets its default.
 """
 
-from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -12,15 +11,8 @@ import apsw
 from pubsub import log
 from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL
 from tremula.events.topics import did_you_mean
-from tremula.limits.events import (
-    BACKOFF_STEPS_MAX,
-    COOLDOWN_MS_MAX,
-    DELIVERIES_MAX,
-    IN_FLIGHT_MAX,
-    LEASE_MS_MAX,
-    LEASE_MS_MIN,
-    REDELIVERY_DELAY_MS_MAX,
-)
+from tremula.jobs.validation import QUEUE_OPTIONS, Option
+from tremula.limits.events import BACKOFF_STEPS_MAX, COOLDOWN_MS_MAX, REDELIVERY_DELAY_MS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
@@ -80,58 +72,27 @@ class Settings(NamedTuple):
 DEFAULTS: Final = Settings()
 
 
-class _Option(NamedTuple):
-    mode: str | None  # the only mode to which it applies
-    is_valid: Callable[[Any], bool]
-    expected: str
-
-
-def _is_bool(value: Any) -> bool:
-    return type(value) is bool
-
-
-def _is_backoff(value: Any) -> bool:
-    return (
-        isinstance(value, list | tuple)
-        and len(value) <= BACKOFF_STEPS_MAX
-        and all(is_count(step) and step <= REDELIVERY_DELAY_MS_MAX for step in value)
-    )
-
-
-_OPTIONS: Final[dict[str, _Option]] = {
-    "mode": _Option(
-        None,
-        lambda value: isinstance(value, str) and value in (PARTITIONED, COMPETING),
-        f'"{PARTITIONED}" or "{COMPETING}"',
-    ),
-    "protected": _Option(None, _is_bool, "true or false"),
-    "cooldown_ms": _Option(
-        PARTITIONED,
+_BOOLEAN: Final = Option(lambda value: type(value) is bool, "true or false")
+_MODES: Final = (PARTITIONED, COMPETING)
+_OPTIONS: Final = {
+    "mode": Option(lambda value: value in _MODES, f'"{PARTITIONED}" or "{COMPETING}"'),
+    "protected": _BOOLEAN,
+    "cooldown_ms": Option(
         lambda value: is_count(value) and value <= COOLDOWN_MS_MAX,
         f"an integer from 0 to {COOLDOWN_MS_MAX}",
     ),
-    "lease_ms": _Option(
-        COMPETING,
-        lambda value: is_count(value, LEASE_MS_MIN) and value <= LEASE_MS_MAX,
-        f"an integer from {LEASE_MS_MIN} to {LEASE_MS_MAX}",
+    # A queue stores its options in these, so the bounds are the same.
+    "lease_ms": QUEUE_OPTIONS["lease_ms"],
+    "max_deliveries": QUEUE_OPTIONS["max_attempts"],
+    "backoff_ms": QUEUE_OPTIONS["backoff_ms"]._replace(
+        expected=f"a list of at most {BACKOFF_STEPS_MAX} delays up to {REDELIVERY_DELAY_MS_MAX}"
     ),
-    "max_deliveries": _Option(
-        COMPETING,
-        lambda value: is_count(value, 1) and value <= DELIVERIES_MAX,
-        f"an integer from 1 to {DELIVERIES_MAX}",
-    ),
-    "backoff_ms": _Option(
-        COMPETING,
-        _is_backoff,
-        f"a list of at most {BACKOFF_STEPS_MAX} delays up to {REDELIVERY_DELAY_MS_MAX}",
-    ),
-    "max_in_flight": _Option(
-        COMPETING,
-        lambda value: is_count(value, 1) and value <= IN_FLIGHT_MAX,
-        f"an integer from 1 to {IN_FLIGHT_MAX}",
-    ),
-    "ordered": _Option(COMPETING, _is_bool, "true or false"),
+    "max_in_flight": QUEUE_OPTIONS["concurrency"],
+    "ordered": _BOOLEAN,
 }
+_ONLY_FOR_MODE: Final = {"cooldown_ms": PARTITIONED} | dict.fromkeys(
+    ("lease_ms", "max_deliveries", "backoff_ms", "max_in_flight", "ordered"), COMPETING
+)
 
 
 def parse(options: Any) -> Settings | Rejection:
@@ -148,8 +109,8 @@ def parse(options: Any) -> Settings | Rejection:
             return malformed(f"options: expected only {', '.join(_OPTIONS)}{hint}")
         if not option.is_valid(value):
             return malformed(f"options: {name}: expected {option.expected}")
-        if option.mode not in (None, mode):
-            return malformed(f"options: {name} applies only to {option.mode} groups")
+        if _ONLY_FOR_MODE.get(name) not in (None, mode):
+            return malformed(f"options: {name} applies only to {_ONLY_FOR_MODE[name]} groups")
     values = dict(options)
     if "backoff_ms" in values:
         values["backoff_ms"] = tuple(values["backoff_ms"])
@@ -219,9 +180,11 @@ def store(connection: apsw.Connection, group_id: int, settings: Settings) -> Non
 def describe(settings: Settings) -> dict[str, Any]:
     """Return the options that apply to the group's mode, in the format of `parse`."""
     described: dict[str, Any] = {}
-    for name, option in _OPTIONS.items():
+    for name in _OPTIONS:
         value = getattr(settings, name)
-        if option.mode is None or settings.is_competing == (option.mode == COMPETING):
+        if _ONLY_FOR_MODE.get(name) is None or settings.is_competing == (
+            _ONLY_FOR_MODE.get(name) == COMPETING
+        ):
             described[name] = list(value) if isinstance(value, tuple) else value
     return described
 
