@@ -19,7 +19,7 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, partialmethod
 from math import inf
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final
@@ -169,23 +169,16 @@ class _PipeLog:
     _handler: str
     _attempt_id: int  # of the attempt that these lines belong to
 
-    def debug(self, message: str, /, **fields: object) -> None:
-        self._send("debug", message, fields)
-
-    def info(self, message: str, /, **fields: object) -> None:
-        self._send("info", message, fields)
-
-    def warning(self, message: str, /, **fields: object) -> None:
-        self._send("warning", message, fields)
-
-    def error(self, message: str, /, **fields: object) -> None:
-        self._send("error", message, fields)
-
-    def _send(self, level: str, message: str, fields: dict[str, object]) -> None:
+    def _write(self, level: str, message: str, /, **fields: object) -> None:
         plain = {name: keep_tail(str(value), _READ_BYTES) for name, value in fields.items()}
         named = {**plain, "handler": self._handler}
         text = keep_tail(str(message), _READ_BYTES)
         self._pipes.send(frames.LOG, level, text, named, self._attempt_id)
+
+    debug = partialmethod(_write, "debug")
+    info = partialmethod(_write, "info")
+    warning = partialmethod(_write, "warning")
+    error = partialmethod(_write, "error")
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -37,6 +37,7 @@ from hooks.registry import RegisteredFunction
 from tremula.effects import Effect
 from tremula.events.ancestry import ancestors_of
 from tremula.handlers.context import Log
+from tremula.tasks.callback_result import CallbackResult
 
 _READ_BYTES: Final = 64 * 1024
 _NO_MESSAGE: Final = "it exited without a message"
@@ -159,22 +160,16 @@ class HostProcess:
         """Run an attempt as soon as the process is ready."""
         while not self.is_ready:
             await self._ready.wait()
-        results: list[Outcome | Interrupted] = []
-        finished = trio.Event()
-
-        def land(result: Outcome | Interrupted) -> None:
-            results.append(result)
-            finished.set()
-
-        call = self.launch(attempt, land)
+        result: CallbackResult[Outcome | Interrupted] = CallbackResult()
+        call = self.launch(attempt, result.set)
         try:
             async with forward_cancellation(
                 attempt, partial(self._send, frames.CANCEL, call.attempt_id)
             ):
-                await finished.wait()
+                outcome = await result.wait()
         finally:
             self.abandon(call)
-        return results[0]
+        return outcome
 
     def launch(self, attempt: Attempt, on_result: OnResult) -> HostCall:
         """Send an attempt to the process, which must be ready. Hot path."""

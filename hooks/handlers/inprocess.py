@@ -252,26 +252,18 @@ def failed(error: BaseException, limits: HookLimits, loop_advice: str = "") -> F
     The failure is final if the handler gave up and nothing else went wrong.
     """
     errors = list(callables.errors_in(error))
-    if isinstance(errors[0], TryAgain):
-        reason = keep_tail(str(errors[0]), limits.error_bytes_max)
-        retry_after_ms, hold_handler_ms = errors[0].retry_after_ms, errors[0].hold_handler_ms
-        return Failed(
-            FailureKind.ERROR,
-            reason,
-            retry_after_ms=retry_after_ms,
-            hold_handler_ms=hold_handler_ms,
-        )
-    if isinstance(errors[0], Veto):
-        reason = keep_tail(str(errors[0]), limits.error_bytes_max)
-        return Failed(FailureKind.ERROR, reason, final=True)
-    if isinstance(errors[0], NotRun):
-        reason = keep_tail(str(errors[0]), limits.error_bytes_max)
-        return Failed(FailureKind.ERROR, reason, did_not_run=True)
+    if isinstance(first := errors[0], TryAgain | Veto | NotRun):
+        failure = partial(Failed, FailureKind.ERROR, keep_tail(str(first), limits.error_bytes_max))
+        if isinstance(first, TryAgain):
+            return failure(
+                retry_after_ms=first.retry_after_ms, hold_handler_ms=first.hold_handler_ms
+            )
+        return failure(final=True) if isinstance(first, Veto) else failure(did_not_run=True)
     text = "; ".join(_describe_error(each) for each in errors[:_ERRORS_SHOWN])
     final = all(isinstance(each, GiveUp) for each in errors)
     if loop_advice and is_wrong_loop(error):  # a retry would only repeat its side effects
         text, final = f"{text}; {loop_advice}", True
-    quoted = errors[0].response if isinstance(errors[0], Refused) else ""
+    quoted = first.response if isinstance(first, Refused) else ""
     error_text = keep_tail(text, limits.error_bytes_max)
     return Failed(FailureKind.ERROR, error_text, final=final, quoted=quoted)
 

@@ -5,6 +5,7 @@ end of each second. The host process never blocks on its output.
 """
 
 from collections.abc import Callable, Mapping
+from functools import partialmethod
 from math import inf
 from typing import Final
 
@@ -112,18 +113,11 @@ class JobLog:
         self._log = log
         self._job_output = job_output
 
-    def debug(self, message: str, /, **fields: object) -> None:
-        self._write(self._log.debug, message, fields)
-
-    def info(self, message: str, /, **fields: object) -> None:
-        self._write(self._log.info, message, fields)
-
-    def warning(self, message: str, /, **fields: object) -> None:
-        self._write(self._log.warning, message, fields)
-
-    def error(self, message: str, /, **fields: object) -> None:
-        self._write(self._log.error, message, fields)
-
-    def _write(self, write: Callable[..., None], message: str, fields: dict[str, object]) -> None:
-        write(message, **fields)
+    def _write(self, level: str, message: str, /, **fields: object) -> None:
+        getattr(self._log, level)(message, **fields)
         self._job_output(format_line(message, fields))
+
+    debug = partialmethod(_write, "debug")
+    info = partialmethod(_write, "info")
+    warning = partialmethod(_write, "warning")
+    error = partialmethod(_write, "error")

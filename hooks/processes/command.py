@@ -229,10 +229,7 @@ async def _feed(stream: trio.abc.SendStream, data: bytes) -> None:
 
 def signal_group(process: trio.Process, number: signal.Signals = signal.SIGKILL) -> None:
     """Send a signal to the process and to the descendants that are still in its group."""
-    try:
-        os.killpg(process.pid, number)
-    except (ProcessLookupError, PermissionError):
-        pass
+    process_tree.send_signal(-process.pid, number)
 
 
 def describe_status(status: int | None) -> str:

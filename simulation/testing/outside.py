@@ -20,6 +20,7 @@ import trio
 from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine, ProcessKilled
 from tremula.tasks.callables import resolve
+from tremula.tasks.callback_result import CallbackResult
 from tremula.workflows.runtimes import CALL_IN_LOOP
 
 When = Literal["before", "after"]
@@ -77,7 +78,7 @@ class ExternalSystems:
             return self._run_async_call(machine, call, trap)
         result = self._guarded(call)
         if inspect.isawaitable(result):
-            return self._run_async_call(machine, partial(_await_result, result), trap)
+            return self._run_async_call(machine, lambda: result, trap)
         if trap is not None:
             self._fire(trap, machine)
             raise ProcessKilled
@@ -87,8 +88,7 @@ class ExternalSystems:
         self, machine: Machine, call: Callable[[], Awaitable[Any]], trap: CrashTrap | None
     ) -> Any:
         """Run an async call outside the node, unaffected by its crashes and freezes."""
-        answered = trio.Event()
-        answers: list[outcome.Outcome[Any]] = []
+        response: CallbackResult[outcome.Outcome[Any]] = CallbackResult()
 
         async def carry_out() -> None:
             await trio.sleep(self._random.uniform(*LATENCY_S))
@@ -103,16 +103,15 @@ class ExternalSystems:
                 self._fire(trap, machine)
                 return
             await trio.sleep(self._random.uniform(*LATENCY_S))
-            answers.append(answer)
-            answered.set()
+            response.set(answer)
 
         site = self._run.site
         with site.scheduler.on_host(""):
             site.nursery.start_soon(carry_out)
-        await answered.wait()
+        answer = await response.wait()
         if not machine.is_connected:
             raise ProcessKilled
-        return answers[0].unwrap()
+        return answer.unwrap()
 
     def _guarded(self, call: Callable[[], Any]) -> Any:
         """Call a fake. If one of its assertions fails, the test fails, not just the handler."""
@@ -168,10 +167,6 @@ class _Proxy:
         if not callable(value):
             return value
         return _Proxy(self._outside, self._machine, f"{self._name}.{name}", value)
-
-
-async def _await_result(result: Awaitable[Any]) -> Any:
-    return await result
 
 
 def _format_arguments(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:

@@ -77,7 +77,7 @@ class HeldLock:
         self._is_started = self._is_holder = self._is_leaving = self._is_detached = False
         self._loss: str | None = None
         self._error: TremulaError | None = None
-        self._release: CallbackResult | None = None  # of the `lock.release` in flight
+        self._release: CallbackResult[object] | None = None  # of the `lock.release` in flight
         self._contending = trio.CancelScope()
         self._block = trio.CancelScope()
         self._decided, self._lost, self._left = trio.Event(), trio.Event(), trio.Event()
@@ -335,8 +335,8 @@ class HeldLock:
             await revoke_or_abandon(self._client, self.lease)
         return bool(was_holder)
 
-    def _start_release(self) -> CallbackResult:
-        release = CallbackResult()
+    def _start_release(self) -> CallbackResult[object]:
+        release: CallbackResult[object] = CallbackResult()
         self._client.request_nowait("lock.release", [self.key, True], release.set)
         if (link := self._client.dispatcher.link) is not None:
             link.flush()
