@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from simulation.core.world import World as CoreWorld
 from simulation.node.world import World as NodeWorld
 from simulation.timeline import page
 from simulation.trace import Trace, columns
+from tremula.tasks.callables import errors_in
 
 World = CoreWorld | NodeWorld
 LEVELS: dict[str, type[World]] = {"core": CoreWorld, "node": NodeWorld}
@@ -77,9 +78,7 @@ def run_world(world: World) -> str:
         world.run()
     except (Exception, BaseExceptionGroup) as raised:
         # a violation, or any exception from the product
-        problem: Any = raised
-        while isinstance(problem, BaseExceptionGroup):
-            problem = problem.exceptions[0]
+        problem = next(errors_in(raised))
         return f"{type(problem).__name__}: {problem}"
     return ""
 

@@ -20,6 +20,7 @@ from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of, rep
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
 from tremula.client import Client, ClientOptions, Endpoint, environment, open_client
+from tremula.errors import unwrap_single
 from tremula.tasks import tracing
 from tremula.values.traceparent import normalized
 
@@ -216,8 +217,7 @@ def _connect_options(
 
 def unwrap_error(error: BaseException) -> BaseException:
     """Unwrap the relevant error from the exception groups that nurseries raise."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
+    error = unwrap_single(error)
     if isinstance(error, BaseExceptionGroup):
         # A cancelled sibling may add unrelated errors, so prefer a known one.
         for each in error.exceptions:

@@ -38,6 +38,7 @@ from cluster.gateway.nodes import Names, Nodes
 from tremula.net.address import Address, parse_address
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext
+from tremula.tasks.callables import errors_in
 
 NICENESS: Final = 5
 OOM_SCORE_ADJUSTMENT: Final = "500"
@@ -128,9 +129,7 @@ def main() -> None:
         with exporting(os.environ, process, lambda problem: None):  # the node logs it
             trio.run(_run, config)
     except* (OSError, CertificateError) as group:
-        error: BaseException = group
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
+        error = next(errors_in(group))
         reason = error.strerror if isinstance(error, OSError) else None
         _write_output(problem=reason or str(error))
     else:

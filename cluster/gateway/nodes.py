@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -133,33 +134,24 @@ class Nodes:
         requests: Sequence[NodeRequest],
     ) -> dict[Endpoint, NodeResults]:
         found: dict[Endpoint, NodeResults] = {endpoint: {} for endpoint in queried}
+
+        async def query(endpoint: Endpoint) -> None:
+            name = requests[0][0]
+            try:
+                async with connect([endpoint]) as client:
+                    for name, arguments in requests:
+                        found[endpoint][name] = await client.request(name, arguments)
+            except TremulaError as error:
+                found[endpoint][name] = error
+
         async with trio.open_nursery() as outer:
             network = _NamedDialer(TcpNetwork(outer), queried)
+            connect = partial(open_client, tls=self._tls, options=options, network=network)
             async with trio.open_nursery() as nursery:
-                for endpoint, results in found.items():
-                    nursery.start_soon(
-                        self._query_one, endpoint, network, options, requests, results
-                    )
+                for endpoint in queried:
+                    nursery.start_soon(query, endpoint)
             outer.cancel_scope.cancel()
         return found
-
-    async def _query_one(
-        self,
-        endpoint: Endpoint,
-        network: Dialer,
-        options: ClientOptions,
-        requests: Sequence[NodeRequest],
-        results: NodeResults,
-    ) -> None:
-        name = requests[0][0]
-        try:
-            async with open_client(
-                [endpoint], tls=self._tls, options=options, network=network
-            ) as client:
-                for name, arguments in requests:
-                    results[name] = await client.request(name, arguments)
-        except TremulaError as error:
-            results[name] = error
 
 
 async def health(call: Call) -> Response:

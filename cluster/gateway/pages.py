@@ -46,6 +46,10 @@ class Page(NamedTuple):
     type: str
     etag: str
 
+    def respond(self, request: Request) -> Response:
+        headers = {**HEADERS, "ETag": self.etag}
+        return conditional(request, Response(self.content, headers=headers, media_type=self.type))
+
 
 async def serve(request: Request) -> Response:
     """`GET /ui/...`."""
@@ -56,8 +60,7 @@ async def serve(request: Request) -> Response:
         page = await asyncio.to_thread(_manual_page, name)
     if page is None:
         return Response("There is no such page.", 404, HEADERS, "text/plain")
-    headers = {**HEADERS, "ETag": page.etag}
-    return conditional(request, Response(page.content, headers=headers, media_type=page.type))
+    return page.respond(request)
 
 
 async def redirect_to_dashboard(_: Request) -> Response:
@@ -76,7 +79,7 @@ def pages() -> dict[str, Page]:
             if each.is_dir():
                 folders.append((f"{head}{each.name}/", each))
             elif kind := TYPES.get(each.name[each.name.rfind(".") :]):
-                found[head + each.name] = _page(each.read_bytes(), kind)
+                found[head + each.name] = make_page(each.read_bytes(), kind)
     return found
 
 
@@ -84,8 +87,8 @@ def pages() -> dict[str, Page]:
 def _manual_page(name: str) -> Page:
     from cluster.gateway.manual import render  # slow to import
 
-    return _page(render(name), TYPES[".html"])
+    return make_page(render(name), TYPES[".html"])
 
 
-def _page(content: bytes, kind: str) -> Page:
+def make_page(content: bytes, kind: str) -> Page:
     return Page(content, kind, f'"{hashlib.sha256(content).hexdigest()[:24]}"')

@@ -7,7 +7,6 @@ from other sites.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import re
 from collections.abc import Iterable, Iterator
 from functools import cache
@@ -23,8 +22,7 @@ from cluster.gateway import grant_text, openapi, pages
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
 from cluster.gateway.html_head import html_head
-from cluster.gateway.pages import HEADERS, TYPES
-from cluster.gateway.preconditions import conditional
+from cluster.gateway.pages import TYPES
 from cluster.gateway.routes import ROUTES, STREAM, Route
 
 REFERENCE_PATH: Final = f"{PREFIX}/docs"
@@ -46,9 +44,7 @@ _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 async def serve(request: Request) -> Response:
     """`GET /api/v1/docs`."""
     content = await asyncio.to_thread(page)
-    etag = f'"{hashlib.sha256(content).hexdigest()[:24]}"'
-    headers = {**HEADERS, "ETag": etag}
-    return conditional(request, Response(content, headers=headers, media_type=TYPES[".html"]))
+    return pages.make_page(content, TYPES[".html"]).respond(request)
 
 
 @cache

@@ -30,6 +30,7 @@ TIME_METHODS: Final = (
 METHODS: Final = ("contains", "endsWith", *TIME_METHODS, "matches", "size", "startsWith")
 MACROS: Final = ("all", "exists", "exists_one")
 TYPES: Final = ("bool", "double", "int", "list", "map", "null_type", "string", "uint")
+_NO_TOKEN: Final = Token("sign", "", -1)  # before the first and after the last
 _CONSTANTS: Final = ("true", "false", "null")
 _FOREIGN_SYNTAX_HINTS: Final = {
     "and": "&&", "or": "||", "not": "!", "True": "true", "False": "false", "None": "null",
@@ -168,21 +169,20 @@ class _ClauseAnalyzer:
                     self._visit_name(index, token.text)
         return self._clause
 
-    def _at(self, index: int) -> Token | None:
-        return self._tokens[index] if 0 <= index < len(self._tokens) else None
+    def _at(self, index: int) -> Token:
+        return self._tokens[index] if 0 <= index < len(self._tokens) else _NO_TOKEN
 
     def _is_sign(self, index: int, *texts: str) -> bool:
         token = self._at(index)
-        return token is not None and token.kind == "sign" and token.text in texts
+        return token.kind == "sign" and token.text in texts
 
     def _ends_value(self, index: int) -> bool:
         """Return whether this token ends a value, so that the next one applies to that value."""
         token = self._at(index)
-        return token is not None and (token.kind != "sign" or token.text in (")", "]", "}"))
+        return token.kind != "sign" or token.text in (")", "]", "}")
 
     def _is_variable(self, index: int) -> bool:
-        token = self._at(index)
-        return token is not None and token.text in VARIABLES and not self._is_sign(index - 1, ".")
+        return self._at(index).text in VARIABLES and not self._is_sign(index - 1, ".")
 
     def _count_scan(self) -> None:
         if self._macro:
@@ -216,12 +216,8 @@ class _ClauseAnalyzer:
     def _visit_variable(self, index: int, name: str) -> None:
         found = Read(name, None)
         following = self._at(index + 2)
-        if (
-            self._is_sign(index + 1, ".")
-            and following is not None
-            and following.kind == "name"
-            and not self._is_sign(index + 3, "(")
-        ):
+        is_member = self._is_sign(index + 1, ".") and following.kind == "name"
+        if is_member and not self._is_sign(index + 3, "("):
             found = Read(name, following.text)
             if name == "event" and following.text not in EVENT_FIELDS:
                 hint = did_you_mean(following.text, EVENT_FIELDS)
@@ -268,7 +264,7 @@ class _ClauseAnalyzer:
 
     def _visit_regex(self, index: int) -> None:
         pattern = self._at(index + 2)
-        if pattern is None or pattern.kind != "text" or not self._is_sign(index + 3, ")"):
+        if pattern.kind != "text" or not self._is_sign(index + 3, ")"):
             raise ExpressionError('"matches" takes a string literal')
         if self._macro:
             raise ExpressionError(
@@ -292,7 +288,7 @@ class _ClauseAnalyzer:
             raise ExpressionError(f'"{name}" inside "{self._macro.name}" is not supported')
         element, comma = self._at(index + 2), self._at(index + 3)
         end = self._pairs[index + 1]
-        if element is None or element.kind != "name" or comma is None or comma.text != ",":
+        if element.kind != "name" or comma.text != ",":
             raise ExpressionError(f'"{name}" is written list.{name}(x, condition on x)')
         if element.text in (*VARIABLES, *TYPES, *_CONSTANTS):
             raise ExpressionError(
