@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import PurePath
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
@@ -91,65 +91,54 @@ def parse_handlers_file(
 
     The name of a file's only handler defaults to the file name.
     """
-    problems = [
-        _file_problem(path, locate, Problem((key,), "unknown key", closest(key, _FILE_KEYS)))
-        for key in table
-        if key not in _FILE_KEYS
-    ]
+    problems: list[LoadProblem] = []
+
+    def report(problem: Problem, known: int = 0, **fields: Any) -> None:
+        """`known` is the length of the part of the key that the message leaves out."""
+        key = ".".join(str(part) for part in problem.path[known:])
+        text = f"{key}: {problem.message}" if key else problem.message
+        found = LoadProblem(name=path, text=text, location=locate(problem.path))
+        problems.append(replace(found, suggestion=problem.suggestion, **fields))
+
+    for key in table:
+        if key not in _FILE_KEYS:
+            report(Problem((key,), "unknown key", closest(key, _FILE_KEYS)))
     section = table.get("hooks", {})
     if not isinstance(section, Mapping):
-        problems.append(_file_problem(path, locate, Problem(("hooks",), "expected a table")))
+        report(Problem(("hooks",), "expected a table"))
         section = {}
     for key in section:
         if key not in ("handlers", "schedules"):
-            wrong = Problem(("hooks", key), "is only valid in the node's configuration file", None)
-            problems.append(_file_problem(path, locate, wrong))
+            report(Problem(("hooks", key), "is only valid in the node's configuration file"))
     handlers: list[Candidate] = []
-    stem = PurePath(path).stem
+    folder, stem = str(PurePath(path).parent), PurePath(path).stem
     for at, tables in ((("handlers",), table), (("hooks", "handlers"), section)):
         rows = tables.get("handlers", [])
         if not isinstance(rows, list | tuple):
-            wrong = Problem(at, "expected an array of tables: [[handlers]]")
-            problems.append(_file_problem(path, locate, wrong))
+            report(Problem(at, "expected an array of tables: [[handlers]]"))
             continue
         for number, row in enumerate(rows):
             where = (*at, number)
-            if isinstance(row, Mapping) and "name" not in row and len(rows) == 1:
+            if not isinstance(row, Mapping):
+                report(Problem(where, "expected a table"))
+                continue
+            if "name" not in row and len(rows) == 1:
                 row = {"name": stem, **row}
-            candidate, found = _handler_of_file(path, row, where, locate, limits)
-            handlers += candidate
-            problems += found
+            handler, errors = parse_handler(row, where, limits)
+            if handler is not None:
+                handlers.append(Candidate(resolve_handler_paths(handler, folder), locate(where)))
+            name, required = str(row.get("name", path)), row.get("required") is True
+            for error in errors:
+                report(error, len(where), name=name, required=required)
     schedules: list[LocatedSchedule] = []
     for at, tables in ((("schedules",), table), (("hooks", "schedules"), section)):
         declared, errors = SCHEDULES.parse(tables.get("schedules", ()), at, limits)
         schedules += [LocatedSchedule(each, locate((*at, each.number))) for each in declared]
-        problems += [_file_problem(path, locate, each) for each in errors]
+        for error in errors:
+            report(error)
     if not handlers and not schedules and not problems:
         problems.append(LoadProblem(name=path, text="has no [[handlers]] and no [[schedules]]"))
     return HandlersFile(path, tuple(handlers), tuple(problems), tuple(schedules))
-
-
-def _handler_of_file(
-    path: str, row: object, at: Path, locate: Locate, limits: HookLimits
-) -> tuple[list[Candidate], list[LoadProblem]]:
-    if not isinstance(row, Mapping):
-        return [], [_file_problem(path, locate, Problem(at, "expected a table"))]
-    handler, problems = parse_handler(row, at, limits)
-    if handler is None:
-        name, required = str(row.get("name", path)), row.get("required") is True
-        return [], [
-            replace(_file_problem(path, locate, each, len(at)), name=name, required=required)
-            for each in problems
-        ]
-    return [Candidate(resolve_handler_paths(handler, str(PurePath(path).parent)), locate(at))], []
-
-
-def _file_problem(path: str, locate: Locate, problem: Problem, known: int = 0) -> LoadProblem:
-    key = ".".join(str(part) for part in problem.path[known:])
-    text = f"{key}: {problem.message}" if key else problem.message
-    return LoadProblem(
-        name=path, text=text, location=locate(problem.path), suggestion=problem.suggestion
-    )
 
 
 def assemble(

@@ -115,8 +115,8 @@ class Backtest:
             if recipient(event) in self._own_groups:
                 # The original event is examined separately. Other handlers see a plain event.
                 self._replayed += 1
-            elif await self._examine(delivery := to_delivery(event)):
-                await self._attempt(delivery)
+            else:
+                await self._examine(to_delivery(event))
             if self._has_reached_limit(began_ms):
                 break
             if self._now_ms() - slice_ms >= self._limits.backtest_slice_ms:
@@ -160,8 +160,8 @@ class Backtest:
                 yield event
             first = found[-1].revision + 1
 
-    async def _examine(self, delivery: Delivery) -> bool:
-        """Route one event. Return whether the handler would run."""
+    async def _examine(self, delivery: Delivery) -> None:
+        """Record how an event is routed. With a runner, attempt it if it matches."""
         decision = await self._service.router.decide(self._definition, delivery, self._topics)
         self._counts[decision.kind] += 1
         named = {"revision": delivery.revision, "topic": delivery.topic, "key": delivery.event.key}
@@ -169,21 +169,12 @@ class Backtest:
             self._matches.append(named)
         if decision.kind is Verdict.ERROR and len(self._errors) < self._results_max:
             self._errors.append({**named, "error": describe_decision(decision, delivery.topic)})
-        return decision.matches
-
-    async def _attempt(self, delivery: Delivery) -> None:
-        """Run one attempt if `run` was requested, and add it to the results."""
-        if self._runner is None:
+        if not decision.matches or self._runner is None:
             return
         began_ms = self._now_ms()
         outcome = await dry_run_attempt(self._service, self._runner, self._definition, delivery)
-        fields = {
-            "revision": delivery.revision,
-            "topic": delivery.topic,
-            "key": delivery.event.key,
-            "duration_ms": self._now_ms() - began_ms,
-        }
-        self._runs.append({**fields, **_outcome_fields(outcome)})
+        took = {"duration_ms": self._now_ms() - began_ms}
+        self._runs.append(named | took | _outcome_fields(outcome))
 
 
 async def dry_run_attempt(

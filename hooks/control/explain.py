@@ -27,7 +27,6 @@ from hooks.control.known_handlers import (
 from hooks.control.stage import (
     GroupEventState,
     HandlerFlags,
-    InFlight,
     LocalHistory,
     Row,
     Stage,
@@ -189,10 +188,14 @@ async def _group_row(
             attempts=attempts(service, handler.name, delivery.revision),
             replaced_by=service.history.replaced_by(handler.name, delivery.revision),
         )
+    in_flight, lane = None, service.lane_of(handler.name)
+    if lane is not None and lane.definition.group_of(node) == group_state.group:
+        awaited = await _pending_predecessor(service, handlers, lane.definition, delivery)
+        in_flight = in_flight_state(lane.work, delivery, service.port.monotonic_ms(), awaited)
     return explain_stage(
         group_state,
         switches(handler),
-        await _in_flight(service, handlers, handler, group_state.group, delivery),
+        in_flight,
         node=node,
         revision=delivery.revision,
         first_revision=changes.first_revisions.get(handler.name, 0),
@@ -219,20 +222,6 @@ def attempts(service: HookService, name: str, revision: int) -> list[dict[str, A
         for past in reversed(service.history.of(name))
         if revision in past.revisions
     ]
-
-
-async def _in_flight(
-    service: HookService,
-    handlers: Mapping[str, KnownHandler],
-    handler: KnownHandler,
-    group: str,
-    delivery: Delivery,
-) -> InFlight | None:
-    lane = service.lane_of(handler.name)
-    if lane is None or lane.definition.group_of(service.port.node) != group:
-        return None
-    awaited = await _pending_predecessor(service, handlers, lane.definition, delivery)
-    return in_flight_state(lane.work, delivery, service.port.monotonic_ms(), awaited)
 
 
 async def _pending_predecessor(

@@ -8,7 +8,6 @@ different value is listed by `differing` and uses the cluster's. Operations are 
 never raise on bad input.
 """
 
-from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -57,7 +56,7 @@ def load(connection: apsw.Connection) -> dict[str, Any]:
     """Return the active value of every setting."""
     rows = connection.execute("SELECT name, value FROM hook_settings ORDER BY name")
     known = {name: msgpack.unpackb(value) for name, value in rows}
-    return {name: known.get(name, setting.default()) for name, setting in _SETTINGS.items()}
+    return {PUBLISH_TOPICS: known.get(PUBLISH_TOPICS, [])}
 
 
 def differing(connection: apsw.Connection) -> list[DifferingSetting]:
@@ -113,11 +112,6 @@ def forget_node(connection: apsw.Connection, node: str) -> None:
     connection.execute("DELETE FROM hook_node_settings WHERE node = ?", (node,))
 
 
-class _Setting(NamedTuple):
-    default: Callable[[], Any]
-    read: Callable[[Any], Any]  # returns the canonical value, or an error message
-
-
 def _read_topics(value: Any) -> list[str] | str:
     if not isinstance(value, list | tuple) or len(value) > PUBLISH_TOPICS_MAX:
         return f"{PUBLISH_TOPICS}: expected a list of at most {PUBLISH_TOPICS_MAX} patterns"
@@ -130,21 +124,13 @@ def _read_topics(value: Any) -> list[str] | str:
     return sorted(dict.fromkeys(value))
 
 
-_SETTINGS: Final[Mapping[str, _Setting]] = {PUBLISH_TOPICS: _Setting(list, _read_topics)}
-
-
 def _parse(values: Any) -> dict[str, Any] | Rejection:
-    """Validate the settings, and return them by name in a fixed order."""
+    """Validate the settings, and return them by name."""
     if not isinstance(values, dict):
         return Rejection("malformed", "settings: expected a map")
-    parsed: dict[str, Any] = {}
-    for name, setting in _SETTINGS.items():
-        if name in values:
-            value = setting.read(values[name])
-            if isinstance(value, str):
-                return Rejection("malformed", value)
-            parsed[name] = value
-    if len(parsed) < len(values):
-        known = ", ".join(_SETTINGS)
-        return Rejection("malformed", f"settings: expected only {known}")
-    return parsed
+    topics = _read_topics(values.get(PUBLISH_TOPICS, []))
+    if isinstance(topics, str):
+        return Rejection("malformed", topics)
+    if any(name != PUBLISH_TOPICS for name in values):
+        return Rejection("malformed", f"settings: expected only {PUBLISH_TOPICS}")
+    return {PUBLISH_TOPICS: topics} if values else {}

@@ -131,7 +131,8 @@ def rule_of(table: Any) -> Rule | str:
     needed = DEFINING_FIELDS.get(table.get("type", CONDITION))
     if [key for key in DEFINING_FIELDS.values() if key in table] != [needed] * (needed is not None):
         return "a veto rule needs exactly one of a condition, a schema, subscribers and code"
-    return Rule(**{key: _BUILDERS.get(key, _same)(value) for key, value in table.items()})
+    built = {key: build(table[key]) for key, build in _BUILDERS.items() if key in table}
+    return Rule(**(table | built))
 
 
 def invalid_key(table: dict[str, Any]) -> str | None:
@@ -170,10 +171,6 @@ class Scope:
 
 def _anything(subject: str) -> bool:
     return True
-
-
-def _same(value: Any) -> Any:
-    return value
 
 
 def _plain(value: object) -> object:

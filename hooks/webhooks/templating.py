@@ -25,6 +25,7 @@ from tremula.events.topics import closest
 from tremula.handlers.delivery import Delivery
 from tremula.handlers.exceptions import Refused
 from tremula.values import exact_json
+from tremula.values.containers import containers_by_depth
 
 TEMPLATE_CHARS_MAX: Final = 65_536  # the receivers' own limits on a message are lower
 TEMPLATE_DEPTH_MAX: Final = 200  # filling and writing a template recurse twice for each level
@@ -42,7 +43,7 @@ def read(text: str) -> object:
         template = json.loads(text)
     except RecursionError:
         raise too_deep from None
-    if _depth(template) > TEMPLATE_DEPTH_MAX:
+    if sum(1 for _ in containers_by_depth(template)) > TEMPLATE_DEPTH_MAX:
         raise too_deep
     for name, _ in _PLACEHOLDER.findall(text):
         first, _, rest = name.partition(".")
@@ -104,16 +105,6 @@ class _Filler:
         if self._inserted_chars > BODY_BYTES_MAX:
             raise Refused(f"the filled template has more than {BODY_BYTES_MAX} bytes")
         return value, text
-
-
-def _depth(template: object) -> int:
-    depth, level = 0, [template]
-    while containers := [part for part in level if isinstance(part, dict | list)]:
-        depth += 1
-        level = [
-            v for part in containers for v in (part.values() if isinstance(part, dict) else part)
-        ]
-    return depth
 
 
 def _content(data: Any) -> object:
