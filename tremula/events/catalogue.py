@@ -30,8 +30,26 @@ _NODE: Final = Field("string", "The node's name.")
 _HANDLER: Final = Field("string", "The handler's name.")
 _VOTERS: Final = Field("array", "The names of the voters.", items="string")
 _LEARNERS: Final = Field("array", "The names of the learners.", items="string")
+_JOB_FIELDS: Final = {
+    "queue": Field("string", "The queue."),
+    "id": Field("integer", "The job id, which is the revision of its submission."),
+    "name": Field("string", "Its name."),
+}
+_ATTEMPT: Final = Field("integer", "How many attempts were counted.")
+_HOLDER: Final = {
+    "kind": Field("string", "What is held.", ("lock", "semaphore", "election")),
+    "name": Field("string", "The name of the lock, semaphore or election."),
+    "token": Field("integer", "The holder's fencing token."),
+    "holder_key": Field("string", "The holder's key: the name, a slash and its lease."),
+    "holder": Field("string|null", "The principal that acquired it."),
+    "value": Field(
+        "string|null", "The holder's value, unless a capture rule or its size omits it."
+    ),
+    "value_encoding": Field("string|null", "How `value` encodes the bytes.", ("utf-8", "base64")),
+}
+_LOSSES: Final = ("lease_expired", "lease_revoked", "deleted", "overwritten")
 
-_KV: Final = (
+_TYPES: Final = (
     EventType(
         "hooks.kv.write_committed",
         "A key was written, by a put, a batch or a transaction.",
@@ -88,9 +106,6 @@ _KV: Final = (
         },
         version=2,
     ),
-)
-
-_CLUSTER: Final = (
     EventType(
         "hooks.cluster.leader_elected",
         "A node became leader; once per term that had a leader.",
@@ -130,9 +145,6 @@ _CLUSTER: Final = (
         "A node is no longer a member of the cluster.",
         {"node": _NODE},
     ),
-)
-
-_SYSTEM: Final = (
     EventType(
         "hooks.system.retention_capped",
         "The log's size cap deleted events that a protected group had not processed.",
@@ -205,9 +217,6 @@ _SYSTEM: Final = (
             "actor": Field("string|null", "Who changed it."),
         },
     ),
-)
-
-_HOOK: Final = (
     EventType(
         TRIGGERED,
         "An event was triggered manually. Handlers get it under the topic that it imitates.",
@@ -284,9 +293,6 @@ _HOOK: Final = (
             "problem": Field("string", "What is wrong."),
         },
     ),
-)
-
-_GROUP: Final = (
     EventType(
         "hooks.group.event_replayed",
         "A replay delivers an earlier event to a consumer group again.",
@@ -306,15 +312,6 @@ _GROUP: Final = (
             "redrives": Field("integer", "How often it has been redriven."),
         },
     ),
-)
-
-_JOB_FIELDS: Final = {
-    "queue": Field("string", "The queue."),
-    "id": Field("integer", "The job id, which is the revision of its submission."),
-    "name": Field("string", "Its name."),
-}
-_ATTEMPT: Final = Field("integer", "How many attempts were counted.")
-_JOB: Final = (
     EventType("hooks.job.submitted", "A job was submitted.", _JOB_FIELDS),
     EventType(
         "hooks.job.completed",
@@ -345,9 +342,6 @@ _JOB: Final = (
         "A job was moved to another queue.",
         {**_JOB_FIELDS, "previous_queue": Field("string", "The previous queue.")},
     ),
-)
-
-_AUDIT: Final = (
     EventType(
         "hooks.audit.changed",
         "The event's actor made an administrative change. Only names are recorded, never values or "
@@ -382,9 +376,6 @@ _AUDIT: Final = (
             "failed": Field("integer", "How many of them failed."),
         },
     ),
-)
-
-_WEBHOOK: Final = (
     EventType(
         "hooks.webhook.disabling",
         "A receiver keeps failing. Its webhook will be disabled unless an attempt succeeds.",
@@ -412,9 +403,6 @@ _WEBHOOK: Final = (
             "to_revision": Field("integer", "The last revision that it may have missed."),
         },
     ),
-)
-
-_VETO: Final = (
     EventType(
         "hooks.veto.refused",
         "A veto rule objected to a request. At most one such event a second for each rule.",
@@ -453,21 +441,6 @@ _VETO: Final = (
             "reason": Field("string", "The reason that the actor gave."),
         },
     ),
-)
-
-_HOLDER: Final = {
-    "kind": Field("string", "What is held.", ("lock", "semaphore", "election")),
-    "name": Field("string", "The name of the lock, semaphore or election."),
-    "token": Field("integer", "The holder's fencing token."),
-    "holder_key": Field("string", "The holder's key: the name, a slash and its lease."),
-    "holder": Field("string|null", "The principal that acquired it."),
-    "value": Field(
-        "string|null", "The holder's value, unless a capture rule or its size omits it."
-    ),
-    "value_encoding": Field("string|null", "How `value` encodes the bytes.", ("utf-8", "base64")),
-}
-_LOSSES: Final = ("lease_expired", "lease_revoked", "deleted", "overwritten")
-_LOCK: Final = (
     EventType("hooks.lock.acquired", "A lock, semaphore or election has a new holder.", _HOLDER),
     EventType("hooks.lock.released", "A holder released it, or a leader resigned.", _HOLDER),
     EventType(
@@ -478,11 +451,7 @@ _LOCK: Final = (
 )
 
 # All system event types, by topic.
-CATALOGUE: Final[Mapping[str, EventType]] = {
-    event_type.topic: event_type
-    for group in (_KV, _CLUSTER, _SYSTEM, _HOOK, _GROUP, _JOB, _AUDIT, _WEBHOOK, _VETO, _LOCK)
-    for event_type in group
-}
+CATALOGUE: Final[Mapping[str, EventType]] = {each.topic: each for each in _TYPES}
 
 
 def document() -> dict[str, Any]:
