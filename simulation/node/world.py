@@ -72,6 +72,7 @@ from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.events.event import Event
+from tremula.tasks.callables import errors_in
 
 DISK_ERRORS = (StorageFailed, CorruptLog, CorruptState, DataDirError, ForgottenEntries)
 """The only errors with which a node may exit when its disk is full, failing or corrupt."""
@@ -255,10 +256,8 @@ class World(Environment):
         self.observer.raise_violation()
         self._check_models()
         for machine in self.machines.values():
-            problem = machine.problem
-            if problem is not None:
-                while isinstance(problem, ExceptionGroup):
-                    problem = problem.exceptions[0]
+            if machine.problem is not None:
+                problem = next(errors_in(machine.problem))
                 if not (machine.may_fail and isinstance(problem, DISK_ERRORS)):
                     raise Violation(f"{machine.name} exited by itself: {problem!r}") from problem
                 self.record(machine.name, f"ended: {type(problem).__name__}")

@@ -114,41 +114,27 @@ class HookModules:
     def load(self, outside: Mapping[str, object]) -> Registry:
         """Load copies of the modules for one start of a node, with the `outside` names replaced."""
         registry = Registry()
-        with _loading([*self._imported, *self._modules]) as copies:
-            for module, copy in copies:
+        modules = [*self._imported, *self._modules]
+        originals = {module.__name__: sys.modules.get(module.__name__) for module in modules}
+        try:
+            for module in modules:
                 assert module.__spec__ is not None, "checked"
                 assert module.__spec__.loader is not None, "checked"
+                # A module that imports an earlier one of the list gets the copy.
+                copy = module_from_spec(module.__spec__)
+                _install_module(module.__name__, copy)
                 module.__spec__.loader.exec_module(copy)
                 for name, value in outside.items():
                     if hasattr(copy, name):
                         setattr(copy, name, value)
                 if module in self._modules:
                     registry.collect([copy])
+        finally:
+            for name, original in originals.items():
+                _install_module(name, original)
         for function in self._functions:
             registry.add(function)
         return registry
-
-
-@contextmanager
-def _loading(modules: Sequence[ModuleType]) -> Iterator[Iterator[tuple[ModuleType, ModuleType]]]:
-    """Yield each module with an empty copy that temporarily replaces it in `sys.modules`.
-
-    A module that imports an earlier one of the list gets the copy.
-    """
-
-    def copies() -> Iterator[tuple[ModuleType, ModuleType]]:
-        for module in modules:
-            assert module.__spec__ is not None, "checked"
-            copy = module_from_spec(module.__spec__)
-            _install_module(module.__name__, copy)
-            yield module, copy
-
-    originals = {module.__name__: sys.modules.get(module.__name__) for module in modules}
-    try:
-        yield copies()
-    finally:
-        for name, original in originals.items():
-            _install_module(name, original)
 
 
 def _install_module(name: str, module: ModuleType | None) -> None:

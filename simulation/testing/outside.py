@@ -141,16 +141,14 @@ class ExternalSystems:
             self._run.site.scheduler.after(trap.restart_s, machine.start)
 
 
+@dataclass(eq=False, repr=False)
 class _Proxy:
     """A proxy for one external object and its attributes, for one start of a node."""
 
-    def __init__(
-        self, outside: ExternalSystems, machine: Machine, name: str, thing: object
-    ) -> None:
-        self._outside = outside
-        self._machine = machine
-        self._name = name
-        self._target = thing
+    _outside: ExternalSystems
+    _machine: Machine
+    _name: str
+    _target: object
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         if not callable(self._target):

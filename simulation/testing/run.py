@@ -42,6 +42,7 @@ from tremula.events.event import Event
 from tremula.handlers.delivery import to_delivery
 from tremula.jobs.states import SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.tasks.callables import errors_in
 
 C = TypeVar("C")
 T = TypeVar("T")
@@ -113,7 +114,7 @@ class Run(Hosts):
                         await self._begin()
                         results.append(await self._run_with_timeout(limit_s, scenario(cluster)))
                 except BaseException as problem:
-                    if _is_cancelled(problem):
+                    if any(isinstance(each, trio.Cancelled) for each in errors_in(problem)):
                         raise
                     self.fail(problem)
                 await self._end()
@@ -434,9 +435,3 @@ class _HookMachine(Machine):
             self._run.crashes.append((self.name, self._run.now))
             self._run.crashed_s = trio.current_time()
         super().crash(power=power)
-
-
-def _is_cancelled(problem: BaseException) -> bool:
-    if isinstance(problem, BaseExceptionGroup):
-        return problem.subgroup(trio.Cancelled) is not None
-    return isinstance(problem, trio.Cancelled)
