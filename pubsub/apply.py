@@ -82,9 +82,8 @@ class Apply:
         # that introduced it: an older release applies the older entries too, and must reach the
         # same state.
         self.version = 3
-        self.correction: Correction = (
-            NO_CORRECTION  # of the wall clock; applies from the next entry
-        )
+        # of the wall clock; applies from the next entry
+        self.correction: Correction = NO_CORRECTION
         self.meta: Meta | None = None  # of the current operation
         self.summaries = SummaryCache()
         self.completed_events = 0  # by consumer groups since start: a measure of load, not state

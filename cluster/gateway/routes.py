@@ -55,9 +55,8 @@ class Route:
     headers: str = ""  # the request headers that it honours, besides Idempotency-Key
     body: Any = None  # the function's JSON body, or `bytes`
     result: str = ""  # the field that holds the request's result, if that is a scalar
-    response_type: Any = (
-        None  # the response if it is not the request's result: a type, `bytes` or STREAM
-    )
+    # the response if it is not the request's result: a type, `bytes` or STREAM
+    response_type: Any = None
     success_statuses: str = "200"  # the statuses of success
     errors: str = ""  # error statuses besides those of every route
     timeout_ms: int | None = None  # of a request that takes longer than the client's default

@@ -41,9 +41,8 @@ _LIST_BUILDING_MACROS: Final = {
     "map": "test the elements directly: exists for any of them, all for all of them",
 }
 _SCANNING_OPERATORS: Final = frozenset(("==", "!=", "<", "<=", ">", ">=", "in", "+"))
-_NON_SCANNING_FUNCTIONS: Final = frozenset(
-    ("has", "type", "matches")
-)  # `matches` is costed by its weight
+# `matches` is costed by its weight
+_NON_SCANNING_FUNCTIONS: Final = frozenset(("has", "type", "matches"))
 
 # Cost units, set somewhat above the nanoseconds measured in docs/adr/0016.
 TOKEN_COST: Final = 128  # one step that touches no large value

@@ -25,9 +25,8 @@ from tremula.handlers.decorators import CALLBACKS
 from tremula.shadowing import find_user_spec, import_user_module
 from tremula.values.encoding import keep_tail
 
-_FILES_PACKAGE: Final = (
-    "tremula_hooks_directory"  # keeps these files from shadowing installed modules
-)
+# keeps these files from shadowing installed modules
+_FILES_PACKAGE: Final = "tremula_hooks_directory"
 _TEXT_BYTES_MAX: Final = PROBLEM_BYTES_MAX // 2  # leaves room for the name and path
 _FRAMES_SHOWN: Final = 2
 _FILES_MAX: Final = 1_000  # watched for changes

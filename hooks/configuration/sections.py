@@ -214,9 +214,8 @@ class LoadProblem:
     handler: HandlerDefinition | None = None
     path: Path = ()  # the related key in the node's configuration file, if there is one
     suggestion: str | None = None  # the likely correct spelling
-    may_be_elsewhere: bool = (
-        False  # the missing part may be defined in a source that was not loaded
-    )
+    # the missing part may be defined in a source that was not loaded
+    may_be_elsewhere: bool = False
 
     def __str__(self) -> str:
         hint = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""

@@ -10,12 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
-from hooks.control.known_handlers import (
-    KnownHandler,
-    KnownHandlers,
-    find_handler,
-    unknown_handler,
-)
+from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
 from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
@@ -189,9 +184,8 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
     return {
         "handler": handler.name,
         "pattern": definition.input_description,
-        "queue": None
-        if definition.gets_events
-        else definition.queue,  # the lag and counts below are this queue's
+        # The lag and counts below are this queue's.
+        "queue": None if definition.gets_events else definition.queue,
         "type": definition.type.value,
         "scope": definition.scope.value,
         "version": definition.version,
@@ -232,9 +226,8 @@ def _problems(
     """Return the handler's problems that are known to the cluster or to this node."""
     found: dict[str, None] = {}
     if handler.registration is not None:
-        nodes_by_problem: dict[
-            str, list[str]
-        ] = {}  # report a problem that several nodes share only once
+        # report a problem that several nodes share only once
+        nodes_by_problem: dict[str, list[str]] = {}
         for node, report in handler.registration.nodes.items():
             if report.problem is not None:
                 nodes_by_problem.setdefault(report.problem, []).append(node)

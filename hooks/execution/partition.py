@@ -84,9 +84,8 @@ class Item:
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
     epoch = 0  # the breaker's epoch when its attempt started
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
-    traceparent: str | None = (
-        None  # of its successful attempt, if the cluster accepts it with effects
-    )
+    # of its successful attempt, if the cluster accepts it with effects
+    traceparent: str | None = None
 
     def __init__(self, delivery: Delivery, partition: "PartitionWork", key: str) -> None:
         self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large
@@ -163,9 +162,8 @@ class PartitionWork(OwnedPartition):
         self.open: dict[int, Item] = {}  # by revision
         self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
         self.unfinished = 0  # how many of `open` are unfinished
-        self.attempt_records: list[
-            tuple[int, list[object]]
-        ] = []  # webhook attempts, with their sizes
+        # webhook attempts, with their sizes
+        self.attempt_records: list[tuple[int, list[object]]] = []
         self.bytes = 0  # the size of the unfinished events
 
     @property

@@ -134,9 +134,8 @@ class Observer:
             redial()
 
         def watched_fault(request: str, error: Exception) -> None:
-            with (
-                self._recording_violations()
-            ):  # a node survives a bug in a request, but the run fails
+            # a node survives a bug in a request, but the run fails
+            with self._recording_violations():
                 raise Violation(f"a bug failed the request {request}: {error!r}") from error
 
         node.report_fault = watched_fault  # type: ignore[method-assign]

@@ -228,9 +228,8 @@ class CompetingIntake:
             started_at, session_losses = trio.current_time(), self._session_losses
             response = await self._fetch()
             if isinstance(response, TremulaError):
-                if (
-                    session_losses == self._session_losses
-                ):  # Otherwise the error is about the previous session.
+                # Otherwise the error is about the previous session.
+                if session_losses == self._session_losses:
                     self._host.lose_session(response)
                 await trio.sleep(BACKOFF_S)
             elif response is not None and self._fetching:

@@ -26,9 +26,8 @@ class _Key:
     __slots__ = ("backing_off", "blocked", "in_flight")
 
     def __init__(self) -> None:
-        self.backing_off: list[
-            tuple[int, float, Delivery]
-        ] = []  # (revision, until, delivery), sorted
+        # (revision, until, delivery), sorted
+        self.backing_off: list[tuple[int, float, Delivery]] = []
         self.in_flight: dict[int, None] = {}  # revisions that were redelivered and are not settled
         self.blocked: deque[Delivery] = deque()
 

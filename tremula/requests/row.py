@@ -97,20 +97,17 @@ class _Columns(NamedTuple):
     is_idempotent: bool = False  # a mutation that clients send and retry without a session
     in_txn: bool = False  # a read that a transaction may contain
     also: str = ""  # further grants that depend on the state (cluster/core/access/permissions.py)
-    for_owner: str = (
-        ""  # how a webhook's owner may send it (cluster/features/webhooks/owner_permissions.py)
-    )
+    # how a webhook's owner may send it (cluster/features/webhooks/owner_permissions.py)
+    for_owner: str = ""
     paged_by: str = ""  # the field of a list's rows that is the `after` of the next page
     ends_pages_early: bool = False  # a page of this list is also limited in bytes
-    redact: str = (
-        ""  # how its result, or [each row], is redacted (cluster/core/access/redaction.py)
-    )
+    # how its result, or [each row], is redacted (cluster/core/access/redaction.py)
+    redact: str = ""
     is_local: bool = False  # a task on this node alone, which needs no leader
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
     gets_caller: bool = False  # a query that gets its connection's Caller
-    halve: str = (
-        ""  # module:function that splits it if too costly (cluster/core/server/splitting.py)
-    )
+    # module:function that splits it if too costly (cluster/core/server/splitting.py)
+    halve: str = ""
     by_ticket: bool = False  # a stream ticket allows it, if the ticket covers its `pattern`
 
 

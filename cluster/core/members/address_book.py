@@ -26,9 +26,8 @@ class AddressBook:
     def __init__(self, name: str, uid: str, own: Iterable[Address]) -> None:
         self._own = [[name, uid, str(address)] for address in dict.fromkeys(own)]
         self._name = name
-        self._learned: dict[
-            tuple[str, str], list[str]
-        ] = {}  # (name, uid) -> addresses, newest first
+        # (name, uid) -> addresses, newest first
+        self._learned: dict[tuple[str, str], list[str]] = {}
         self._gossiped: set[tuple[str, ...]] = set()
 
     def record(self, name: str, uid: str, address: str, source: str = "") -> bool:

@@ -39,9 +39,8 @@ CLOSED: Final = "closed"
 ORIGIN: Final = "tremula-origin"
 PATH: Final = "tremula-path"
 STEP_BYTES_MAX: Final = REQUEST_BYTES_MAX // 2  # a step may exceed this by one item
-_EXPIRY_TOLERANCE_MS: Final = (
-    1_000  # tolerance for a key's expiry time in the target, due to latency
-)
+# tolerance for a key's expiry time in the target, due to latency
+_EXPIRY_TOLERANCE_MS: Final = 1_000
 
 _WRITTEN, _DELETED, _EXPIRED = (
     SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)

@@ -83,9 +83,8 @@ class IncomingWebhooks(ClientsWorkload):
         self.health = Health(world)
         self.wants_large_body = True
         self.deliveries: list[Delivery] = []
-        self.secrets = [
-            webhook_senders.draw_secret(random) for _ in range(3)
-        ]  # the first one is retired
+        # the first one is retired
+        self.secrets = [webhook_senders.draw_secret(random) for _ in range(3)]
         self._turn, self._sent = 0, 0
 
     def register(self, machine: Machine, registry: Registry) -> None:

@@ -314,9 +314,8 @@ class Owner(LoopingClient[SharedState]):
         window = [self._revision, math.inf]
         self.enables.append(window)
         response = None
-        if (
-            start is None and self.webhook.versions[-1].needs_verification
-        ):  # this sends no challenge
+        # this sends no challenge
+        if start is None and self.webhook.versions[-1].needs_verification:
             response = await self.call("enable as a handler", client.hooks.enable(self._name))
         if response is None or response.error == "webhook_unverified":
             response = await self.call("enable", client.webhooks.enable(self._name, start))

@@ -47,9 +47,8 @@ class Request:
     body: bytes
     context: HookContext
     node: str
-    revision_range: tuple[
-        int, int
-    ]  # the node acts on its state at one of these revisions or between them
+    # the node acts on its state at one of these revisions or between them
+    revision_range: tuple[int, int]
     wall_ms: int  # of the node
     began: int
     sent_s: float
