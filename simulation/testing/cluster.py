@@ -13,6 +13,7 @@ from typing import Any, TypeVar, overload
 
 import trio
 
+from simulation.fault_scenarios import cut_between
 from simulation.node.machine import Machine
 from simulation.testing import expectations
 from simulation.testing.expectations import By
@@ -23,7 +24,7 @@ from simulation.testing.run import CHAOS_KINDS, POLL_S, Run
 from simulation.testing.time_skipping import TimeSkipper
 from tremula.client import Client
 from tremula.events.event import Event
-from tremula.events.topics import Pattern, closest, validate_pattern
+from tremula.events.topics import Pattern, closest
 from tremula.values.units import EXPECTED_DURATION, parse_duration
 
 T = TypeVar("T")
@@ -64,11 +65,8 @@ class Cluster:
 
     def events(self, topic: str = ">") -> list[Event]:
         """Return the committed events whose topic matches the pattern, in log order."""
-        problem = validate_pattern(topic)
-        if problem:
-            raise ValueError(problem)
+        matches = Pattern(topic).matches  # raises ValueError if it is invalid
         self._run.read_log()
-        matches = Pattern(topic).matches
         return [event for event in self._run.log if matches(event.topic)]
 
     def attempts(self, handler: str | None = None) -> list[Attempt]:
@@ -210,18 +208,14 @@ class Cluster:
         groups = [[side] if isinstance(side, str) else list(side) for side in sides]
         if len(groups) < 2:
             raise ValueError('partition: give two or more sides, as in partition("a", ["b", "c"])')
-        for node in (node for group in groups for node in group):
-            self._process(node)
+        hosts = [[*map(self._host, group)] for group in groups]
         self._run.record("fault", "partition " + " | ".join(" ".join(group) for group in groups))
-        for near, far in combinations(groups, 2):
-            for one in near:
-                for other in far:
-                    self._cut(one, other)
-                    self._cut(other, one)
+        for near, far in combinations(hosts, 2):
+            cut_between(self._run.stage, near, far)
 
     def cut(self, sender: str, receiver: str) -> None:
         """Block the traffic in one direction. The opposite direction stays open."""
-        self._cut(sender, receiver)
+        self._run.stage.cut(self._host(sender), self._host(receiver))
         self._run.record("fault", f"cut {sender} → {receiver}")
 
     def slow_link(self, sender: str, receiver: str, seconds: float) -> None:
@@ -359,9 +353,6 @@ class Cluster:
             hint = f' (did you mean "{nearest}"?)' if nearest else ""
             known = ", ".join(names) or "none"
             raise ValueError(f'no {kind} has the name "{name}"{hint}; there are: {known}')
-
-    def _cut(self, sender: str, receiver: str) -> None:
-        self._run.stage.cut(self._host(sender), self._host(receiver))
 
     def _crash(self, names: Sequence[str], *, power: bool) -> None:
         for process in [self._process(name) for name in self._at_least_one(names)]:

@@ -51,32 +51,17 @@ def exactly_once_problem(
     for event in events:
         wanted.setdefault(of(event), []).append(event)
     counts = Counter(found)
-    missing: list[str] = []
-    repeated: list[str] = []
+    wrong: dict[str, list[str]] = {"missing": [], "duplicated": []}
     for value, same in wanted.items():
-        if counts[value] < len(same):
-            missing += _describe_events(
-                f"{_times(counts[value], len(same))} {value!r}", same, describe
-            )
-        elif counts[value] > len(same):
-            repeated += _describe_events(
-                f"{_times(counts[value], len(same))} {value!r}", same, describe
-            )
-    unknown = [
-        f"{count} x {value!r}, of no event"
-        for value, count in counts.items()
-        if value not in wanted
-    ]
-    if not (missing or repeated or unknown):
+        if (count := counts.pop(value, 0)) != len(same):
+            lines = wrong["missing" if count < len(same) else "duplicated"]
+            lines += _describe_events(f"{_times(count, len(same))} {value!r}", same, describe)
+    wrong["unexpected"] = [f"{count} x {value!r}, of no event" for value, count in counts.items()]
+    if not any(wrong.values()):
         return None
-    headings = (
-        (missing, "missing"),
-        (repeated, "duplicated"),
-        (unknown, "unexpected"),
-    )
-    counted = ", ".join(f"{len(lines)} {heading}" for lines, heading in headings if lines)
+    counted = ", ".join(f"{len(lines)} {heading}" for heading, lines in wrong.items() if lines)
     report = [f"of {len(events)} events on {topic}, each expected exactly once: {counted}"]
-    for lines, heading in headings:
+    for heading, lines in wrong.items():
         report += _listed(heading, lines)
     return "\n".join(report)
 
@@ -104,10 +89,9 @@ def order_problem(
     newest: dict[Hashable, Event] = {}
     wrong: list[str] = []
     for value in dict.fromkeys(found):
-        found_event = by_value.get(value)
-        if found_event is None:
+        if value not in by_value:
             continue
-        event = found_event
+        event = by_value[value]
         lane = _order_key(event) if per_key else None
         before = newest.setdefault(lane, event)
         if before.revision > event.revision:
