@@ -45,6 +45,20 @@ def test_importing_an_effect_does_not_load_the_client(tmp_path: Path) -> None:
     assert (result.stdout, result.stderr) == ("False\n", "")
 
 
+def test_loading_a_name_keeps_the_collector_as_it_was(tmp_path: Path) -> None:
+    """A server that freezes its objects before it forks relies on that."""
+    program = (
+        "import gc, tremula\n"
+        "before = gc.get_freeze_count()\n"
+        "tremula.put\n"
+        "print(gc.isenabled(), gc.get_freeze_count() == before)\n"
+        "gc.freeze()\n"
+        "tremula.Timeout\n"
+        "print(gc.get_freeze_count() > before)"
+    )
+    assert run(tmp_path, program).stdout == "True True\nTrue\n"
+
+
 def test_files_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) -> None:
     """Both the user's modules and ours are importable, and a same-named script is not run."""
     (tmp_path / "hooks").mkdir()

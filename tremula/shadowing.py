@@ -48,6 +48,10 @@ def find(location: str) -> object:
         ) from error
     finally:
         if was_collecting:
+            # Move them to the oldest generation unscanned, unless the program has frozen its own.
+            if not gc.get_freeze_count():
+                gc.freeze()
+                gc.unfreeze()
             gc.enable()
 
 

@@ -78,8 +78,10 @@ class _Walker:
                     self._follow(annotation, base.__module__)
             members.update(key for key in vars(base) if key[0] != "_" or key in PROTOCOLS)
             for generic in vars(base).get("__orig_bases__", ()):
-                for argument in filter(_is_ours, typing.get_args(generic)):
-                    if inspect.isclass(argument):
+                for argument in typing.get_args(generic):
+                    if isinstance(argument, typing.ForwardRef):
+                        self._follow(argument.__forward_arg__, base.__module__)
+                    elif inspect.isclass(argument) and _is_ours(argument):
                         self.add_class(argument)
         for member in sorted(members):
             value = inspect.getattr_static(cls, member, None)
@@ -143,8 +145,8 @@ def _unpacked_keywords(annotation: object, module: str) -> list[str]:
 
 def _resolve(annotation: object, module: str) -> list[Any]:
     """Look up the names in an annotation, which may be a string that cannot be evaluated."""
-    namespace = vars(sys.modules[module])
-    return [namespace[word] for word in re.findall(r"\w+", _text(annotation)) if word in namespace]
+    owner, words = sys.modules[module], re.findall(r"\w+", _text(annotation))
+    return [getattr(owner, word) for word in words if hasattr(owner, word)]
 
 
 def _text(annotation: object) -> str:

@@ -42,15 +42,14 @@ from tremula.client.asyncio_methods import AsyncioForm, async_method
 from tremula.client.client import Client
 from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
+from tremula.client.deferred_facades import CollectionFacade, JobsFacade
 from tremula.client.facade import (
     ClientFacade,
     ClientPart,
-    CollectionFacade,
     ConsumerFacade,
     DeliveryFacade,
     GroupFacade,
     JobHandleFacade,
-    JobsFacade,
     QueueFacade,
     SubscriptionFacade,
 )
@@ -244,7 +243,7 @@ class AsyncioClient(
     _subscription = AsyncioSubscription
     _handle = AsyncioJobHandle
     _queue = AsyncioQueue
-    _jobs = AsyncioJobs
+    _jobs = staticmethod(lambda: AsyncioJobs)
     _lock = AsyncioLock
     _election = AsyncioElection
 

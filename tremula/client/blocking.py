@@ -18,8 +18,9 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial, wraps
+from importlib import import_module
 from types import TracebackType
-from typing import Concatenate, ParamSpec, Self, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, Unpack
 
 import trio
 
@@ -33,26 +34,19 @@ from tremula.client.admin_facades import (
     WebhooksFacade,
 )
 from tremula.client.client import Client
-from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
 from tremula.client.facade import (
     ClientFacade,
     ClientPart,
-    CollectionFacade,
     ConsumerFacade,
     DeliveryFacade,
     GroupFacade,
     JobHandleFacade,
-    JobsFacade,
     LeaseFacade,
     QueueFacade,
     SubscriptionFacade,
 )
-from tremula.client.indexes import Codec, Index, Layout
 from tremula.client.jobs import JobHandle
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.facade import BlockingJob as BlockingJob
-from tremula.client.jobs.handle import Job
 from tremula.client.jobs.options import Function, Working
 from tremula.client.leases.lease import Lease
 from tremula.client.leases.requests import LeaseOrId
@@ -61,10 +55,27 @@ from tremula.client.proxy import BlockingForm, blocking, wait_for_result
 from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
 from tremula.client.stop_signals import SIGNAL_POLL_S
-from tremula.client.tuples import Key, Subspace
 from tremula.effects import Effect
 
+if TYPE_CHECKING:  # most programs never need them
+    from tremula.client.deferred_facades import BlockingCollection as BlockingCollection
+    from tremula.client.deferred_facades import BlockingJob as BlockingJob
+    from tremula.client.deferred_facades import BlockingJobs as BlockingJobs
+    from tremula.client.indexes import Codec, Index
+    from tremula.client.jobs.handle import Job
+    from tremula.client.tuples import Key, Subspace
+
 P = ParamSpec("P")
+
+
+def _load(name: str) -> Any:
+    if name not in ("BlockingCollection", "BlockingJob", "BlockingJobs"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module("tremula.client.deferred_facades"), name)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _load  # hidden from type checkers, which would accept any name
 
 
 class BlockingDelivery(DeliveryFacade, BlockingForm):
@@ -125,10 +136,6 @@ class BlockingGroup(GroupFacade[BlockingConsumer], BlockingForm):
     _consumer = BlockingConsumer
 
 
-class BlockingCollection(CollectionFacade, BlockingForm):
-    """Records with secondary indexes; see `tremula.client.collection.Collection`."""
-
-
 class BlockingHooks(HooksFacade, BlockingForm):
     """The handlers of the cluster; see `tremula.client.hooks.Hooks`."""
 
@@ -179,33 +186,6 @@ class BlockingTokens(TokensFacade, BlockingForm):
     """Tokens and roles; see `tremula.client.tokens.Tokens`."""
 
 
-class BlockingJobs(JobsFacade[BlockingJob]):
-    """An iterator of jobs; see `tremula.client.jobs.consumer.Jobs`."""
-
-    _job = BlockingJob
-
-    def __iter__(self) -> Iterator[BlockingJob]:
-        return self
-
-    def __next__(self) -> BlockingJob:
-        """Complete the previous job unless it is settled, and wait for the next."""
-        return self._wrap(wait_for_result(self._begin(Jobs.__anext__)))
-
-    def __enter__(self) -> Self:
-        wait_for_result(self._begin(Jobs.__aenter__))
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        wait_for_result(self._begin(Jobs.__aexit__, kind, error, traceback))
-
-    close = blocking(Jobs.aclose)
-
-
 class BlockingJobHandle(JobHandleFacade, BlockingForm):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
 
@@ -232,7 +212,7 @@ class BlockingErasures(ErasuresFacade, BlockingForm):
 
 class BlockingClient(
     ClientFacade[
-        BlockingGroup, BlockingSubscription, BlockingJobHandle, BlockingQueue, BlockingJobs
+        BlockingGroup, BlockingSubscription, BlockingJobHandle, BlockingQueue, "BlockingJobs"
     ],
     LockingFacade[BlockingLock, BlockingElection],
     _Closing,
@@ -244,7 +224,7 @@ class BlockingClient(
     _subscription = BlockingSubscription
     _handle = BlockingJobHandle
     _queue = BlockingQueue
-    _jobs = BlockingJobs
+    _jobs = staticmethod(lambda: _load("BlockingJobs"))
     _lock = BlockingLock
     _election = BlockingElection
 
@@ -269,6 +249,10 @@ class BlockingClient(
         self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json
     ) -> BlockingCollection:
         """Return a handle for the records in a subspace, with their secondary indexes."""
+        from tremula.client.collection import Collection
+        from tremula.client.deferred_facades import BlockingCollection
+        from tremula.client.indexes import Layout
+
         make = partial(Collection, layout=Layout(space, indexes, codec))
         return BlockingCollection(self._lifetime, lambda client: make(self._find(client)))
 

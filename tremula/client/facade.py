@@ -12,16 +12,12 @@ from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
 from tremula.client.client import Client
-from tremula.client.collection import Collection
 from tremula.client.connector import Endpoints
 from tremula.client.consumer import Consumer, Consuming
 from tremula.client.delivery import Delivery, Effect
 from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
 from tremula.client.group import Group
 from tremula.client.jobs import JobHandle, Queue
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.facade import JobFacade
-from tremula.client.jobs.handle import Job
 from tremula.client.leases.lease import Lease
 from tremula.client.lifetime import Lifetime
 from tremula.client.options import ClientOptions
@@ -30,7 +26,6 @@ from tremula.client.proxy import Proxy, SharedAttribute, SharedIterator, SharedM
 from tremula.client.publishing import Meta, trace_of
 from tremula.client.results import Event
 from tremula.client.subscription import Start, Subscription
-from tremula.client.tuples import Subspace
 
 S_co = TypeVar("S_co", covariant=True)
 
@@ -191,21 +186,6 @@ class GroupFacade(Facade[Group], Generic[C]):
         return self._consumer(self._lifetime, portal, consumer, auto_ack)
 
 
-J = TypeVar("J", bound=JobFacade)
-
-
-class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
-    """An iterator over the jobs of a queue; see `tremula.client.jobs.consumer.Jobs`."""
-
-    _job: type[J]
-    queue = SharedAttribute[str]()
-    worker = SharedAttribute[str]()
-    """The member name in the queue's group."""
-
-    def _wrap(self, job: Job) -> J:
-        return self._job(self._lifetime, self._portal, job)
-
-
 class JobHandleFacade(Facade[JobHandle]):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
 
@@ -235,21 +215,6 @@ class JobHandleFacade(Facade[JobHandle]):
 
     def __repr__(self) -> str:
         return f"JobHandle({self.queue!r}, {self.id})"
-
-
-class CollectionFacade(Facade[Collection]):
-    """Records with secondary indexes; see `tremula.client.collection.Collection`."""
-
-    get = SharedMethod(Collection.get)
-    put = SharedMethod(Collection.put)
-    delete = SharedMethod(Collection.delete)
-    update = SharedMethod(Collection.update)
-    lookup = SharedMethod(Collection.lookup)
-    scan = SharedIterator(Collection.scan)
-    backfill = SharedMethod(Collection.backfill)
-    drop_index = SharedMethod(Collection.drop_index)
-    records = SharedAttribute[Subspace]()
-    """The subspace of the records without the indexes, for watches and handlers."""
 
 
 class QueueFacade(Facade[Queue]):
@@ -304,7 +269,7 @@ G = TypeVar("G", bound=GroupFacade[Any])
 U = TypeVar("U", bound=SubscriptionFacade)
 A = TypeVar("A", bound=JobHandleFacade)
 Q = TypeVar("Q", bound=QueueFacade)
-W = TypeVar("W", bound=JobsFacade[Any])
+W = TypeVar("W", bound=ProcessBoundFacade[Any])
 
 
 class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
@@ -314,7 +279,7 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     _subscription: type[U]
     _handle: type[A]
     _queue: type[Q]
-    _jobs: type[W]
+    _jobs: Callable[[], type[W]]  # so that it can be imported late
 
     request = SharedMethod(Client.request)
     put = SharedMethod(Client.put)
@@ -400,7 +365,7 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
         """Iterate over the jobs of a queue; see `tremula.client.Client.jobs`."""
         portal, client = self._resolve()
         found = client.jobs(queue, worker, concurrency=concurrency)
-        return self._jobs(self._lifetime, portal, found)
+        return self._jobs()(self._lifetime, portal, found)
 
     def _submitted(self, handle: JobHandle) -> A:
         found = self._handle(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import subprocess
+import sys
 import threading
 import warnings
 from collections.abc import Iterator
@@ -347,3 +349,21 @@ def test_asyncio_consumes(endpoint: Endpoint, mode: str) -> None:
             await group.delete()
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
+
+
+def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
+    """Imports take most of the time of a short program."""
+    program = (
+        "import sys, tremula\n"
+        f"with tremula.open_client([{endpoint}]) as client:\n"
+        "    client.put('first', b'1'), client.get('first')\n"
+        "print(*sys.modules)"
+    )
+    imported = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
+    unused = {
+        "asyncio", "pydantic", "uuid", "cluster", "hooks", "pubsub", "tremula.client.collection",
+        "tremula.client.competing", "tremula.client.partitioned", "tremula.handlers",
+        "tremula.jobs", "tremula.outbox", "tremula.workflows",
+    }  # fmt: skip
+    assert imported & unused == set()
+    assert sum(name.startswith("tremula") for name in imported) <= 105
