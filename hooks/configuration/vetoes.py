@@ -100,12 +100,9 @@ def _quick_schema_problem(text: str) -> str | None:
 
 
 def _prefix_problem(prefix: str) -> str | None:
-    is_internal = prefix.startswith(INTERNAL_KEY_PREFIX)
-    return (
-        f"keys below {INTERNAL_KEY_PREFIX} are internal and cannot be vetoed"
-        if is_internal
-        else None
-    )
+    if prefix.startswith(INTERNAL_KEY_PREFIX):
+        return f"keys below {INTERNAL_KEY_PREFIX} are internal and cannot be vetoed"
+    return None
 
 
 def _operations_problem(operations: tuple[str, ...]) -> str | None:

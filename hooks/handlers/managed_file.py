@@ -22,6 +22,7 @@ import os
 import re
 import stat
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from hooks.handlers.renderers import MARK, is_bare_file_sd, with_block
@@ -254,11 +255,8 @@ def _check_unchanged(path: str, existing: _ExistingFile) -> None:
         now, before = os.lstat(path), existing.status
     except FileNotFoundError:
         raise _ConcurrentChange from None
-    if (now.st_ino, now.st_size, now.st_mtime_ns) != (
-        before.st_ino,
-        before.st_size,
-        before.st_mtime_ns,
-    ):
+    version = attrgetter("st_ino", "st_size", "st_mtime_ns")
+    if version(now) != version(before):
         raise _ConcurrentChange
 
 

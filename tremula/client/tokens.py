@@ -82,12 +82,8 @@ class Tokens:
         """Replace a token's grants, roles, expiry or daily quota. None keeps the current value,
         and a quota of 0 removes it."""
         lists = [None if texts is None else [*texts] for texts in (grants, roles)]
-        args = [
-            name,
-            *lists,
-            _lifetime_ms(expires),
-            *([] if quota_bytes is None else [quota_bytes]),
-        ]
+        args = [name, *lists, _lifetime_ms(expires)]
+        args += [] if quota_bytes is None else [quota_bytes]
         await self._requesting.request("token.change", args, **wait)
 
     async def rotate(

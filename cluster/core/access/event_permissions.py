@@ -79,11 +79,8 @@ def needs_for_job(job: Event) -> Needs:
 
 def needs_for_submitter(policy: Mapping[str, Any]) -> Needs:
     """Return the needs for reading the events that a handler submits as jobs, if it does."""
-    return (
-        needs_for_pattern(policy["pattern"])
-        if policy.get("execution_mode") == ExecutionMode.JOB
-        else ()
-    )
+    submits_jobs = policy.get("execution_mode") == ExecutionMode.JOB
+    return needs_for_pattern(policy["pattern"]) if submits_jobs else ()
 
 
 def needs_for_disabled_reason(reason: str | None) -> Needs:

@@ -148,16 +148,13 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
 
 def _dead_letter(letter: Row, request: Redacting) -> Row:
     event = letter.get("event")
-    if not tables.is_queue(request.connection, request.args[0]):
-        needs = (
-            needs_for_topic(letter["topic"], letter["key"])
-            if event is None
-            else needs_for_event(event)
-        )
+    is_job = tables.is_queue(request.connection, request.args[0])
+    if event is not None:
+        needs = needs_for_job(event) if is_job else needs_for_event(event)
+    elif is_job:
+        needs = needs_for_job_name(letter["topic"], request)
     else:
-        needs = (
-            needs_for_job_name(letter["topic"], request) if event is None else needs_for_job(event)
-        )
+        needs = needs_for_topic(letter["topic"], letter["key"])
     if request.allows(needs):
         return letter
     hidden = without(letter, "topic", "key", "error", "failures")
@@ -180,11 +177,8 @@ def needs_for_job_name(name: str | None, request: Redacting) -> Needs:
 
 
 def without_reason(row: Row) -> Row:
-    return (
-        without(row, "disabled_reason")
-        if needs_for_disabled_reason(row["disabled_reason"])
-        else row
-    )
+    quotes_error = needs_for_disabled_reason(row["disabled_reason"])
+    return without(row, "disabled_reason") if quotes_error else row
 
 
 def _handler(handler: Row, request: Redacting) -> Row:
