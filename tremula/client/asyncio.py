@@ -85,7 +85,7 @@ class _AsyncClosing:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *error: object) -> None:
+    async def __aexit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
         await self.aclose()
 
     async def aclose(self) -> None:
