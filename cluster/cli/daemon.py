@@ -42,6 +42,7 @@ class RealPorts:
         self.spawn: Spawn = trio.lowlevel.open_process
         self.blocking: Blocking = in_thread
         self.registry: Registry | None = None
+        self.preallocates_files = True
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -63,6 +63,7 @@ class SimulatedPorts:
         self.spawn: Spawn = _refuse_to_spawn
         self.blocking = self._run_blocking
         self.registry: Registry | None = machine.registry
+        self.preallocates_files = False
         self._machine = machine
         self._scheduler = site.scheduler
 

@@ -166,6 +166,27 @@ def test_a_torn_last_transaction_is_accepted(tmp_path: Path) -> None:
             assert after[2] == expected[2][:-150]
 
 
+def test_a_preallocated_file_is_recovered_and_checked(tmp_path: Path) -> None:
+    """Commits do not enlarge it, and its zeros hide neither transactions nor damage."""
+    disk = SqliteDisk(tmp_path)
+    file = disk.path.with_name("raft.db-wal")
+    disk.log.preallocate()
+    zeros = file.read_bytes()
+    assert reopened(disk.path, zeros) == content(disk.log)
+    for index in range(2, 200):
+        fill(disk.log, index, index)
+        disk.log.commit()
+    wal = file.read_bytes()
+    assert len(wal) == len(zeros)
+    assert reopened(disk.path, wal) == content(disk.log)
+    assert reopened(disk.path, flipped(wal, HEADER + FRAME - 1, 1)) is None
+    torn = wal[: HEADER + transactions(wal)[-1][-1] * FRAME - 512].ljust(len(wal), b"\0")
+    assert reopened(disk.path, torn)[2] == content(disk.log)[2][:-1]
+    disk.log.preallocate()
+    assert file.read_bytes() == wal
+    disk.close()
+
+
 def test_opening_removes_a_torn_transaction(tmp_path: Path) -> None:
     """Opening removes a torn transaction, or its remains could follow a shorter torn one later."""
     path, expected = written(tmp_path, [3, 60])

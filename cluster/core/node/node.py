@@ -71,6 +71,8 @@ from tremula.version import VERSION
 class Ports(Host, Protocol):
     """What a node needs from its machine. The simulator provides its own."""
 
+    preallocates_files: bool  # simulated disks gain nothing, and copy each file at every crash
+
     def asleep_ms(self) -> float:
         """Return how long this machine has been suspended, which its monotonic clock does not
         count."""
@@ -228,6 +230,8 @@ class Node:
         if self.cluster_id is None:
             await self.peering.find_cluster()
         raft_log, storage, engine = self.replica.open(self.transport, self._make_core)
+        if self.ports.preallocates_files:
+            raft_log.preallocate()
         self.replica.on_members = self.peering.sync_members
         self.peering.engine = engine
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))

@@ -7,9 +7,11 @@ detects transactions that SQLite dropped from the end.
 
 from __future__ import annotations
 
+import os
 import struct
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +19,12 @@ import apsw
 import msgpack
 
 from cluster.core.raft.log import LOCKED, CorruptLog, LogEntry, LogStore, MetaValue, StorageFailed
-from cluster.core.raft.wal_tail import check_tail
+from cluster.core.raft.wal_tail import FRAME_HEADER_BYTES, check_tail
 from cluster.core.system.private_files import create_private_database
 
 FORMAT = 1
 BUSY_MS = 5_000  # a program that inspects a stopped node's file may be about to close it
+CHECKPOINT_PAGES = 1000  # an inline checkpoint every few MiB keeps each stall short
 _HEADER = struct.Struct("<QQ")
 _DISK_ERRORS = (
     apsw.FullError,
@@ -108,6 +111,18 @@ class SqliteLog(LogStore):
             if isinstance(error, apsw.Error | KeyError | TypeError | ValueError):
                 raise CorruptLog(str(path), str(error) or type(error).__name__) from error
             raise
+
+    def preallocate(self) -> None:
+        """Extend the WAL with zeros, which SQLite ignores, as far as the disk has space.
+
+        A sync of a file that grows must also write the file system's journal, and takes up to four
+        times as long. `posix_fallocate` does not avoid that.
+        """
+        frame = bytes(FRAME_HEADER_BYTES + self._connection.pragma("page_size"))
+        with suppress(OSError), open(self._connection.filename_wal, "ab", buffering=0) as wal:
+            while wal.tell() < CHECKPOINT_PAGES * len(frame):
+                wal.write(frame)  # after larger writes, Linux would cache and sync larger units
+            os.fsync(wal)
 
     def set_meta(self, name: str, value: MetaValue) -> None:
         """Store a small value in the same transaction as the log."""
@@ -269,8 +284,7 @@ def _connect(path: Path) -> apsw.Connection:
     connection.pragma("locking_mode", "EXCLUSIVE")
     connection.pragma("journal_mode", "WAL")
     connection.pragma("synchronous", "FULL")
-    # An inline checkpoint every few MiB keeps each stall short.
-    connection.pragma("wal_autocheckpoint", 1000)
+    connection.pragma("wal_autocheckpoint", CHECKPOINT_PAGES)
     connection.pragma("journal_size_limit", 16 << 20)
     return connection
 
