@@ -7,7 +7,13 @@ from collections.abc import Sequence
 import pytest
 
 from cluster.core.machine import operations
-from cluster.core.raft.leader import DEFER_INTERVALS, DEFER_S, STREAM_ENTRY_S, STREAM_S
+from cluster.core.raft.leader import (
+    DEFER_IDLE_S,
+    DEFER_INTERVALS,
+    DEFER_S,
+    STREAM_ENTRY_S,
+    STREAM_S,
+)
 from tests.raft.ensemble import Ensemble, ensemble_with_leader
 
 INTERVAL_S = STREAM_S / 3
@@ -22,7 +28,7 @@ def write(nodes: Ensemble, key: str, through: str = "a") -> list[object]:
 
 def stream(nodes: Ensemble) -> list[str]:
     """Write until the leader defers entries, and return the peers that lack the newest."""
-    for number in range(20):
+    for number in range(40):
         assert write(nodes, f"s{number}"), "each entry commits without waiting"
         last = nodes.core("a").log.last.index
         if behind := [name for name in nodes.names if nodes.core(name).log.last.index < last]:
@@ -60,6 +66,7 @@ def test_large_entries_are_a_stream_at_longer_intervals(
 ) -> None:
     """A follower then lacks a few entries at most. Above STREAM_ENTRY_S it lacks none."""
     nodes, lags = ensemble_with_leader(), []
+    nodes.with_waiters.update("bc")
     for _ in range(20):
         nodes.advance(interval_s)
         for key in "12345678":
@@ -70,6 +77,36 @@ def test_large_entries_are_a_stream_at_longer_intervals(
         indexes = [nodes.core(name).log.last.index for name in "abc"]
         lags.append(max(indexes) - min(indexes))
     assert max(lags) in lag_max
+
+
+def longest_lag_s(nodes: Ensemble) -> float:
+    """Write a stream, and return for how long a follower lacked an entry."""
+    lags = []
+    for number in range(60):
+        assert write(nodes, f"k{number}")
+        indexes = [nodes.core(name).log.last.index for name in nodes.names]
+        lags.append(max(indexes) - min(indexes))
+    return max(lags) * INTERVAL_S
+
+
+def test_only_an_idle_follower_is_deferred_for_longer() -> None:
+    """Once something waits on it, the short bound holds again."""
+    nodes = ensemble_with_leader()
+    assert 2 * DEFER_S < longest_lag_s(nodes) <= DEFER_IDLE_S
+    nodes.with_waiters.update("bc")
+    longest_lag_s(nodes)  # the leader learns it from an acknowledgement
+    assert longest_lag_s(nodes) <= DEFER_S
+
+
+def test_entries_that_do_not_commit_do_not_extend_a_deferral() -> None:
+    """Otherwise new writes would keep the leader waiting for a silent follower."""
+    nodes = ensemble_with_leader()
+    (silent,) = {"b", "c"} - set(stream(nodes))
+    nodes.held.add(("a", silent))
+    results = write(nodes, "late")
+    for number in range(round(DEFER_S / INTERVAL_S)):
+        write(nodes, f"next{number}")
+    assert results
 
 
 def test_a_deferred_follower_serves_its_own_clients_at_once() -> None:

@@ -67,6 +67,7 @@ class Consensus:
         self._election = Election(name, log, self._send_for_election)
         self.term = self._election.term
         self.is_leader = False
+        self.is_idle = False  # nothing waits for this follower's state; the driver sets it
         # Only a hint; a linearizable read is needed to confirm it.
         self.leader: str | None = None
         # Not stored: the state's applied index is a lower bound for the commit index.
@@ -389,6 +390,7 @@ class Consensus:
                 "round": message["round"],
                 "wall": self.clock.wall_ms(),
                 "stall": self._stall,
+                "idle": self.is_idle,
             },
         )
 

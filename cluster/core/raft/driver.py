@@ -120,7 +120,8 @@ class Driver:
         core = self.core
         self.apply_at = inf
         if not self._continue_entry() and core.commit_index > core.applied_index:
-            if core.is_leader or not self._may_batch(now):
+            core.is_idle = not (core.is_leader or core.has_waiters() or self._has_waiters())
+            if not (core.is_idle and self._may_batch(now)):
                 self._apply(now)
             else:
                 self.apply_at = self._applied_at + BATCH_S_MAX
@@ -131,14 +132,13 @@ class Driver:
             self._on_applied()
 
     def _may_batch(self, now: float) -> bool:
-        """Return whether a follower may leave committed entries for a later step."""
+        """Return whether an idle follower may leave committed entries for a later step."""
         core = self.core
         return (
             now < self._applied_at + BATCH_S
             and core.commit_index < core.log.last.index  # so more commits will follow
             and core.commit_index - core.applied_index < APPLY_ENTRIES_MAX
             and len(core.log.last.command) <= BATCHED_ENTRY_BYTES_MAX
-            and not (core.has_waiters() or self._has_waiters())
         )
 
     def _apply(self, now: float) -> None:

@@ -32,6 +32,8 @@ DEFER_INTERVALS = 4
 """Or for this many intervals between entries, if that is longer."""
 DEFERRED_ENTRIES_MAX = 32
 """Or until they lack this many entries. A peer that is catching up never waits."""
+DEFER_IDLE_S = 0.025
+"""If nothing waits on those peers, each commit extends the wait, up to this long in all."""
 
 
 _command_of, _match_of = attrgetter("command"), attrgetter("match")
@@ -60,6 +62,7 @@ class Replicator(Consensus):
         self._notice_at = inf
         self._deferred_until = inf
         self._deferred_from = 0  # the index at which the deferral began
+        self._extended_until = 0.0  # the limit for extending it
         self._appended_at = -inf
         self._stream_interval = 0.0  # between the last two client entries, or 0 outside a stream
         super().__init__(**arguments)
@@ -165,23 +168,28 @@ class Replicator(Consensus):
         interval, self._appended_at = now - self._appended_at, now
         is_stream = 0 < interval <= operations * STREAM_S and interval <= STREAM_ENTRY_S
         self._stream_interval = interval if is_stream else 0.0
+        until = now + max(DEFER_S, DEFER_INTERVALS * interval)
         if self._deferred_until == inf:
             if is_stream:
-                self._defer_peers(now + max(DEFER_S, DEFER_INTERVALS * interval))
-        elif (
+                self._defer_peers(now, until)
+            return
+        if until < self._extended_until and self.commit_index + 1 == self.log.last.index:
+            self._deferred_until = until
+        if (
             not is_stream
             or now + interval >= self._deferred_until
             or self.log.last.index - self._deferred_from >= DEFERRED_ENTRIES_MAX
         ):
             self._end_deferral()
 
-    def _defer_peers(self, until: float) -> None:
+    def _defer_peers(self, now: float, until: float) -> None:
         """Hold back the new entries of the peers that the majority does not need.
 
         The voters that are furthest ahead form the majority. When the wait ends, all peers get the
         newest entry together, so a faster one takes the place of a slow or failed one.
         """
         voters, self._deferred_from = self.members.voters, self.log.last.index
+        self._extended_until = now + DEFER_IDLE_S
         ranked = sorted(
             (name in voters, max(peer.match, peer.awaited), name)
             for name, peer in self._progress.items()
@@ -192,6 +200,8 @@ class Replicator(Consensus):
             if peer.awaited <= peer.sent_commit and peer.next == self._deferred_from:
                 peer.is_deferred = True
                 self._deferred_until = until
+                if not peer.is_idle:
+                    self._extended_until = now
 
     def _end_deferral(self) -> None:
         self._deferred_until = inf
@@ -258,7 +268,7 @@ class Replicator(Consensus):
         progress = self._progress.get(sender)
         if progress is None or message["term"] < self.term:
             return  # ignore replies from an old term or a removed node
-        match = message["match"]
+        match, progress.is_idle = message["match"], message.get("idle") is True
         self._on_peer_response(now, progress, match)
         self._peer_stall = max(message["stall"], self._peer_stall * 0.9)
         if now >= progress.clock_read_at + self.timing.heartbeat * REFRESH_SHARE:

@@ -30,6 +30,7 @@ class Progress:
         "heard_at",
         "in_flight_bytes",
         "is_deferred",
+        "is_idle",
         "match",
         "next",
         "probing",
@@ -51,6 +52,7 @@ class Progress:
         self.clock_read_at = float("-inf")
         self.connected = connected
         self.is_deferred = False  # its new entries wait, because the majority does not need it
+        self.is_idle = False  # it has reported that nothing waits for its state
         self.snapshotting = False
         self.snapshot_from = 0  # the snapshot being sent has at least this index
         self.snapshot_percent: int | None = None  # how much of it was sent, once it exists
