@@ -27,7 +27,7 @@ from pubsub.index.event_index import (
 )
 from pubsub.index.event_terms import REVISION_MASK
 
-# Sixteen runs merge into one of the next level, so runs have 1,024, 16,384 or 262,144 events.
+# Sixteen runs merge into one of the next level, so most have 1,024, 16,384 or 262,144 events.
 FAN_IN: Final = 16
 LEVEL_MAX: Final = 2
 MERGE_POSTINGS: Final = 8 * event_index.BLOCK_POSTINGS  # per step; may be slightly exceeded

@@ -15,6 +15,7 @@ from tremula.events.event import Identifier, Meta, expand_meta, topic_name
 # Writing a thousand events as a run takes one to two milliseconds, so the node's event loop can do
 # it between two Raft steps.
 RUN_EVENTS: Final = 1_024
+UNIFORM_RUN_EVENTS: Final = 16 * RUN_EVENTS  # a run whose events share all terms has no postings
 
 _KINDS: Final = 5
 TOPIC, KEY, ACTOR, CORRELATION, CAUSATION = range(_KINDS)
@@ -86,8 +87,9 @@ class RecentIndex:
 
     @property
     def end(self) -> int:
-        """The last revision that fits in this run, if there are no gaps."""
-        return min(self.first_revision + RUN_EVENTS - 1, self.first_revision | REVISION_MASK)
+        """The last revision that fits in this run, for `add_uniform`."""
+        size = RUN_EVENTS if self._revisions else UNIFORM_RUN_EVENTS
+        return min(self.first_revision + size - 1, self.first_revision | REVISION_MASK)
 
     def add_uniform(self, last_revision: int, terms: Terms, at: Columns) -> None:
         """Add all events up to `last_revision`, which share `terms`. `at` describes the last."""

@@ -323,7 +323,7 @@ async def test_a_stream_is_not_read_again(tmp_path: Path, autojump_clock: object
         )
     await run_index(indexed)
     assert indexed.covered() == 12_000
-    assert read <= 12_000 / RUN_EVENTS + 1
+    assert read == 1, "they need no postings, so they fit in one run"
     assert indexed.all(actor="ann") == (list(range(1, 12_001)),) * 2
     assert indexed.all(actor="bob") == ([], [])
     indexed.index.close()
