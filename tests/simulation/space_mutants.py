@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine import growth, publishing
+from cluster.core.machine import growth
 from cluster.core.machine.access import quotas
 from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.machine import Machine
 from cluster.features.space import defrag
 from tests.simulation.mutant import Mutant, edit
 
@@ -39,7 +40,7 @@ SPACE_MUTANTS = [
     Mutant(
         edit(
             "a_series_is_not_charged",
-            publishing.publish_each, "(apply.quotas and apply.is_metered) or ", "",
+            Machine._run_each, " and not (apply.quotas and apply.is_metered)", "",
         ),
         MISCHARGED, pinned=QUOTAS,
     ),

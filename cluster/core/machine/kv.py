@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.apply_context import ROW_VALUE_BYTES_MAX, ApplyContext
 from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
@@ -328,6 +328,33 @@ def store(
         for hook in plugins().on_key_attached:
             hook(apply, key, lease, value, revision)
     return revision
+
+
+def put_each(apply: ApplyContext, items: list[Any]) -> list[int]:
+    """Apply puts for as long as they only replace the value of a cached key, and return their
+    revisions. Together they cost a third less than through `put`, which the rest needs. Hot path."""
+    if apply.history is not None or apply.capture is not None:
+        return []
+    rows, meta, first = apply.rows, apply.meta, apply.revision + 1
+    updates, events = [], []
+    for revision, item in enumerate(items, first):
+        if not 2 <= len(item) <= 4 or item.count(None) != len(item) - 2:
+            break
+        key, value = item[0], item[1]
+        if type(key) is not str or type(value) is not bytes or key not in rows:
+            break
+        row_id, created, previous, version, expires_ms, lease, _ = rows[key]
+        if expires_ms is not None or lease is not None or len(value) > ROW_VALUE_BYTES_MAX:
+            break
+        version += 1
+        rows[key] = row_id, created, revision, version, None, None, value
+        updates.append((revision, version, value, row_id))
+        events.append((KV_WRITE_COMMITTED, key, (value, created, version, previous, None), meta))
+    if events:
+        statement = "UPDATE kv SET mod_revision = ?, version = ?, value = ? WHERE id = ?"
+        apply.connection.executemany(statement, updates)
+        apply.emit_all(events)
+    return list(range(first, apply.revision + 1))
 
 
 def _detach(apply: ApplyContext, key: str, row_id: int, reason: str) -> None:

@@ -63,6 +63,8 @@ UNCOMMITTED_ENTRIES_MAX: Final = 64
 UNCOMMITTED_BYTES_MAX: Final = 128 << 10
 """The limits of one transaction, which is committed between two steps."""
 _DATA_OPERATIONS: Final = frozenset({"put", "delete", "publish", "publish_batch"})
+_BULK_OPERATIONS: Final = {"put": kv.put_each, "publish": publish_each}
+"""Each applies as many of the first calls of a series as it can, and returns their results."""
 
 
 class Machine:
@@ -379,15 +381,16 @@ class Machine:
             return malformed(f"{EACH}: {problem}")
         name, calls = args
         self._series_calls += len(calls) - 1
-        sessions, actor = self._sessions, self._apply.actor
+        apply, sessions, results = self._apply, self._sessions, Each()
+        actor = apply.actor
         if sessions.is_next_seq(client_id, first_seq, actor):
-            revisions = publish_each(self._apply, calls) if name == "publish" else None
-            if revisions is not None:
-                self.operations[name][0] += len(calls)
-            results = Each(revisions or [self._run(name, call) for call in calls])
+            if name in _BULK_OPERATIONS and not (apply.quotas and apply.is_metered):
+                results += _BULK_OPERATIONS[name](apply, calls)
+                self.operations[name][0] += len(results)
+            for call in calls[len(results) :]:
+                results.append(self._run(name, call))
             sessions.record_results(client_id, first_seq, results)
             return results
-        results = Each()
         for seq, call in enumerate(calls, first_seq):
             result = sessions.lookup(client_id, seq, actor)
             if result is NEW:

@@ -66,14 +66,10 @@ def publish(
     return _publish_with_options(apply, topic, key, (payload, content_type, headers), options)[0]
 
 
-def publish_each(apply: ApplyContext, items: list[Any]) -> list[int] | None:
-    """Publish independent events and return their revisions.
-
-    Does nothing and returns None unless they all have the most common shape, and no quota
-    applies. Hot path.
-    """
-    if (apply.quotas and apply.is_metered) or not _are_plain(items, apply.version):
-        return None
+def publish_each(apply: ApplyContext, items: list[Any]) -> list[int]:
+    """Publish independent events if all have the most common shape, and return their revisions."""
+    if not _are_plain(items, apply.version):
+        return []
     first, count = publish_plain(apply, items)
     return list(range(first, first + count))
 

@@ -71,6 +71,32 @@ def test_batched_and_single_requests_are_equivalent(runs: list[Run], data: st.Da
     assert together.machine.duplicates == alone.machine.duplicates == again
 
 
+@pytest.mark.parametrize(
+    "other",
+    [
+        ["a", b"again"], ["new", b"v"], ["expiring", b"v"], ["leased", b"v"], ["a", bytes(2000)],
+        ["a", b"v", 5000], ["a", b"v", None, 0], ["a", b"v", None, None, 7], ["a", "text"],
+        [["a"], b"v"], ["a", None, b"v"], ["a"], ["a", b"v", None, None, None, None],
+    ],
+    ids=lambda call: repr(call)[:40],
+)  # fmt: skip
+def test_puts_do_not_depend_on_the_cache(other: list[Any]) -> None:
+    """Cached keys are written in bulk, and each node has its own cache."""
+    warm, cold = Driver(), Driver()
+    for driver in (warm, cold):
+        client, lease = driver.do("session.open"), driver.do("lease.grant", 60_000)
+        for key, *options in (["a"], ["b"], ["expiring", 60_000], ["leased", None, None, lease]):
+            assert type(driver.do("put", key, b"old", *options)) is int
+    cold.machine._apply.rows.clear()
+    calls = [["a", b"1"], ["b", b"2", None, None], other, ["b", b"3"]]
+    series = operations.pack(client, 1, EACH, ["put", calls])
+    assert warm.entry(series).results == cold.entry(series).results
+    assert warm.rows() == cold.rows()
+    assert warm.machine.digest == cold.machine.digest
+    assert warm.machine.get("a") == cold.machine.get("a")
+    assert warm.machine.get("b").value == b"3"
+
+
 def test_an_expired_session_rejects_each_request() -> None:
     """The node cannot know whether the requests were applied before."""
     driver = Driver()
