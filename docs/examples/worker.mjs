@@ -1,16 +1,22 @@
 // A worker for the jobs of a queue that needs nothing but HTTP: node worker.mjs mail
+import { randomUUID } from "node:crypto";
+
 const [queue] = process.argv.slice(2);
-const api = `${process.env.TREMULA_API ?? "http://127.0.0.1:7473/api/v1"}/queues/${queue}`;
+const api = process.env.TREMULA_API ?? "http://127.0.0.1:7473/api/v1";
+const member = `node-${randomUUID()}`;
 const token = process.env.TREMULA_TOKEN;
 const headers = token ? { Authorization: `Bearer ${token}` } : {};
 
 async function ask(path, fields) {
-  const body = JSON.stringify({ member: `node-${process.pid}`, ...fields });
+  const body = fields && JSON.stringify({ member, ...fields });
   const answer = await fetch(api + path, { method: "POST", headers, body });
   if (!answer.ok) throw new Error((await answer.json()).detail);
   return answer.json();
 }
-const settle = (receipt, verdict, more) => ask("/settle", { answers: [{ receipt, verdict, ...more }] });
+const settle = (receipt, verdict, more) => ask(`/queues/${queue}/settle`, { answers: [{ receipt, verdict, ...more }] });
+
+// a fetch opens the session, which expires with its leases after ten minutes unless it is renewed
+setInterval(() => ask(`/consumers/${member}/renew`).catch((error) => console.error(error.message)), 60_000);
 
 async function send({ to, seconds = 0 }) {
   if (!to) throw new Error("nobody to send it to");
@@ -20,7 +26,7 @@ async function send({ to, seconds = 0 }) {
 
 for (;;) {
   try {
-    for (const { receipt, data } of (await ask("/fetch", { wait: 30 })).events) {
+    for (const { receipt, data } of (await ask(`/queues/${queue}/fetch`, { wait: 30 })).events) {
       // a job that outlasts its lease (30 s by default) must extend it
       const extending = setInterval(() => settle(receipt, "extend").catch(console.error), 1000);
       await send(JSON.parse(data.payload))

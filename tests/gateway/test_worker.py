@@ -48,11 +48,19 @@ def test_a_worker_in_node_takes_jobs(tmp_path: Path) -> None:
         )
         assert NODE is not None
         environment = {**os.environ, "TREMULA_API": f"http://127.0.0.1:{port}/api/v1"}
-        with subprocess.Popen([NODE, WORKER, "mail"], env=environment) as worker:
+        script = tmp_path / WORKER.name
+        script.write_text(WORKER.read_text().replace("60_000", "500"))  # renew sooner
+
+        def deadline() -> int:
+            return api("GET", "/groups/job.mail").json["members"][0]["deadline_elapsed_ms"]
+
+        with subprocess.Popen([NODE, script, "mail"], env=environment) as worker:
             try:
                 until_sync(lambda: state(quick) == ("completed", 1))
                 until_sync(lambda: state(long) == ("completed", 1))
                 until_sync(lambda: state(wrong) == ("dead", 2))
+                before = deadline()
+                until_sync(lambda: deadline() > before, "the session is renewed")
             finally:
                 worker.terminate()
         assert json.loads(api("GET", quick).json["result"]) == {"to": "ann"}
