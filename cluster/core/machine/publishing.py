@@ -100,7 +100,9 @@ def leading_events(items: list[Any], version: int) -> list[Any]:
     """Return the arguments for `publish_plain` of the events with which a transaction begins."""
     events = []
     for item in items if version >= TYPED_PLAIN_SINCE else ():
-        if item.__class__ is not list or item[:1] != ["publish"] or item[6:] not in ([], [None]):
+        if type(item) is not list or not 5 < len(item) < 8 or item[0] != "publish":
+            break
+        if item[-1] is not None:  # headers or options
             break
         events.append(item[1:6])
     return events if _are_plain(events, version) else []

@@ -150,6 +150,7 @@ class EventIndex:
         self._is_written_to = False  # entries were applied since the last slice
         self._polled_at = 0.0
         self._polled_traffic = 0
+        self._is_heavy = False  # the traffic at the last poll
         self._changed = trio.Event()
         self._turn = trio.Lock()  # held by `run`, or during a pause
         self._following = trio.CancelScope()
@@ -331,7 +332,7 @@ class EventIndex:
             started = trio.current_time()
             await trio.sleep(pause_s)
             late_s = trio.current_time() - started - pause_s
-            is_busy = late_s > BUSY_LATE_S or self._has_heavy_traffic()
+            is_busy = self._has_heavy_traffic() or late_s > BUSY_LATE_S
             if not self.may_grow() or (is_busy and self.lag <= INDEX_LAG_EVENTS_MAX):
                 await trio.sleep(POLL_INTERVAL_S)
                 continue
@@ -342,7 +343,7 @@ class EventIndex:
                 if not self._has_work() or trio.current_time() > started + SLICE_S:
                     break
             pause_s = PAUSE_S
-            if was_written_to:
+            if was_written_to or self._is_heavy:  # many slices fit between two large entries
                 pause_s = max(PAUSE_S, (trio.current_time() - started) / BUSY_SHARE)
             if self._written_bytes >= CHECKPOINT_BYTES:
                 self._written_bytes = 0
@@ -357,7 +358,8 @@ class EventIndex:
         traffic = self._log.event_traffic
         events, self._polled_traffic = traffic - self._polled_traffic, traffic
         elapsed, self._polled_at = now - self._polled_at, now
-        return events > BUSY_EVENTS * elapsed / POLL_INTERVAL_S
+        self._is_heavy = events > BUSY_EVENTS * elapsed / POLL_INTERVAL_S
+        return self._is_heavy
 
     def _has_work(self) -> bool:
         if self._problem is not None:
