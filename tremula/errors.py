@@ -203,11 +203,14 @@ class Rejected(DefiniteError):
 
 @dataclass(eq=False)
 class Vetoed(DefiniteError):
-    """A veto rule rejected the request (docs/guides/veto.md)."""
+    """A veto rule rejected the request (docs/guides/veto.md).
+
+    `is_temporary` means that its code gave no verdict, so a retry may succeed."""
 
     kind = "vetoed"
     rule: str
     reason: str
+    is_temporary: bool = False
     _template = 'the veto rule "{rule}" refuses it: {reason}'
 
 

@@ -28,6 +28,7 @@ from tremula.errors import (
 from tremula.values.rejection import Rejection
 
 EXAMPLES = {
+    "bool": True,
     "str": "word",
     "str | None": "word",
     "int": 7,

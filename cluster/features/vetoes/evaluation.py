@@ -45,6 +45,7 @@ class Verdict:
     now_ms: int
     refusal: Objection | None = None
     is_refused_for_listed_key: bool = False  # see `Item.is_listed`
+    is_unavailable: bool = False  # the refusal is for lack of a result from a rule's code
     notes: list[tuple[str, ...]] = field(default_factory=list)  # the mode and the objection
     seen: dict[str, int] = field(default_factory=dict)  # key -> the revision that the rules saw
     code: dict[str, list[int]] = field(
@@ -77,6 +78,7 @@ class Verdict:
         """Record that a rule gave no result, and return whether that ends the request."""
         if rule.on_failure is OnFailure.ALLOW:
             return False
+        self.is_unavailable = rule.mode is Mode.ENFORCE and rule.type not in LOCAL_TYPES
         return self.record_objection(rule, item, reason)
 
 

@@ -56,6 +56,7 @@ from hooks.vetoes.state import ActiveRules, Objection
 from pubsub.group_state.effect_unit import replace_operations
 from tremula.errors import (
     VETO_REEVALUATE_CODES,
+    VETOED,
     LimitExceeded,
     Malformed,
     Overloaded,
@@ -216,7 +217,9 @@ class VetoGate(WriteGate):
                 raise result
             if not _is_outdated(result):
                 if verdict.refusal is not None:
-                    raise Vetoed(verdict.refusal.rule, verdict.refusal.reason)
+                    raise Vetoed(
+                        verdict.refusal.rule, verdict.refusal.reason, verdict.is_unavailable
+                    )
                 return
             for part, original in originals:  # a rule may have rewritten a value
                 part[:] = original
@@ -410,6 +413,15 @@ class VetoGate(WriteGate):
                 self._evaluate(request, pending.done, pending.rounds + 1, pending.spent_s)
                 return
             result = _too_many_rounds()
+        elif (
+            isinstance(result, Rejection)
+            and result.code == VETOED
+            and pending.request.name not in SHOWS_STORED_DATA  # `redact` needs the rejection
+            # Without a refusal now, this is the stored result of an earlier attempt.
+            and all(each.is_unavailable or not each.refusal for each in pending.verdicts)
+        ):
+            rule, _, reason = result.detail.partition(": ")
+            result = Vetoed(rule, reason, is_temporary=True)
         pending.done(result)
 
 
