@@ -24,6 +24,7 @@ from tests.databases import Postgres
 from tests.outbox.support import running_cluster
 from tests.real.processes import NAMES
 from tremula import Client, open_client, outbox, publish
+from tremula.effects import emit
 from tremula.limits.keys import OUTBOX_BATCH_ROWS_MAX
 from tremula.outbox.rows import encode
 
@@ -51,15 +52,18 @@ def relay_process(url: str, environment: dict[str, str]) -> Iterator[int]:
 def relay_rate(
     client: Client, database: psycopg.Connection, rows: int, kind: str = "JSON"
 ) -> float:
-    """Commit a backlog at once, and time it until its last row has arrived."""
-    with client.subscribe("bench.end") as ends:
-        insert = "INSERT INTO tremula_outbox (effect) SELECT %s FROM generate_series(1, %s)"
-        database.execute(insert, (encode(EVENTS[kind]), rows))
-        outbox.publish(database, "bench.end", "")
-        database.commit()
-        started = time.perf_counter()
-        next(ends)
-        return rows / (time.perf_counter() - started)
+    """Commit a backlog at once, and time it until its last row has arrived.
+
+    That row is a reply. A subscriber would make its node decode every event, on this side only.
+    """
+    request = client.request(*emit("bench.end", "", reply_within="10m"))
+    insert = "INSERT INTO tremula_outbox (effect) SELECT %s FROM generate_series(1, %s)"
+    database.execute(insert, (encode(EVENTS[kind]), rows))
+    outbox.respond(database, request, "")
+    database.commit()
+    started = time.perf_counter()
+    assert client.reply(request, timeout="10m") is not None
+    return rows / (time.perf_counter() - started)
 
 
 def direct_rate(client: Client, rows: int, size: int, in_flight: int, kind: str) -> float:
@@ -75,6 +79,7 @@ def throughput(client: Client, database: psycopg.Connection, rows: int, kind: st
     ratios: dict[tuple[int, int], list[float]] = {each: [] for each in BATCHING}
     for _ in range(ROUNDS):
         relayed = relay_rate(client, database, rows, kind)
+        time.sleep(rows / 50_000)  # direct publishing must not pay for indexing the relay's events
         for (size, in_flight), found in ratios.items():
             direct = direct_rate(client, rows, size, in_flight, kind)
             found.append(relayed / direct)

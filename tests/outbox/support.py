@@ -22,10 +22,10 @@ only_servers = pytest.mark.parametrize(
 
 
 @contextmanager
-def running_cluster(folder: Path, names: Sequence[str]) -> Iterator[RealCluster]:
+def running_cluster(folder: Path, names: Sequence[str], **options: Any) -> Iterator[RealCluster]:
     with (
         start_blocking_portal("trio") as portal,
-        portal.wrap_async_context_manager(RealCluster(folder, names)) as cluster,
+        portal.wrap_async_context_manager(RealCluster(folder, names, **options)) as cluster,
     ):
         yield cluster
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from threading import Event
+from threading import Event, Thread
 
 import httpx
 import pytest
@@ -24,12 +24,23 @@ from tests.outbox.support import (
     only_servers,
     only_sqlite,
     refused,
+    running_cluster,
     status,
     transaction,
 )
 from tests.real.ports import HOST, free_port_numbers
 from tests.waiting import until_sync
-from tremula import Client, LockLost, QuotaExceeded, Vetoed, effects, outbox, publish, put
+from tremula import (
+    Client,
+    LockLost,
+    QuotaExceeded,
+    Vetoed,
+    effects,
+    open_client,
+    outbox,
+    publish,
+    put,
+)
 from tremula.limits.keys import LEASE_KEYS_MAX, MIB, OUTBOX_BATCH_ROWS_MAX
 from tremula.limits.workflows import SIGNALS_MAX
 from tremula.outbox.connections import insert
@@ -118,6 +129,19 @@ def test_a_late_commit_is_not_skipped_and_blocks_nothing(
         assert contents(client, topic) == ["first", *range(50)]
     drain(client, url)
     assert contents(client, topic) == ["first", *range(50), "late"]
+
+
+def test_a_scan_during_a_request_repeats_no_row(
+    client: Client, url: str, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The batch in flight may also be refused in part."""
+    monkeypatch.setattr("tremula.outbox.term.OUTBOX_BATCH_ROWS_MAX", 3)
+    monkeypatch.setattr("tremula.outbox.table.OUTBOX_SCAN_ROWS_MAX", 6)
+    bad = (10, 19, 35)
+    commit(url, *(publish("hooks.x" if each in bad else topic, each) for each in range(50)))
+    drain(client, url)
+    assert contents(client, topic) == [each for each in range(50) if each not in bad]
+    assert status(url) == (0, 0, len(bad))
 
 
 def test_rows_that_were_delivered_but_not_deleted_arrive_once(
@@ -232,6 +256,8 @@ BAD_ROWS = {
     '{"publish": {"topic": %s, "payload": ""}}' % ("[" * 400 + "]" * 400): "nesting",
     '{"publish": {"topic": "a", "payload": 1, "payload_encoding": "base64"}}': "invalid payload",
     '{"put": {"key": "a", "value": "", "ttl_ms": 99999999999999999999999}}': "malformed",
+    '{"publish":{"topic":"a","payload":"\\ud800"}}': "surrogates",
+    '{"publish":{"topic":"a","payload":"1","payload":"2"}}': "twice",
     '{"put": {"key": "a", "value": "", "lease": 5}}': "invalid lease",
     '{"put": {"key": "a", "value": "", "expected_revision": 1}}': "revision_mismatch",
     json.dumps({"publish": {"topic": "a", "payload": "x" * (MIB + 1)}}): "send a reference",
@@ -335,6 +361,65 @@ def test_vetoes_apply_to_rows_and_to_the_relay(client: Client, url: str, topic: 
         drain(client, url)
     client.vetoes.remove(topic)
     assert [(row.id, "veto rule" in row.error) for row in refused(url)] == [(1, True)]
+
+
+def test_rows_wait_for_an_unavailable_veto_rule(
+    client: Client, url: str, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its responder starts late and never replies to one row, which blocks only its own key."""
+    guarded, free = f"{topic}.guarded", f"{topic}.free"
+    client.vetoes.set(topic, ask=f"ask.{topic}", topics=guarded, timeout="200ms")
+
+    def respond() -> None:
+        with client.requests(f"ask.{topic}", start=1) as requests:
+            for request in requests:
+                if b"ignored" not in request.payload:
+                    client.respond(request, "no" if b"invalid" in request.payload else "")
+                if request.payload == b"stop":
+                    return
+
+    rows = [
+        (guarded, "ignored", "a"), (free, "after a", "a"), (guarded, "valid", "b"),
+        (free, "after b", "b"), (guarded, "invalid", "c"), (free, "unrelated", "d"),
+    ]  # fmt: skip
+    commit(url, *(publish(to, payload, key=key) for to, payload, key in rows))
+    drain(client, url)
+    assert (contents(client, f"{topic}.*"), status(url)[::2]) == (["unrelated"], (5, 0))
+    monkeypatch.setattr("tremula.outbox.term.POSTPONE_S", 0.05)
+    (responder := Thread(target=respond, daemon=True)).start()
+    with outbox.Relay(client, url):
+        until_sync(lambda: status(url)[::2] == (2, 1))
+        client.vetoes.remove(topic)
+        until_sync(lambda: not status(url).backlog)
+    client.request(*effects.emit(f"ask.{topic}", "stop"))
+    responder.join()
+    assert contents(client, f"{topic}.*") == ["unrelated", "valid", "after b", "ignored", "after a"]
+
+
+@only_sqlite
+@pytest.mark.slow
+def test_new_effects_wait_for_the_end_of_an_upgrade(url: str, tmp_path: Path) -> None:
+    """Effects of the old format pass them, and an invalid row is still set aside."""
+    hold = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": "10"}
+    with transaction(url) as connection:
+        outbox.publish_later(connection, "a", "later", delay="1ms")
+        outbox.submit(connection, "mail", "send", priority=5)
+        outbox.submit(connection, "mail", "send")
+        outbox.start_workflow(connection, "orders/order", id="1")
+        outbox.signal_workflow(connection, "orders/order", "1", "paid")
+        insert(connection, "tremula_outbox (effect)", ['{"delete": {"key": 1}}'])
+    with (
+        running_cluster(tmp_path, ["a"], environment=hold) as cluster,
+        open_client(endpoint := str(cluster.endpoint("a"))) as client,
+        outbox.Relay(client, url) as relay,
+    ):
+        until_sync(lambda: relay.delivered == 2 and status(url)[::2] == (3, 1))
+        result = CliRunner().invoke(
+            app, ["upgrade", "confirm", "--yes"], env={"TREMULA_ENDPOINTS": endpoint}
+        )
+        assert result.exit_code == 0, result.output
+        until_sync(lambda: status(url) == (0, 0, 1))
+    assert relay.delivered == 5
 
 
 @only_sqlite

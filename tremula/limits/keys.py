@@ -133,9 +133,10 @@ ERASURE_LEFTOVERS_MAX: Final = 20  # files that one node reports as not purged
 
 # SQL outbox. The relay and the inbox apply these, not the nodes.
 OUTBOX_ROW_BYTES_MAX: Final = 10 * MIB  # the largest value, with every byte escaped in JSON
-OUTBOX_SCAN_ROWS_MAX: Final = 10_000  # rows that one query reads
+OUTBOX_SCAN_ROWS_MAX: Final = 9_990  # rows that one query reads: ten batches
 OUTBOX_BATCH_ROWS_MAX: Final = 999  # rows in one transaction of the cluster, beside their receipt
 OUTBOX_BATCH_BYTES_MAX: Final = 512 * KIB  # their size, unless a single row is larger
+OUTBOX_POSTPONED_KEYS_MAX: Final = 100_000  # keys of postponed rows; then all rows with a key wait
 OUTBOX_ERROR_BYTES_MAX: Final = 500  # the reason in a refused row; a longer one is shortened
 INBOX_ID_BYTES_MAX: Final = 512  # an id that the inbox records
 

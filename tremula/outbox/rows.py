@@ -4,6 +4,7 @@
 """
 
 import json
+import re
 from base64 import b64decode
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -19,6 +20,11 @@ from tremula.values import exact_json
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
 
 _EFFECTS: Final = [name for name, row in REQUESTS.items() if row.effect and not row.nests]
+# How `encode` writes an event without headers or options: the text before and after its payload.
+_EVENT_START: Final = re.compile(
+    r'\{"publish":\{"topic":"([ !#-[\]-~]*)"(?:,"key":"([ !#-[\]-~]*)")?,"payload":(?=")'
+)
+_EVENT_ENDS: Final = {"}}": None, f',"content_type":"{JSON}"}}}}': JSON}
 
 
 class _Form(NamedTuple):
@@ -50,7 +56,13 @@ def encode(effect: Effect) -> str:
 def decode(text: str | bytes) -> list[Any]:
     """Return a row as an item of a transaction. Raises Malformed or LimitExceeded. Hot path."""
     try:
-        effect = exact_json.loads(text if isinstance(text, str) else text.decode())
+        text = text if isinstance(text, str) else text.decode()
+        # The most common row takes a third of the time this way. One so short exceeds no limit.
+        if len(text) <= KEY_BYTES_MAX and (start := _EVENT_START.match(text)):
+            payload, end = exact_json.DECODER.raw_decode(text, start.end())
+            if (rest := text[end:]) in _EVENT_ENDS:
+                return ["publish", start[1], start[2], payload.encode(), _EVENT_ENDS[rest], None]
+        effect = exact_json.loads(text)
     except (ValueError, RecursionError) as error:
         raise Malformed(f"the effect is not valid JSON: {error}") from None
     name, fields = effect.popitem() if type(effect) is dict and len(effect) == 1 else ("", None)

@@ -83,7 +83,7 @@ class Table:
         return self._change(f"UPDATE tremula_outbox SET error = NULL WHERE {_REFUSED}{chosen}")
 
     def _is_in(self, column: str, numbers: Iterable[int]) -> str:
-        listed = ",".join([str(int(number)) for number in numbers]) or "NULL"
+        listed = str([*map(int, numbers)])[1:-1] or "NULL"
         if self.database.dialect == "postgresql":  # it parses one array much faster than a list
             return f"{column} = ANY('{{{listed}}}')"
         return f"{column} IN ({listed})"
@@ -135,7 +135,7 @@ class RelayTable(Table):
     def is_claimed(self) -> bool:
         return bool(self._query(f"SELECT {self._is_claimed}")[0][0])
 
-    def scan(self) -> Sequence[Row]:
+    def scan(self, without: Sequence[Row] = ()) -> Sequence[Row]:
         """Return the first rows of the backlog: id, nonce, size, and the effect if it is small.
 
         Every scan starts at the lowest id, because a transaction may commit long after it took one.
@@ -144,6 +144,7 @@ class RelayTable(Table):
         return self._query(
             f"SELECT id, nonce, {size}, CASE WHEN {size} <= {_SMALL_ROW_BYTES} THEN effect END"
             f" FROM tremula_outbox WHERE error IS NULL AND {self._is_claimed}"
+            f" AND NOT ({self._are(without) if without else 'false'})"
             f" ORDER BY id LIMIT {OUTBOX_SCAN_ROWS_MAX}"
         )
 
@@ -184,5 +185,8 @@ class RelayTable(Table):
             time.sleep(POLL_S)
 
     def _are(self, rows: Sequence[Row]) -> str:
-        ids, nonces, *_ = zip(*rows, strict=True)
-        return f"{self._is_in('id', ids)} AND {self._is_in('nonce', nonces)}"
+        ids, nonces = [row[0] for row in rows], self._is_in("nonce", [row[1] for row in rows])
+        # A dense range costs half as much, but MySQL would wait for the uncommitted rows in it.
+        if self.database.dialect != "mysql" and max(ids) - min(ids) < 2 * len(ids):
+            return f"id BETWEEN {min(ids):d} AND {max(ids):d} AND {nonces}"
+        return f"{self._is_in('id', ids)} AND {nonces}"

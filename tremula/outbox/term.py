@@ -24,9 +24,9 @@ from tremula.client.client import Client
 from tremula.client.locks.facade import BlockingHeldLock
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
 from tremula.outbox.drivers import OutboxError
+from tremula.outbox.postponed import Postponed
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED, RelayTable, Row
-from tremula.requests import REQUESTS
 
 log: Final = logging.getLogger("tremula.outbox")
 POSTPONE_S: Final = 1.0
@@ -35,6 +35,11 @@ _CAUSED_BY_A_ROW: Final = (
     errors.Rejected, errors.Vetoed, errors.Forbidden, errors.Malformed, errors.LimitExceeded,
     errors.QuotaExceeded, errors.NodeFault,
 )  # fmt: skip
+# Entry version 10 rejects newer effects as malformed. Sessions store the texts, so they are fixed.
+_NEEDS_UPGRADE: Final = (
+    "txn: the items are put, delete, publish, get, range, job.submit, emit",
+    "job.submit: priority: expected one of critical, high, normal, low",
+)
 
 Batch = list[tuple[int, int, list[Any]]]  # the id, nonce and operation of each row
 
@@ -55,7 +60,7 @@ class Term:
         # With two receipts, one batch is deleted while the next is sent. The first key is free.
         self._receipts = [f"{prefix}/receipt-{number}" for number in range(2)]
         self._refused: dict[str, list[Row]] = defaultdict(list)  # not yet marked, by reason
-        self._full: dict[str, str] = {}  # the reason for each full queue or topic
+        self._postponed = Postponed()
         self._resume_at = 0.0
 
     def recover(self) -> None:
@@ -64,29 +69,28 @@ class Term:
             entry = self._client.get(key)
             try:
                 self._table.delete(msgpack.unpackb(entry.value) if entry else [])
-            except (TypeError, ValueError):
+            except (LookupError, TypeError, ValueError):
                 raise OutboxError(f"another program has overwritten {key}; delete it") from None
         self._table.resume_postponed()
 
     def deliver(self, stop: Event) -> Iterator[int]:
-        """Deliver the rows of one scan. Yield the number that each request has delivered."""
+        """Deliver the backlog. Yield the number that each request has delivered."""
         self._held.check()
-        if self._full and time.monotonic() >= self._resume_at:
+        if self._postponed.reasons and time.monotonic() >= self._resume_at:
             self._table.resume_postponed()
-            self._full.clear()
-        rows = self._table.scan()
-        if not rows and not self._table.is_claimed():
-            raise Replaced
-        batches = map(self._decode, _split(rows))
+            self._postponed.next_round()
+            self._resume_at = time.monotonic() + POSTPONE_S
+        batches = map(self._decode, self._scan())
         stack = [*islice(batches, 1)]
         delivered: Batch = []
         while stack and not stop.is_set():
             batch = self._without_postponed(stack.pop())
-            response = self._send(batch)
+            response = self._send(batch) if batch else None
             self._table.delete(delivered)
             stack = stack or [*islice(batches, 1)]
             try:
-                _confirm(response)
+                if response is not None:
+                    _confirm(response)
             except _CAUSED_BY_A_ROW as error:
                 delivered = []
                 stack += self._isolate(batch, error)
@@ -96,6 +100,16 @@ class Term:
             yield len(delivered)
         self._table.delete(delivered)
         self._mark_refused()
+
+    def _scan(self) -> Iterator[Sequence[Row]]:
+        """Yield the rows of each batch. When it resumes, only the last batch may be undeleted."""
+        rows = self._table.scan()
+        if not rows and not self._table.is_claimed():
+            raise Replaced
+        yield from (parts := [*_split(rows)])
+        while len(parts) > 1 and not (self._refused or self._postponed.reasons):
+            self._table.wait(is_idle=False)
+            yield from (parts := [*_split(self._table.scan(without=parts[-1]))])
 
     def _decode(self, rows: Sequence[Row]) -> Batch:
         if (size := rows[0][2]) > OUTBOX_ROW_BYTES_MAX:  # such a row is alone
@@ -114,11 +128,11 @@ class Term:
 
     def _without_postponed(self, batch: Batch) -> Batch:
         """Postpone the rows that would overtake a postponed row."""
-        if not self._full:
+        if not self._postponed.reasons:
             return batch
         kept = []
         for row in batch:
-            if reason := self._full.get(_destination(row[2])):
+            if reason := self._postponed.hold(row[0], row[2]):
                 self._refused[reason].append(row[:2])
                 self._resume_at += POSTPONE_ROW_S
             else:
@@ -131,23 +145,27 @@ class Term:
         return self._client._begin(Client.request, "txn", [[self._held.fence], items, []])
 
     def _isolate(self, batch: Batch, error: errors.DefiniteError) -> list[Batch]:
-        """Return the halves of a refused batch, last first, or decide about its only row."""
+        """Return the parts of a refused batch, last first, or decide about its only row."""
+        is_unavailable = isinstance(error, errors.Vetoed) and error.is_temporary
         if half := len(batch) // 2:
-            return [batch[half:], batch[:half]]
-        if not batch or (
-            isinstance(error, errors.QuotaExceeded) and error.request_bytes <= error.quota_bytes
-        ):
+            # Each refusal may take a rule's timeout, and a retry begins with a row that it covers.
+            first = 1 if is_unavailable else half
+            return [batch[half:], batch[first:half], batch[:first]]
+        if isinstance(error, errors.QuotaExceeded) and error.request_bytes <= error.quota_bytes:
             self._mark_refused()
             raise error
-        reason = _reason(error)
+        (row_id, nonce, operation), reason = batch[0], _reason(error)
         if reason not in self._refused:
             _confirm(self._send([]))  # raises if the cluster refuses the relay, and not the row
-        if isinstance(error, errors.Rejected) and error.reason == "limit_exceeded":
-            if not self._full:
-                self._resume_at = time.monotonic() + POSTPONE_S
-            reason = self._full[_destination(batch[0][2])] = POSTPONED + reason
-        self._refused[reason].append(batch[0][:2])
-        return []
+        is_full = isinstance(error, errors.Rejected) and error.reason == "limit_exceeded"
+        if isinstance(error, errors.Rejected) and error.detail in _NEEDS_UPGRADE:
+            reason = "the cluster uses an older format; see `cluster upgrade status`"
+        elif not (is_full or is_unavailable):
+            self._refused[reason].append((row_id, nonce))
+            return []
+        self._postponed.add(row_id, operation, POSTPONED + reason, is_suspect=not is_full)
+        self._resume_at = max(self._resume_at, time.monotonic() + POSTPONE_S)
+        return [batch]  # now held
 
     def _mark_refused(self) -> None:
         for reason, rows in self._refused.items():
@@ -172,12 +190,6 @@ def _confirm(response: Future[Any]) -> None:
     is_active, _ = response.result()
     if not is_active:
         raise Replaced
-
-
-def _destination(operation: list[Any]) -> str:
-    """Return the kind of an effect with its queue, topic or key, and the run of a signal."""
-    fields = dict(zip(REQUESTS[operation[0]].argument_names, operation[1:], strict=True))
-    return repr((*operation[:2], fields.get("run")))
 
 
 def _reason(error: Exception) -> str:

@@ -24,9 +24,7 @@ class Command(ServiceCommand):
         queues = sorted({*options["queues"]} or backend.queues or ["default"])
         if backend.queues and not backend.queues.issuperset(queues):
             raise CommandError(f"expected queues from QUEUES: {', '.join(sorted(backend.queues))}")
-        worker, how = (
-            Worker(backend),
-            Working(concurrency=options["concurrency"], grace=options["grace"]),
-        )
+        worker = Worker(backend)
+        how = Working(concurrency=options["concurrency"], grace=options["grace"])
         self.stdout.write(f"Worker {worker.id} runs the tasks of: {', '.join(queues)}")
         trio.run(worker.run, queues, how)
