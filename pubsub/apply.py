@@ -48,6 +48,7 @@ class Apply:
         "correction",
         "elapsed_ms",
         "job_ended",
+        "job_waiters",
         "jobs",
         "log_index",
         "meta",
@@ -75,6 +76,8 @@ class Apply:
         # Schedules submit such jobs, and count their failures here.
         self.job_ended: JobEnded = _ignore_job_end
         self.jobs = JobExtension()
+        # Wakes this node's tasks that wait for the end of a job, by id. It is not state.
+        self.job_waiters: dict[int, list[Callable[[], None]]] = {}
         # The state machine's callback that measures the stored values that operations would free.
         self.replaced_bytes: Callable[[Any], int] = lambda operations: 0
         # The entry version: the feature level that all nodes supported when the leader appended the

@@ -408,6 +408,8 @@ class Queue(CompetingGroup):
             meta = tables.job_event_meta(actor, job_id, correlation, hops, traceparent)
             data = (queue, job_id, name, attempt, *details)
             self._apply.emit(topic, str(job_id), data, meta)
+            for wake in self._apply.job_waiters.get(job_id, ()):
+                wake()
             if order_key is not None or limit_key is not None:
                 self.release_keys(order_key, limit_key)
             if unique_key is not None and state != DEAD and self._ended <= JOBS_FINISHED_MAX:

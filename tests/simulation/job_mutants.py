@@ -284,7 +284,7 @@ JOB_MUTANTS = [
         "the outcome of waiting", pinned={**JOBS, **QUIET, "think_s": 0.02},
     ),
     Mutant(
-        edit("a_bug_fails_a_request", waiting.wait, "elapsed / 10", "elapsed / 0"),
+        edit("a_bug_fails_a_request", waiting.wait, "(POLL_S)", "(POLL_S / 0)"),
         "a bug failed the request job.wait", pinned={**JOBS, **QUIET},
     ),
 ]  # fmt: skip

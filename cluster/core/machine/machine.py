@@ -98,7 +98,7 @@ class Machine:
         self._sessions = Sessions(connection, aliases=self._operators)
         self._apply = ApplyContext(connection, self._run, self._run_nested, self._sessions)
         self._apply.members, self._apply.next_client_id = meta.members, meta.next_client_id
-        self.states = self._apply.states
+        self.states, self.job_waiters = self._apply.states, self._apply.job_waiters
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = partial(replaced_bytes, connection)
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)

@@ -1,7 +1,4 @@
-"""Wait on any node for a job to finish.
-
-The wait polls at an interval of a tenth of the time waited so far, between 5 and 250 ms.
-"""
+"""Wait on any node for a job to finish."""
 
 from __future__ import annotations
 
@@ -13,14 +10,12 @@ from cluster.core.server.node import ServedNode
 from pubsub.jobs import listing
 
 WAIT_MS: Final = 10_000
-POLL_MIN_S: Final = 0.005
-POLL_MAX_S: Final = 0.25
+POLL_S: Final = 0.25  # for what wakes no waiter: a deleted or unknown job, and a snapshot
 
 
 async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | None) -> object:
     """Handle `job.wait`: return `{state, result, error}`, or None if the job is still
     unfinished."""
-    started = trio.current_time()
     with trio.move_on_after(min(timeout_ms or WAIT_MS, WAIT_MS) * 0.001):
         while True:
             # A job submitted through another node may not have been applied here yet.
@@ -28,6 +23,13 @@ async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | No
                 found = listing.outcome_of(node.machine.connection, queue, identity)
                 if found is not None:
                     return found
-            elapsed = trio.current_time() - started
-            await trio.sleep(min(max(elapsed / 10, POLL_MIN_S), POLL_MAX_S))
+            waiters = node.machine.job_waiters
+            with trio.move_on_after(POLL_S) as pause:
+                waiters.setdefault(identity, []).append(pause.cancel)
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    waiters[identity].remove(pause.cancel)
+                    if not waiters[identity]:
+                        del waiters[identity]
     return None
