@@ -131,7 +131,12 @@ class PostgresServer(QueueServer):
         return ["setpriv", f"--reuid={OWNER}", f"--regid={OWNER}", "--clear-groups"]
 
     def leader_now(self) -> int | None:
-        ready = [str(Path(self._binary).with_name("pg_isready")), "-q", "-h", self.address]
+        ready = [
+            str(Path(self._binary).resolve().with_name("pg_isready")),
+            "-q",
+            "-h",
+            self.address,
+        ]
         return 0 if subprocess.run(ready, check=False).returncode == 0 else None
 
 

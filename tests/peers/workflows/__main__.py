@@ -37,19 +37,12 @@ class Benchmark:
         self._folder = folder
 
     async def steps(self) -> None:
-        rates, alone = defaultdict(list), defaultdict(list)
-        seconds = self._options.seconds
+        rates = defaultdict(list)
 
         def measure(name: str, programs: Programs) -> None:
             programs.rate(CONCURRENCY, 0)  # warm up
-            rates[name].append(programs.rate(CONCURRENCY, seconds))
-            alone[name].append(programs.step_ms(5, seconds / 2))
-            long_ms = programs.step_ms(100, 0)
-            alone[name, 100].append(long_ms)
-            print(
-                f"{name} x{len(programs.processes)}: {rates[name][-1]:.1f} runs/s; alone, "
-                f"{alone[name][-1]:.2f} ms per step of 5 and {long_ms:.2f} ms per step of 100"
-            )
+            rates[name].append(programs.rate(CONCURRENCY, self._options.seconds))
+            print(f"{name} x{len(programs.processes)}: {rates[name][-1]:.1f} runs/s")
 
         for name in ("dbos", "temporal"):
             self._measure_peer(name, measure)
@@ -57,9 +50,30 @@ class Benchmark:
             self._measure(partial(_our_programs, cluster), partial(measure, OURS))
         peers = max(rates["dbos"] + rates["temporal"])
         self._target("runs per second, to the faster peer", max(rates[OURS]) / peers, least=3)
-        self._target("time per step of 5, to DBOS", min(alone[OURS]) / min(alone["dbos"]), most=1)
-        ratio = min(alone[OURS, 100]) / min(alone["dbos", 100])
-        self._target("time per step of 100, to DBOS", ratio, most=1)
+
+    async def alone(self) -> None:
+        (folder := self._folder / "alone-dbos").mkdir()
+        async with RealCluster(self._folder / "alone") as cluster:
+            leader = await cluster.leader()
+            with (
+                PostgresServer(folder) as server,
+                open_programs(self._options.python, "dbos", 1, [server.address]) as dbos,
+            ):
+                for via in (leader, min(cluster.nodes.keys() - {leader})):
+                    with _our_programs(cluster, 1, via) as ours:
+                        for steps in (5, 100):
+                            self._compare_alone(ours, dbos, steps, via == leader)
+
+    def _compare_alone(self, ours: Programs, dbos: Programs, steps: int, on_leader: bool) -> None:
+        """Take turns, so that other load on the machine affects both. The first round warms up."""
+        seconds = self._options.seconds / 20
+        times = [[each.step_ms(steps, seconds) for each in (ours, dbos)] for _ in range(12)][1:]
+        ratio = median(ours_ms / dbos_ms for ours_ms, dbos_ms in times)
+        ours_ms, dbos_ms = map(median, zip(*times, strict=True))
+        name = f"time per step of {steps} on {'the leader' if on_leader else 'a follower'}"
+        print(f"{name}: {ours_ms:.2f} ms, DBOS {dbos_ms:.2f} ms, ratio {ratio:.2f}")
+        if on_leader:
+            self._target(f"{name}, to DBOS", ratio, most=1)
 
     async def children(self) -> None:
         times = defaultdict(list)
@@ -118,8 +132,11 @@ class Benchmark:
         print(f"{name:52}{value:8.2f}  {bound}{'' if is_met else '  MISSED'}")
 
 
-def _our_programs(cluster: RealCluster, count: int) -> AbstractContextManager[Programs]:
-    return open_programs(sys.executable, OURS, count, environment=cluster.cli_environment())
+def _our_programs(
+    cluster: RealCluster, count: int, via: str = ""
+) -> AbstractContextManager[Programs]:
+    environment = cluster.cli_environment([via] if via else ())
+    return open_programs(sys.executable, OURS, count, environment=environment)
 
 
 def _longest_apply_ms(cluster: RealCluster) -> float:
@@ -149,7 +166,7 @@ def _cpu_s(cluster: RealCluster) -> float:
 
 
 def main() -> int:
-    parts = ["steps", "children", "length", "waiting"]
+    parts = ["steps", "alone", "children", "length", "waiting"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", default=sys.executable, help="has the peers' packages")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)

@@ -69,7 +69,7 @@ class Programs:
 
     def step_ms(self, steps: int, seconds: float) -> float:
         """Return the time per step of one run at a time, including its start and its end."""
-        return float(1000 / steps / self.call("rate", 1, steps, seconds)[0])
+        return float(1000 / steps / self.call("alone", steps, seconds)[0])
 
     def fan_out_s(self, children: int) -> float:
         """Return the time from the start of a fan-out to the result of its join."""

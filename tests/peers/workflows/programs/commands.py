@@ -29,6 +29,7 @@ def serve(run: Callable[[int], object] | None, **commands: Callable[..., object]
             return sum(pool.map(repeat, range(concurrency))) / (time.monotonic() - began)
 
     commands["rate"] = rate
+    commands.setdefault("alone", lambda steps, seconds: rate(1, steps, seconds))
     print("null", flush=True)  # ready
     for line in sys.stdin:
         name, *arguments = json.loads(line)

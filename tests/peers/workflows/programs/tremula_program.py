@@ -38,6 +38,15 @@ async def execute(client: TrioClient, name: str, count: int) -> object:
     return await (await client.start_workflow(f"bench/{name}", count)).wait(timeout="10m")
 
 
+async def alone(client: TrioClient, steps: int, seconds: float) -> float:
+    """Return the rate of one caller. As with DBOS, it is in the thread that executes the runs."""
+    began, count = trio.current_time(), 0
+    while not count or trio.current_time() < began + seconds:
+        assert await execute(client, "steps", steps) == steps
+        count += 1
+    return count / (trio.current_time() - began)
+
+
 async def suspend(client: TrioClient, count: int) -> int:
     """Add waiting runs, and return the peak memory of this process."""
     queue = client.queue("bench")
@@ -57,6 +66,7 @@ async def main() -> None:
         await trio.to_thread.run_sync(
             lambda: serve(
                 partial(call, execute, client, "steps"),
+                alone=partial(call, alone, client),
                 fan_out=partial(call, execute, client, "fan_out"),
                 suspend=partial(call, suspend, client),
             )
