@@ -4,6 +4,10 @@
 class JobExtension:
     """The behavior of ordinary jobs. A feature replaces `Apply.jobs` with a subclass."""
 
+    def on_leased_alone(self, group: str, job_id: int, token: int) -> list[object]:
+        """Return more data for the worker of a queue's only running job, which starts at once."""
+        return []
+
     def delay_ms(self, job_id: int, requested_ms: int) -> int | None:
         """Return the delay of a postponed job. None suspends it until it is made ready."""
         return requested_ms

@@ -355,8 +355,8 @@ def is_queue(connection: apsw.Connection, group: str) -> bool:
     return found is not None
 
 
-def event_of(connection: apsw.Connection, group: str, job_id: int) -> Event | None:
-    """Return a job as the event that a worker leases. The job's name is the topic."""
+def event_of(connection: apsw.Connection, group: str, job_id: int, *extra: Any) -> Event | None:
+    """Return a job as the event that a worker leases. `extra` is appended to its data."""
     row: Any = connection.execute(
         "SELECT j.name, order_key, submitted_ms, content FROM jobs AS j"
         " JOIN consumer_groups AS g ON g.id = group_id JOIN job_contents AS c ON c.id = j.id"
@@ -370,8 +370,8 @@ def event_of(connection: apsw.Connection, group: str, job_id: int) -> Event | No
     if policy:  # workers need some of these options
         headers = {**(headers or {}), **{f"job-{key}": str(policy[key]) for key in policy}}
     return Event(
-        job_id, name, order_key, (payload, content_type, headers), *expand_meta(meta), submitted_ms,
-        0, 0, len(packed),
+        job_id, name, order_key, (payload, content_type, headers, *extra), *expand_meta(meta),
+        submitted_ms, 0, 0, len(packed),
     )  # fmt: skip
 
 

@@ -42,7 +42,7 @@ CLUSTER_IDS = {
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
     "format-10": "4d150b27468ed0711e099530ea75c55a",
-    "format-11": "f9c75e44fb9e32dd981c6d3d66d8aae6",
+    "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())

@@ -31,7 +31,8 @@ WORKFLOW_MUTANTS = [
         STUCK, pinned=QUIET,
     ),
     Mutant(
-        edit("a_stale_step_is_accepted", journal._holds_lease, "return ", "return True or "),
+        edit("a_stale_step_is_accepted", journal.leased_run,
+             "    return None", "    return table.find_run(apply.connection, run_id)"),
         "a stale worker", pinned=QUIET,
     ),
 ]  # fmt: skip

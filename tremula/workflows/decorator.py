@@ -18,7 +18,7 @@ from tremula.jobs.options import EVENT_HEADER
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
 from tremula.tasks.callables import errors_in, is_async, validate_callable
 from tremula.values import typed_json
-from tremula.workflows import steps
+from tremula.workflows import dry_run, steps
 from tremula.workflows.journal import Journal
 from tremula.workflows.run import BlockingRun, Run
 from tremula.workflows.runtimes import BlockingRuntime, Runtime, finish, take_turns
@@ -106,16 +106,20 @@ async def _execute(definition: _Definition, context: Any, runtime: Runtime) -> A
         name, submitted = context.topic, context.event
         queue, job_id = definition.queue, context.revision
     else:
-        name, submitted, queue, job_id = context.name, context, context.queue, context.id
+        name, submitted = context.name, context.delivery.event
+        queue, job_id = context.queue, context.id
     if submitted.content_type == ERASED_TYPE:
         raise GiveUp("the run was erased")
     journal = Journal(runtime, queue, job_id, context.fencing_token, context.traceparent)
     if (revision := submitted.headers.get(EVENT_HEADER, "").partition(" ")[0]).isdecimal():
         journal.since = min(int(revision), job_id)
+    journal.look_ahead = partial(
+        dry_run.look_ahead, lambda dry: _call(definition, dry, Run(dry, name, context))
+    )
     try:
-        await journal.begin()
+        await journal.begin(*submitted.data[3:4])
         try:
-            return await _call(definition, journal, Run(journal, name, context))
+            return await _complete(definition, journal, Run(journal, name, context))
         except BaseException as error:
             await _abort(journal, list(errors_in(error)))
             raise
@@ -134,13 +138,18 @@ async def _call(definition: _Definition, journal: Journal, run: Run) -> Any:
             hint = typed_json.annotation(function, parameter.name)
             inputs.append(journal.decode("the input", content, hint))
     if journal.runtime.is_concurrent:
-        returned = await function(run, *inputs)
-    else:
-        returned = function(BlockingRun(run), *inputs)
+        return await function(run, *inputs)
+    return function(BlockingRun(run), *inputs)
+
+
+async def _complete(definition: _Definition, journal: Journal, run: Run) -> Any:
+    returned = await _call(definition, journal, run)
     journal.check()  # the function may have swallowed Suspended
+    if journal.before_cancellation is not None:
+        raise RunCancelled  # a deploy has left no call that could raise it
     if journal.unawaited:
         raise GiveUp(f'"{next(iter(journal.unawaited))}" did not run: put await before its call')
-    result, effects = steps.split(returned, result_type(function))
+    result, effects = steps.split(returned, result_type(definition.function))
     if effects and result is not None:
         await run.step("run.effects", lambda: effects, max_attempts=1)
     return (effects or None) if result is None else json.loads(result)

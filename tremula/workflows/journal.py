@@ -34,6 +34,8 @@ _COUNT_BYTES: Final = 8  # of a name, reserved for "#2"
 class Journal:
     """The entries of a run by name."""
 
+    look_ahead: Callable[[Journal, set[str]], Awaitable[bool | None]]  # see dry_run.py
+
     def __init__(
         self, runtime: Runtime, queue: str, job_id: int, token: int, traceparent: str | None
     ) -> None:
@@ -50,16 +52,17 @@ class Journal:
         self._uses: dict[str, tuple[int, object]] = {}  # the count and the task of each name
         self._active = 0  # operations that are not waiting
         self._started = 0
-        self._before_cancellation: set[str] | None = None  # entries to replay before it is raised
+        self.before_cancellation: set[str] | None = None  # entries to replay before it is raised
 
-    async def begin(self) -> None:
-        begun = await self.send("workflow.begin")
+    async def begin(self, begun: Any = None) -> None:
+        """Load the journal. `begun` is the result of `workflow.begin`, if the fetch included it."""
+        begun = begun or await self.send("workflow.begin")
         self.unique_key, length, self.restarts, self.is_cancelled, self.submitted_ms = begun[:5]
         if length:
             await self.load()
         states = [entry["state"] for entry in self.entries.values()]
         if "cancelled" in states:
-            self._before_cancellation = {*[*self.entries][: states.index("cancelled")]} - {
+            self.before_cancellation = {*[*self.entries][: states.index("cancelled")]} - {
                 "#restart"
             }
         if restart := self.entries.get("#restart"):
@@ -133,23 +136,30 @@ class Journal:
             problem = f'"{name}" is of kind {recorded} in the journal, and {kind} in the code'
             raise self.stop(GiveUp(f"{problem}: rename it, then retry the run"))
         self.unawaited[name] = None
-        return self._perform(name, perform)
+        return self._perform(name, kind, perform)
 
-    async def _perform(self, name: str, perform: Callable[[str], Awaitable[T]]) -> T:
+    async def _perform(self, name: str, kind: str, perform: Callable[[str], Awaitable[T]]) -> T:
         del self.unawaited[name]
-        if (earlier := self._before_cancellation) is not None:
-            earlier.discard(name)
-            if not (earlier or name in self.entries or sys.exception()):
-                self._before_cancellation = None
-                raise RunCancelled  # a deploy may have removed the call that was cancelled
         self._active += 1
         self._started += 1
         try:
+            if self.before_cancellation is not None:
+                await self._check_cancellation(name, kind, self.before_cancellation)
             return await perform(name)
         except REFUSALS as error:
             raise self.stop(GiveUp(f'"{name}" was refused: {error.message()}')) from None
         finally:
             self._active -= 1
+
+    async def _check_cancellation(self, name: str, kind: str, missing: set[str]) -> None:
+        """Raise RunCancelled from a new call if a deploy has removed the interrupted one."""
+        missing.discard(name)
+        if name in self.entries or sys.exception():
+            return
+        is_ahead = bool(missing) and await self.look_ahead(self, missing)
+        if is_ahead is False or (is_ahead is None and kind in ("wait", "sleep")):
+            self.before_cancellation = None
+            raise RunCancelled
 
     def state_of(self, name: str) -> str:
         return str(self.entries[name]["state"]) if name in self.entries else "ready"
@@ -177,7 +187,7 @@ class Journal:
                 self._active += 1
         self._started += 1  # this task may go on to another step
         if entry["state"] == "cancelled":
-            self.is_cancelled, self._before_cancellation = False, None
+            self.is_cancelled, self.before_cancellation = False, None
             raise RunCancelled
         if entry["state"] == "failed" and not entry.get("children"):
             raise StepFailed(name, entry["error"])

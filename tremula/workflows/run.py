@@ -87,7 +87,7 @@ class Run:
     @_checked
     def sleep(self, name: str, duration: str) -> Pending[Any]:
         """Suspend the run for a duration like "7d"."""
-        wait = partial(waits.wait, self._journal, (), in_ms("duration", duration, None), False)
+        wait = partial(waits.wait, self._journal, (), _ms(duration), False)
         return self._journal.operation(name, "sleep", wait)
 
     @_checked
@@ -100,7 +100,7 @@ class Run:
         """
         if not sources or not all(isinstance(each, On) for each in sources):
             raise TypeError("expected a name, and then On.event, On.key or On.signal")
-        timeout_ms = in_ms("timeout", timeout, None)
+        timeout_ms = None if timeout is None else _ms(timeout)
         wait = partial(waits.wait, self._journal, sources, timeout_ms, look_back)
         return self._journal.operation(name, "wait", wait)
 
@@ -183,6 +183,11 @@ class Run:
             raise journal.stop(Snooze())
 
         return journal.operation("run.restart", "restart", restart)
+
+
+def _ms(duration: object) -> int | None:
+    """Parse as text, because the error for a number suggests an option that runs do not have."""
+    return in_ms("duration", str(duration), None)
 
 
 def _digest(text: str) -> str:

@@ -53,6 +53,8 @@ def parse_options(options: StepOptions) -> dict[str, Any]:
 
 def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
     """Return a result as JSON, and the effects. Raises GiveUp if they cannot be stored."""
+    if returned is None:
+        return None, []
     effects: list[Effect] = []
     if isinstance(returned, WithEffects):
         returned, effects = returned.result, list(as_list(returned.effects))
@@ -66,7 +68,8 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
         text = as_json(typed_json.encode(returned))
         if (size := len(text.encode())) > RESULT_BYTES_MAX:
             raise ValueError(f"{size} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
-        typed_json.decode(json.loads(text), hint)
+        if hint is not Any and not (type(returned) is hint and hint in (int, str, bool)):
+            typed_json.decode(json.loads(text), hint)
     except Exception as error:  # the validators of models may raise anything
         raise GiveUp(f"the result cannot be stored: {error}") from None
     return text, effects

@@ -20,13 +20,14 @@ PAGE_BYTES: Final = 512 * 1024  # of the children in one request, unless the fir
 async def wait(
     journal: Journal, sources: Sequence[On], timeout_ms: int | None, look_back: bool, name: str
 ) -> Message | None:
-    if journal.state_of(name) == "ready":
+    while name not in journal.entries or (entry := await journal.settled(name))["state"] == "ready":
         afters = [journal.cursors.get(on, journal.since) if look_back else None for on in sources]
+        if refused := journal.entries.get(name, {}).get("revision"):  # it exceeded the quota
+            afters = [max(at or 0, refused - 1) for at in afters]
         wire = [
             [on.kind, on.name, on.of_key, at, at] for on, at in zip(sources, afters, strict=True)
         ]
         await _record_wait(journal, name, wire, timeout_ms)
-    entry = await journal.settled(name)
     recorded = [On(*source[:3]) for source in entry["sources"]]
     for on in recorded:
         if on.kind == "event":  # re-inserted, because a restart keeps the most recent

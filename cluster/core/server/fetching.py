@@ -38,6 +38,7 @@ from tremula.events.addressing import ADDRESSED, is_for_group, resolve
 from tremula.events.event import JOB_SUBMITTED as _JOB_SUBMITTED
 from tremula.events.event import SYSTEM_TOPICS, Event
 from tremula.events.topics import Pattern
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import BOOKMARK_REVISIONS
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
@@ -86,6 +87,7 @@ class _Fetch:
     reports_lease: bool | None
     packed: bool | None
     parked_at: float = field(default_factory=trio.current_time)
+    is_early: bool = False  # proposed before its job, which may turn out to be a duplicate
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -156,6 +158,13 @@ class Fetches:
         group.expires_at = min(group.expires_at, until)
         if group in self._awake:
             self._propose_parked(group)
+
+    def follow_submission(self, args: list[Any]) -> None:
+        """Propose a fetch of an idle queue right after a `job.submit`, so both share one commit."""
+        group = self._groups.get(QUEUE_PREFIX + args[0]) if args and type(args[0]) is str else None
+        is_delayed = group and type(args[-1]) is dict and args[-1].keys() & {"delay_ms", "at_ms"}
+        if group and group.parked and not (group.events_in_flight or is_delayed):
+            self._propose_parked(group, expects_job=True)
 
     def applied(self) -> None:
         """Wake the fetches of groups that the applied entries may have given new events."""
@@ -265,10 +274,12 @@ class Fetches:
                 del group.parked[fetch]
                 fetch.caller.respond(fetch.request_id, [0, 0, [], 0])
 
-    def _propose_parked(self, group: _Group) -> None:
+    def _propose_parked(self, group: _Group, *, expects_job: bool = False) -> None:
         """Propose parked fetches, oldest first, while there may be events for them."""
         while group.parked:
             state = competing.fetch_state(self._node.machine.connection, group.name)
+            if expects_job and state and state.jobs == 0 and state.is_drained:
+                state = state._replace(jobs=1)
             if self._estimate_available(group, state) <= group.events_in_flight:
                 if not group.events_in_flight:
                     self._try_idle(group, state)
@@ -278,6 +289,7 @@ class Fetches:
             fetch = next(iter(group.parked))
             del group.parked[fetch]
             if fetch.caller.is_pending(fetch.request_id):
+                fetch.is_early = expects_job
                 self._propose(group, fetch)
 
     def _estimate_available(self, group: _Group, group_state: FetchState | None) -> int:
@@ -345,7 +357,7 @@ class Fetches:
 
     def _response(self, group: _Group, fetch: _Fetch, waited_ms: int, result: Any) -> list[Any]:
         token, deadline_ms, leased = result
-        if not leased:
+        if not (leased or fetch.is_early):
             group.retry_at = trio.current_time() + POLL_INTERVAL_S
         connection = self._node.machine.connection
         group.has_jobs = is_queue(connection, group.name)
@@ -365,8 +377,8 @@ class Fetches:
         exists."""
         connection = self._node.machine.connection
         return [
-            [attempt, event_of(connection, group.name, job_id) or job_id]
-            for job_id, attempt in leased
+            [attempt, event_of(connection, group.name, job_id, *begun) or job_id]
+            for job_id, attempt, *begun in leased
         ]
 
     def _with_events(self, leased: list[list[int]]) -> list[list[object]]:

@@ -18,6 +18,7 @@ from cluster.core.server.authorizer import LoggedMeta
 from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.cost import check_replaced_bytes
 from cluster.core.server.extensions import WriteGate
+from cluster.core.server.fetching import Fetches
 from cluster.core.server.large_writes import LARGE_BYTES, LargeWriteQueue, Submit
 from cluster.core.server.node import ServedNode
 from cluster.core.server.series import Series
@@ -39,7 +40,10 @@ _TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
 class Proposer:
     """Proposes mutations, through the write gate if it is on, and responds with the result."""
 
-    def __init__(self, node: ServedNode, callers: Callers, gate: WriteGate) -> None:
+    def __init__(
+        self, node: ServedNode, callers: Callers, gate: WriteGate, fetches: Fetches
+    ) -> None:
+        self._fetches = fetches
         self._node = node
         self._callers = callers
         self._gate = gate
@@ -106,6 +110,8 @@ class Proposer:
             self._large.submit(caller, request_id, operation, done, submit)
         else:
             submit(operation, done)
+            if name == "job.submit" and not self._gate.is_on:  # the gate may hold it back
+                self._fetches.follow_submission(args)
 
     def _propose_part(
         self,

@@ -9,5 +9,11 @@ from cluster.features.jobs import operations
 from pubsub.group_state import job_tables as tables
 
 PLUGIN: Final = MachinePlugin(
-    txn_items={"job.submit": operations.submit}, views={"moved jobs": tables.moved_to}
+    # Ending a job costs far more than its few bytes, so an entry ends only a few hundred.
+    weights={
+        "group.settle": lambda payload: 256 * payload.count(b"\xa3ack") * (b"job." in payload),
+        "group.ack": lambda payload: 24 * len(payload) * (b"job." in payload),
+    },
+    txn_items={"job.submit": operations.submit},
+    views={"moved jobs": tables.moved_to},
 )

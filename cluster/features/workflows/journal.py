@@ -32,21 +32,28 @@ def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
     def checked(apply: ApplyContext, group: Any, run_id: Any, token: Any, *args: Any) -> Any:
         if not (is_text(group, NAME_BYTES_MAX) and is_count(run_id) and is_count(token)):
             return malformed("expected the group of a queue, a job id and a token")
-        if not _holds_lease(apply, group, run_id, token):
+        if (run := leased_run(apply, group, run_id, token)) is None:
             return Rejection("fenced", f"the lease with token {token} has expired or was cancelled")
-        return operation(apply, table.find_run(apply.connection, run_id) or Run(run_id), *args)
+        return operation(apply, run, *args)
 
     return checked
 
 
-def _holds_lease(apply: ApplyContext, group: str, run_id: int, token: int) -> bool:
+def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> Run | None:
+    """Return a job's run, which may be new, or None if this lease does not hold it. Hot path."""
     leases = apply.execute(
-        "SELECT events FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"
+        "SELECT events, g.id || ' ' || j.name || ' ' || member, r.*"
+        " FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"
         " CROSS JOIN competing_leases AS l ON l.group_id = g.id AND l.token = ?"
+        " LEFT JOIN workflow_runs AS r ON r.id = j.id"
         " WHERE j.id = ? AND g.name = ? AND deadline_ms > ? AND NOT is_cancelling",
         (token, run_id, group, apply.elapsed_ms),
     ).fetchall()
-    return run_id in [job[0] for (jobs,) in leases for job in msgpack.unpackb(jobs)]
+    for jobs, handler, *row in leases:
+        if run_id in [job[0] for job in msgpack.unpackb(jobs)]:
+            row[-1] = handler
+            return Run(run_id, handler=handler) if row[0] is None else Run(*row)
+    return None
 
 
 def open_entry(
@@ -76,7 +83,7 @@ def save(apply: ApplyContext, entry: Entry, state: str, size_bytes: int = 0) -> 
     table.store(apply.connection, entry)
     # The effects of a step may have signalled or cancelled its own run, so the row is not replaced.
     apply.execute(
-        "INSERT INTO workflow_runs VALUES(?1, 0, 1, ?2, ?3, 0, 0, 0) ON CONFLICT DO UPDATE"
+        "INSERT INTO workflow_runs VALUES(?1, 0, 1, ?2, ?3, 0, 0, 0, NULL) ON CONFLICT DO UPDATE"
         " SET next_number = max(next_number, ?2), size_bytes = size_bytes + ?3",
         (entry.run, entry.number + 1, len(entry.name) + size_bytes),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext
-from cluster.features.workflows import journal, table
+from cluster.features.workflows import journal, operations, table
 from cluster.features.workflows.table import Task
 from pubsub.job_extension import JobExtension
 from tremula.jobs.states import COMPLETED, DEAD
@@ -18,6 +18,14 @@ class Runs(JobExtension):
 
     def __init__(self, apply: ApplyContext) -> None:
         self._apply = apply
+
+    def on_leased_alone(self, group: str, job_id: int, token: int) -> list[object]:
+        """Save the commit of `workflow.begin` if this handler's last job has used its journal."""
+        run = journal.leased_run(self._apply, group, job_id, token)
+        query = "SELECT next_number > 1 FROM workflow_runs WHERE handler = ? ORDER BY id DESC"
+        if run and self._apply.execute(f"{query} LIMIT 1", (run.handler,)).get:
+            return [operations.begin_attempt(self._apply, run)]
+        return []
 
     def delay_ms(self, job_id: int, requested_ms: int) -> int | None:
         connection = self._apply.connection

@@ -6,6 +6,7 @@ from typing import Final
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import MachinePlugin
+from cluster.core.raft.proposals import ROWS_WEIGHT
 from cluster.features.workflows import lifecycle, table, waits
 
 
@@ -15,7 +16,10 @@ def _extend_jobs(apply: ApplyContext) -> None:
 
 PLUGIN: Final = MachinePlugin(
     schemas=(table.SCHEMA,),
+    owner_columns=(("workflow_waits", "payer"),),
+    payer_columns=(("workflow_waits", "payer"),),
     on_open=(_extend_jobs, waits.load_index),
     on_events=(waits.match_events,),
+    weights={"workflow.spawn": lambda payload: ROWS_WEIGHT},
     txn_items={"workflow.signal": waits.signal},
 )

@@ -31,8 +31,7 @@ from tremula.values.rejection import Rejection
 CHILD_BYTES: Final = 64  # what a child adds to the journal before it has a result
 
 
-@journal.under_lease
-def begin(apply: ApplyContext, run: table.Run) -> list[Any] | Rejection:
+def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
     """Apply `workflow.begin`."""
     if run.has_died:
         _reopen_fatal_entries(apply, run)
@@ -42,6 +41,9 @@ def begin(apply: ApplyContext, run: table.Run) -> list[Any] | Rejection:
     unique_key, submitted_ms = apply.execute(query, (run.id,)).get
     entries, is_cancelled = run.next_number - run.first_number, run.cancellation == table.REQUESTED
     return [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
+
+
+begin: Final = journal.under_lease(begin_attempt)
 
 
 def _reopen_fatal_entries(apply: ApplyContext, run: table.Run) -> None:

@@ -42,8 +42,10 @@ CREATE TABLE IF NOT EXISTS workflow_runs(
     size_bytes INTEGER NOT NULL,
     cancellation INTEGER NOT NULL,
     is_woken INTEGER NOT NULL,       -- an entry has stopped waiting since the attempt began
-    has_died INTEGER NOT NULL        -- so the next attempt repeats its fatal entries
+    has_died INTEGER NOT NULL,       -- so the next attempt repeats its fatal entries
+    handler TEXT                     -- the queue, the name and the worker of the last attempt
 ) STRICT;
+CREATE INDEX IF NOT EXISTS workflow_runs_by_handler ON workflow_runs(handler);
 CREATE TABLE IF NOT EXISTS workflow_entries(
     run INTEGER NOT NULL,
     number INTEGER NOT NULL,
@@ -80,6 +82,7 @@ CREATE TABLE IF NOT EXISTS workflow_waits(
     pattern TEXT NOT NULL,           -- empty for a signal, whose key is RUN/NAME
     key TEXT NOT NULL,               -- empty: any
     after INTEGER NOT NULL,          -- the look-back covered the log up to this revision
+    payer TEXT,                      -- the worker, whose quota is charged for the event
     PRIMARY KEY(run, number, source)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS workflow_waits_by_event ON workflow_waits(pattern, key, after);
@@ -141,6 +144,7 @@ class Run:
     cancellation: int = 0
     is_woken: bool = False
     has_died: bool = False
+    handler: str | None = None
 
 
 @dataclass(slots=True)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgpack
 
+from cluster.core.machine.access import quota_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import publish_problem
@@ -40,8 +41,8 @@ _GAP: Final = (
     " look_back=False, or retry the run to wait without them"
 )
 _NEXT_WAIT: Final = (
-    "SELECT run, number, source FROM workflow_waits WHERE pattern = ? AND key = ? AND after < ?"
-    " ORDER BY after, run, number, source LIMIT 1"
+    "SELECT run, number, source, payer FROM workflow_waits WHERE pattern = ? AND key = ?"
+    " AND after < ? ORDER BY after, run, number, source LIMIT 1"
 )
 
 
@@ -92,8 +93,8 @@ def wait(
         for position, (kind, pattern, key, *_) in enumerate(sources):
             target = (pattern, key or "") if kind == "event" else ("", f"{run.id}/{pattern}")
             apply.execute(
-                "INSERT INTO workflow_waits VALUES(?, ?, ?, ?, ?, ?)",
-                (run.id, entry.number, position, *target, apply.base_revision),
+                "INSERT INTO workflow_waits VALUES(?, ?, ?, ?, ?, ?, ?)",
+                (run.id, entry.number, position, *target, apply.base_revision, apply.actor),
             )
             if kind == "event":
                 apply.states[WaitIndex].add(*target)
@@ -119,6 +120,8 @@ def _look_back(apply: ApplyContext, entry: Entry, sources: list[Any]) -> str | R
                 gap = name
     if found:
         revision, number, entry.source, entry.event = min(found)
+        if not number and (refusal := _charge(apply, apply.actor, entry.event)):
+            return refusal
         entry.revision = None if number else revision
         statement = "DELETE FROM workflow_signals WHERE run = ? AND name = ? AND number = ?"
         apply.execute(statement, (entry.run, sources[entry.source][1], number))
@@ -127,6 +130,14 @@ def _look_back(apply: ApplyContext, entry: Entry, sources: list[Any]) -> str | R
         return WAITING
     journal.add_failure(apply, entry, _GAP.format(gap))
     return FAILED
+
+
+def _charge(apply: ApplyContext, payer: str | None, event: bytes) -> Rejection | None:
+    """Count the copy of an event against a worker's quota. A signal is paid for by its sender."""
+    account = quota_table.find(apply.connection, payer or "", apply.wall_ms)
+    if account is None or apply.charge(payer, 0, len(event)):
+        return None
+    return account.refusal(len(event))
 
 
 def _may_have_events(apply: ApplyContext, pattern: str, after: int) -> bool:
@@ -193,11 +204,14 @@ def deliver_matches(apply: ApplyContext, budget: int) -> int:
             entry = table.entry_at(apply.connection, *waiter[:2])
             if (event := apply.event_at(revision)) is None:
                 journal.add_failure(apply, entry, _GAP.format(pattern))
+                journal.resolve(apply, entry, FAILED)
             else:
-                entry.source, entry.revision = waiter[2], revision
-                entry.event = msgpack.packb(event)
+                entry.revision, packed = revision, msgpack.packb(event)
                 budget -= event.size_bytes // BYTES_PER_ITEM
-            journal.resolve(apply, entry, FAILED if event is None else COMPLETED)
+                if not _charge(apply, waiter[3], packed):
+                    entry.source, entry.event = waiter[2], packed
+                # Over its quota, the worker repeats the wait from this revision, and is refused.
+                journal.resolve(apply, entry, COMPLETED if entry.event else READY)
         if not apply.execute(_NEXT_WAIT, (pattern, key, revision)).get:
             apply.execute(
                 "DELETE FROM workflow_matches WHERE (revision, pattern, key) = (?, ?, ?)", match

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from cluster.core.machine import operations
+from cluster.core.machine.weights import weigh
+from cluster.core.raft.proposals import Proposals
 from cluster.features.workflows import background, journal, lifecycle, node_plugin, waits
 from cluster.features.workflows.wait_index import WaitIndex
 from tests.cluster.entries import Driver
@@ -24,13 +26,17 @@ class Worker:
     def __init__(self, driver: Driver, payload: bytes = b"", headers: Any = None) -> None:
         self.driver = driver
         self.id, _ = driver.do("job.submit", "q", "flow", payload, None, headers)
-        driver.do("group.join", "job.q", "w", 3_600_000)
+        if not select(driver, "count(*) FROM competing_leases"):  # joining again releases them
+            driver.do("group.join", "job.q", "w", 3_600_000)
         self.claim()
 
     def claim(self) -> None:
-        self.token, _, ((job_id, _),) = self.driver.do("group.fetch", "job.q", "w", 1, 1)
+        self.token, _, ((job_id, _, *self.begun),) = self.driver.do(
+            "group.fetch", "job.q", "w", 1, 1
+        )
         assert job_id == self.id
-        self.do("begin")
+        if not self.begun:
+            self.do("begin")
 
     def do(self, name: str, *args: Any) -> Any:
         return self.driver.do(f"workflow.{name}", "job.q", self.id, self.token, *args)
@@ -92,6 +98,37 @@ def test_a_step_applies_once_and_only_under_its_lease() -> None:
     driver.elapsed_ms += 600_000
     assert run.step("d").code == "fenced"
     assert [event.key for event in driver.events() if event.topic == "did"] == ["a", "c"]
+
+
+def test_a_fetch_begins_only_the_lone_run_of_a_known_workflow() -> None:
+    """It can then clean up after its first step. A job without a journal ends the shortcut."""
+    first = Worker(driver := Driver())
+    first.step("a")
+    second = Worker(driver)
+    second.step("a"), first.settle("ack", None), second.settle("ack", None)
+    lone = Worker(driver)
+    driver.do("job.cancel", "q", [lone.id])
+    assert [lone.step("a")[1], lone.step("clean")[1]] == ["cancelled", "completed"]
+    lone.settle("ack", None)
+    Worker(driver).settle("ack", None)
+    assert lone.begun
+    assert first.begun == second.begun == Worker(driver).begun == []
+
+
+def test_the_end_of_a_job_wakes_its_waiters() -> None:
+    """They need not poll."""
+    run, woken = Worker(driver := Driver()), []
+    driver.machine.job_waiters[run.id] = [lambda: woken.append(run.state)]
+    run.step("a"), run.settle("ack", None)
+    assert woken == ["completed"]
+
+
+def test_an_entry_ends_a_bounded_number_of_children() -> None:
+    """The settlements of many workers do not add up to one long apply."""
+    proposals, items = Proposals(weigh=weigh), [[job_id, 1, "ack", "1"] for job_id in range(100)]
+    for _ in range(30):
+        proposals.add(operations.pack(0, 0, "group.settle", ["job.q", "w", items, []]), None)
+    assert len(proposals.take(1_000, 1 << 20)) == 2
 
 
 @pytest.mark.parametrize("moment", ["before", "same entry", "before suspension", "after restart"])

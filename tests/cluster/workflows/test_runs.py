@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -257,32 +258,55 @@ async def test_a_deploy_may_change_the_steps_but_not_their_kinds(endpoint: str) 
     assert calls == list("abcd")
 
 
-async def test_a_cancellation_survives_a_deploy_that_removes_its_wait(endpoint: str) -> None:
-    """The next new step raises it."""
+@pytest.mark.parametrize(
+    ("deployed", "expected"),
+    [
+        ("reserve ask ship", "release"),
+        ("reserve ship", "release"),
+        ("ask", ""),
+        ("reserve loop", "release"),
+        ("reserve reply ship", "release"),
+        ("added reserve ask go ship", "added release"),
+        ("check reserve ask go ship", "check release"),
+        ("check reserve ship", "check release"),
+    ],
+)
+async def test_a_cancellation_survives_a_deploy(
+    endpoint: str, deployed: str, expected: str
+) -> None:
+    """New calls before the recorded ones run, and the first one after them is cancelled."""
     calls: list[str] = []
 
-    def version(waits: bool) -> Any:
+    def version(names: str) -> Any:
         @workflow("redeploy")
         async def flow(run: Run) -> None:
-            await run.step("reserve", calls.append, "reserve")
+            is_reserved = False
             try:
-                if waits:
-                    await run.wait_for_signal("go")
-                await run.step("ship", calls.append, "ship")
+                for name in names.split():
+                    while name == "loop":
+                        await run.sleep(name, "1d")
+                    if name in ("go", "reply"):
+                        (await run.wait_for_signal(name)).content()
+                        continue
+                    result = await run.step(name, calls.append, name)
+                    if name == "check" and result:
+                        return
+                    is_reserved |= name == "reserve"
             finally:
-                await run.wait_for_signal("clean")
-                await run.step("release", calls.append, "release")
+                if is_reserved:
+                    await run.wait_for_signal("clean")
+                    await run.step("release", calls.append, "release")
 
         return flow
 
-    async with working(endpoint, version(True)) as client:
-        await suspended(await client.start_workflow("redeploy/flow", id="1"))
-    async with working(endpoint, version(False)) as client:
-        handle = await client.find_run("redeploy/flow", "1")
+    async with working(endpoint, version("reserve ask go ship")) as client:
+        await suspended(await client.start_workflow("redeploy/flow", id=deployed))
+    async with working(endpoint, version(deployed)) as client:
+        handle = await client.find_run("redeploy/flow", deployed)
         await handle.signal("clean")
         await handle.cancel()
         await fails(handle, "cancelled")
-    assert calls == ["reserve", "release"]
+    assert calls == ["reserve", "ask", *expected.split()]
 
 
 async def test_a_retry_repeats_only_what_ended_the_run(endpoint: str) -> None:
@@ -407,6 +431,49 @@ async def test_a_run_resumes_from_a_backup(tmp_path: Path) -> None:
             await client.publish("b", 1)
             assert await (await client.find_run(flow, "1")).wait(timeout=LONG) == [1, 2, 3, None]
     assert calls == [1]
+
+
+async def test_an_event_over_the_workers_quota_is_received_later(tmp_path: Path) -> None:
+    """Its copy is charged, and a refusal does not lose it, even without a look-back."""
+
+    @workflow("quota")
+    def flow(run: BlockingRun) -> int:
+        return sum(len(run.wait_for("large", look_back=False).event.payload) for _ in range(2))
+
+    with running_node(tmp_path) as address:
+        async with tremula.open_trio_client(address) as first:
+            root = (await first.tokens.create("root", ["admin"]))["token"]
+        async with connect(address, root) as admin:
+            grants = ["jobs.work:quota", "topics.read:large"]
+            worker = await admin.tokens.create("worker", grants, quota_bytes=50_000)
+            handle = await admin.start_workflow(flow, max_attempts=1)
+            async with working(address, flow, token=worker["token"]):
+                for _ in range(2):
+                    await suspended(handle)
+                    await admin.publish("large", bytes(30_000))
+                await fails(handle, "quota")
+                await admin.tokens.change("worker", quota_bytes=70_000)
+                await handle.retry()
+                assert await handle.wait(timeout=LONG) == 60_000
+
+
+async def test_a_lone_run_needs_no_commit_to_be_fetched_or_begun(endpoint: str) -> None:
+    """A step's event is in the log entry right after the submission."""
+
+    @workflow("lone")
+    def flow(run: BlockingRun) -> str | None:
+        run.step("s", tremula.publish, "lone.step", b"")
+        return run.id
+
+    async def is_adjacent() -> bool:
+        handle = await client.start_workflow(flow, id=(run_id := str(next(ids))))
+        assert await handle.wait(timeout=LONG) == run_id
+        events, *_ = await client.request("events.query", [{}, handle.id, 2])
+        return bool(events[1][10] == events[0][10] + 1)
+
+    ids = itertools.count()
+    async with working(endpoint, flow) as client:
+        await until(is_adjacent)  # the node's own entries may come between them
 
 
 async def _share_a_name(run: Run) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Self
 
+from tremula.client.delivery import Delivery
 from tremula.client.jobs.handle import Job
 from tremula.client.proxy import (
     BlockingForm,
@@ -45,6 +46,8 @@ class JobFacade(Proxy[Job]):
     """The payload as it was sent."""
     content_type = SharedAttribute[str | None]()
     """The content type of the payload."""
+    delivery = SharedAttribute[Delivery]()
+    """The underlying delivery."""
     cancelled = SharedAttribute[bool]()
     """Whether to stop: the job was cancelled, or another worker may have it by now."""
 
