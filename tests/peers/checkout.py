@@ -36,6 +36,7 @@ from tests.peers.peer_cluster import HOST
 from tests.peers.rows import describe_fsync_cost
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until_sync
+from tremula.client import Client
 
 
 class Side(NamedTuple):
@@ -95,6 +96,35 @@ async def deliver_at_followers(pause_s: float, side: Side, seconds: float) -> Re
     return 1000 * median(delays), None
 
 
+async def repeat_at_followers(
+    action: Callable[[Client], Awaitable[object]], pause_s: float, side: Side, seconds: float
+) -> Result:
+    """Return the median time of an action at both followers, during a stream of writes."""
+    cluster, leader = side.cluster, await side.cluster.leader()
+    durations: list[float] = []
+
+    async def repeat(label: str) -> None:
+        async with cluster.client(label) as client:
+            while perf_counter() < end:
+                began = perf_counter()
+                await action(client)
+                durations.append(perf_counter() - began)
+                await trio.sleep(pause_s)
+
+    async with cluster.client(leader) as writer, trio.open_nursery() as nursery:
+        end = perf_counter() + seconds
+        for label in cluster.nodes.keys() - {leader}:
+            nursery.start_soon(repeat, label)
+        while nursery.child_tasks:
+            await writer.put("bench/key", bytes(100))
+    return 1000 * median(durations), None
+
+
+async def take_lock(client: Client) -> None:
+    async with client.lock("bench"):
+        pass
+
+
 async def fan_out(side: Side, seconds: float) -> Result:
     """Return the rate of deliveries to 1,000 subscribers of one topic at the leader."""
     leader = await side.cluster.leader()
@@ -132,6 +162,10 @@ WORKLOADS = {
     "get at a follower (/s)": at_followers("get"),
     "event at followers, 200/s (ms)": Workload(partial(deliver_at_followers, 0.004)),
     "event at followers, stream (ms)": Workload(partial(deliver_at_followers, 0)),
+    "lock at followers, stream (ms)": Workload(partial(repeat_at_followers, take_lock, 0)),
+    "rare get at followers (ms)": Workload(
+        partial(repeat_at_followers, lambda client: client.get("bench/key"), 0.1)
+    ),
     "fan-out to 1,000 (/s)": Workload(fan_out),
     "kill -9 to next write (ms)": Workload(fail_over),
 }
