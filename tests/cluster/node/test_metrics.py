@@ -53,9 +53,11 @@ def test_every_metric_has_a_source() -> None:
         path.read_text()
         for folder in ("cluster", "hooks")
         for path in (ROOT / folder).rglob("*.py")
-        if path.name != "metrics.py"
+        if not path.match("metrics/registry.py")  # it declares them
     )
-    silent = [name for name in sampled_metrics() if f'"{name}"' not in code]
+    # The supervisor of a gateway adds the prefix.
+    names = [name.removeprefix("tremula_gateway_") for name in sampled_metrics()]
+    silent = [name for name in names if f'"{name}"' not in code]
     own = ("raft_fsync_seconds", "raft_tick_seconds", "apply_seconds", "entry_operations")
     silent += [name for name in (*own, "add_refusal_source") if f".{name}" not in code]
     assert silent == []
