@@ -18,9 +18,9 @@ From the host to the node:
     [DONE, id, effects, result, exchange]
     [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run, quoted]
     [STUCK, id]                     a sync handler is past its timeout; only a kill stops it
-    [NOT_YET, id, delay_ms]
+    [POSTPONED, id, delay_ms]
     [LOG, level, message, fields, id]
-    [NOTE, id, text, percent or nil]    a job's progress
+    [JOB_OUTPUT, id, text, percent or nil]    a job's progress
 
 `settings` is a map with `sources` (the fields of `hooks.configuration.sections.CodeSources`),
 `paths`, `limits`, `built_in` and `client`. `client` is nil or [function, arguments] (see
