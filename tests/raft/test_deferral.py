@@ -8,6 +8,7 @@ import pytest
 
 from cluster.core.machine import operations
 from cluster.core.raft.leader import (
+    COMMIT_NOTICE_S,
     DEFER_IDLE_S,
     DEFER_INTERVALS,
     DEFER_S,
@@ -96,6 +97,17 @@ def test_only_an_idle_follower_is_deferred_for_longer() -> None:
     nodes.with_waiters.update("bc")
     longest_lag_s(nodes)  # the leader learns it from an acknowledgement
     assert longest_lag_s(nodes) <= DEFER_S
+
+
+def test_idle_followers_apply_the_end_of_a_stream_without_a_heartbeat() -> None:
+    """The timer of the deferral also announces the last commit."""
+    for count in range(1, 30):
+        nodes = ensemble_with_leader()
+        for number in range(count):
+            write(nodes, f"k{number}")
+        for seconds in (DEFER_S, COMMIT_NOTICE_S):
+            nodes.advance(seconds)
+        assert nodes.values("b") == nodes.values("c") == nodes.values("a")
 
 
 def test_entries_that_do_not_commit_do_not_extend_a_deferral() -> None:

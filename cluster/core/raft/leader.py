@@ -157,7 +157,7 @@ class Replicator(Consensus):
                 continue
             if now >= due or known < peer.awaited <= commit:
                 self.before_fsync.append((name, {**self._heartbeat_message(peer), "quiet": True}))
-            else:
+            elif not peer.is_idle or self._deferred_until == inf:  # or that timer is soon enough
                 self._notice_at = due
 
     def _record_append(self, now: float, operations: int) -> None:

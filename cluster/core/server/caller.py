@@ -27,7 +27,7 @@ from tremula.requests import REQUESTS, Kind
 from tremula.values.rejection import Rejection
 
 LARGE_MESSAGE_BYTES: Final = 4_096
-ACTIVE_S: Final = 2.0  # for this long after a request, another one is expected
+ACTIVE_S: Final = 0.05  # for this long after a request, another one is expected
 ROWS_PER_STEP: Final = 100  # of a long list: a few milliseconds
 
 pack = msgpack.Packer(autoreset=True).pack

@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from cluster.core.node.replica import Replica
-from cluster.core.server.caller import ACTIVE_S
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import Client
 from tremula.handlers.decorators import hook, job
@@ -41,10 +40,10 @@ def test_only_the_node_of_a_waiting_client_has_waiters(
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client, trio.open_nursery() as nursery:
             await client.put("k", b"v")
-            await cluster.sleep(ACTIVE_S + 0.5)
+            await cluster.sleep(0.5)
             assert count_nodes_with_waiters(cluster) == 0
             nursery.start_soon(wait, client)
-            await cluster.sleep(ACTIVE_S + 2)
+            await cluster.sleep(2)
             assert count_nodes_with_waiters(cluster) == 1
             nursery.cancel_scope.cancel()
 
