@@ -33,7 +33,7 @@ IO_MODULES = {
     "cluster/core/config": "startup_errors validate",
     "cluster/core/members": "peering",
     "cluster/core/metrics": "registry",
-    "cluster/core/raft": "dialer engine transport wal_tail",
+    "cluster/core/raft": "dialer engine sqlite_log transport wal_tail",
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
     " request_reply server streams",
     "cluster/core/storage": "datadir disk_space housekeeping indexing large_files stamp storage",

@@ -202,7 +202,9 @@ class Session:
             if name not in BOOKKEEPING
         }
 
-    def _record_actors(self, machine: Machine, index: int, term: int, command: bytes) -> Any:
+    def _record_actors(
+        self, machine: Machine, index: int, term: int, command: bytes, *rest: Any
+    ) -> Any:
         for operation in operations.unseal(command[1:])[3] if command[0] == 0 else ():
             reader = msgpack.Unpacker()
             reader.feed(operation)
@@ -211,7 +213,7 @@ class Session:
                 reader.skip()
             # The node writes the audit event of an earlier action in the background.
             self._actors.add("node" if b"system.report" in operation[:20] else reader.unpack())
-        return Machine.apply(machine, index, term, command)
+        return Machine.apply(machine, index, term, command, *rest)
 
 
 @asynccontextmanager

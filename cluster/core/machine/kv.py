@@ -332,7 +332,7 @@ def store(
 
 def put_each(apply: ApplyContext, items: list[Any]) -> list[int]:
     """Apply puts for as long as they only replace the value of a cached key, and return their
-    revisions. Together they cost a third less than through `put`, which the rest needs. Hot path."""
+    revisions. The outcome must equal that of `put`, because each node has its own cache."""
     if apply.history is not None or apply.capture is not None:
         return []
     rows, meta, first = apply.rows, apply.meta, apply.revision + 1

@@ -40,7 +40,7 @@ from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_each
 from cluster.core.machine.registry import OPERATIONS, by_version, each_problem
 from cluster.core.machine.replaced import replaced_bytes
-from cluster.core.machine.results import Applied, Each, without_messages
+from cluster.core.machine.results import Applied, Each, OnResults, without_messages
 from cluster.core.machine.session_messages import SEPARATE_SINCE
 from cluster.core.machine.sessions import NEW, OPERATORS_SHARE_SINCE, Sessions
 from hooks.replicated import reports, waking
@@ -163,10 +163,13 @@ class Machine:
         """The number of client sessions."""
         return self._sessions.count
 
-    def apply(self, index: int, term: int, command: bytes) -> Applied:
+    def apply(
+        self, index: int, term: int, command: bytes, on_results: OnResults | None = None
+    ) -> Applied:
         """Apply the entry at `index`.
 
-        An entry that was applied before is ignored, and has no results.
+        An entry that was applied before is ignored, and has no results. If it only writes keys and
+        events, `on_results` is called before its bookkeeping, and must not read the state.
         """
         if index <= self.applied_index:
             return Applied(index, term, [], None, None, self.wall_ms, 0)
@@ -174,7 +177,10 @@ class Machine:
             raise self._disk_error or AssertionError(f"entry {index} after {self.applied_index}")
         self._failed = True
         try:
-            applied = self._apply_entry(index, term, command)
+            results = self._interpret(index, term, command)
+            if on_results is not None and not self.changed_metadata:
+                on_results(index, term, results)
+            applied = self._finish_entry(index, term, command, results)
         except apsw.Error as error:
             raise self.fail(error) from error
         except BaseException:
@@ -242,10 +248,9 @@ class Machine:
 
     # --- one entry ---
 
-    def _apply_entry(self, index: int, term: int, command: bytes) -> Applied:
+    def _finish_entry(self, index: int, term: int, command: bytes, results: list[Any]) -> Applied:
+        """Store the events and results of an entry, and advance the position and the digest."""
         apply = self._apply
-        apply.term, self._series_calls = term, 0
-        results = self._interpret(index, term, command)
         if apply.history is not None:
             apply.history.flush()
         if apply.base_revision != self.revision:  # an operation has skipped revisions
@@ -293,6 +298,7 @@ class Machine:
             raise UnsupportedEntry("kind", kind, MEMBERSHIP)
         items = unseal(command[1:])
         apply = self._apply
+        apply.term, self._series_calls = term, 0
         if items is None:
             apply.begin(index, self.steady_ms, self.elapsed_ms, self.revision)
             return [malformed("the entry is not in Tremula's format")] if command[1:] else []

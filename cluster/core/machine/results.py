@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from pubsub import log
 from pubsub.apply import Terms
 from tremula.values.rejection import Rejection
+
+OnResults = Callable[[int, int, list[Any]], None]
+"""Takes the index, the term and the results of an entry."""
 
 
 @dataclass(slots=True)  # a frozen one takes three times as long to create

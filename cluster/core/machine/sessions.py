@@ -163,6 +163,7 @@ class Sessions:
         self._aliases = aliases
         self._windows_max = windows_max
         self._execute: Callable[..., Any] = connection.execute
+        self._cursor = connection.cursor()  # for `flush`; creating one each time is slower
         # strict_types: without it a Rejection would be packed as the tuple that it also is.
         packer = msgpack.Packer(default=_pack_rejection, strict_types=True)
         self._pack: Callable[[object], bytes] = packer.pack
@@ -224,7 +225,7 @@ class Sessions:
         """Store the results of the current entry. Called once at its end."""
         if not self._touched:
             return
-        execute = self._execute
+        execute = self._cursor.execute
         for client_id, window in self._touched.items():
             if elapsed_ms - window.touched_ms >= SESSION_TOUCH_MS:
                 window.touched_ms = elapsed_ms

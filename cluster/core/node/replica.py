@@ -15,7 +15,7 @@ import trio
 from cluster.core.config import NodeConfig
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION, VERSION_MIN
-from cluster.core.machine.results import Applied
+from cluster.core.machine.results import Applied, Each
 from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
@@ -100,6 +100,7 @@ class Replica:
         raft_log.on_truncate = marker.lower
         self._write_marker = marker.write
         core = make_core(raft_log, self.storage.machine)
+        self.storage.on_results = partial(self._respond_early, core)
         driver = Driver(
             core,
             self.storage,
@@ -174,6 +175,16 @@ class Replica:
         assert self.storage is not None, _NOT_OPEN
         connect = self.storage.connect
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
+
+    def _respond_early(self, core: Core, index: int, term: int, results: list[object]) -> None:
+        """Respond while a committed entry is still being stored. No request is read until it is,
+        and after a crash it is applied again with the same results. Hot path."""
+        # The responses to earlier entries share the last one's write. Callbacks may read the state
+        # for results other than revisions.
+        if index == core.commit_index and set(map(type, results)) <= {int, Each}:
+            core.proposals.applied(index, term, results)
+            for callback in self.on_flush:
+                callback()
 
     def _applied(self, applied: Applied) -> None:
         self._metrics.entry_operations.observe(applied.operations)

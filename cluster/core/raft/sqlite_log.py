@@ -42,6 +42,7 @@ class SqliteLog(LogStore):
 
     def __init__(self, connection: apsw.Connection, path: str) -> None:
         self._connection = connection
+        self._cursor = connection.cursor()  # for writes; creating one each time is slower
         # Called with (durable term, last index) before a commit that shortens the log.
         self.on_truncate: Callable[[int, int], None] = lambda term, last: None
         self._path = path
@@ -251,7 +252,7 @@ class SqliteLog(LogStore):
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         try:
-            self._connection.execute(statement, bindings)
+            self._cursor.execute(statement, bindings)
         except apsw.Error as error:
             raise StorageFailed(self._path, str(error)) from error
 

@@ -26,7 +26,7 @@ from cluster.core.machine.corruption import CorruptState, translate_errors
 from cluster.core.machine.key_history.deferred import SLICE_BYTES
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION
-from cluster.core.machine.results import Applied
+from cluster.core.machine.results import Applied, OnResults
 from cluster.core.net import descriptors
 from cluster.core.raft.log import StorageFailed
 from cluster.core.raft.membership import Membership
@@ -106,6 +106,7 @@ class Storage:
         self.recorded_bytes = 0  # of the entries in `recording`; its user subtracts what it takes
         self.is_closed = False  # replacing the file failed, so the node must stop
         self.on_installed: Callable[[], None] = lambda: None
+        self.on_results: OnResults | None = None  # see `Machine.apply`
         self.has_space_for = has_space_for
         for stale in directory.path.glob("*.db.copy-*"):
             stale.unlink()
@@ -157,7 +158,7 @@ class Storage:
         return *clocks, machine.entry_version
 
     def apply(self, index: int, term: int, command: bytes) -> list[object]:
-        applied = self.machine.apply(index, term, command)
+        applied = self.machine.apply(index, term, command, self.on_results)
         if self._recorded is not None:
             self._recorded.append((index, term, command))
             self.recorded_bytes += len(command)

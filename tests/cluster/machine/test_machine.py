@@ -163,6 +163,29 @@ def test_a_late_rejection_is_rolled_back() -> None:
     assert driver.rows() == before
 
 
+def test_an_early_result_holds_after_a_crash(tmp_path: Path) -> None:
+    """A node that dies just after its response applies the entry again with the same result."""
+    driver, reported = Driver(tmp_path / "state.db"), []
+    client = driver.do("session.open")
+
+    def apply_and_crash(seq: int, name: str, *args: object) -> None:
+        def crash(index: int, term: int, results: list[object]) -> None:
+            reported.extend(results)
+            raise SystemExit
+
+        body = operations.seal([operations.pack(client, seq, name, args)], 1, 1, driver.version)
+        driver.machine.changed_metadata = False
+        driver.machine.apply(driver.machine.applied_index + 1, 1, b"\0" + body, crash)
+        driver.machine.commit()
+
+    apply_and_crash(1, "lease.grant", 60_000)  # other components must see such a change first
+    with pytest.raises(SystemExit):
+        apply_and_crash(2, "put", "k", b"v")
+    driver.reopen()
+    assert driver.machine.get("k") is None
+    assert reported == [driver.do("put", "k", b"v", client=client, seq=2)]
+
+
 def test_recovery_reapplies_exactly_the_missing_entries(tmp_path: Path) -> None:
     """Files copied before, between and during transactions all recover to the same state."""
     entries = script(seed=2, entries=60)
