@@ -125,6 +125,7 @@ class Link:
         # requests that the node accepts in a series
         self._in_series = frozenset(node_info.get("series") or ())
         self.corked = False  # a received chunk is being processed, so sends wait
+        self._is_sequential = False  # the last chunk ended one call, and nothing was sent since
         self._sender = trio.lowlevel.ParkingLot()
         self.flush_soon: Callable[[], object] = self._sender.unpark
         """Schedules `flush` in this pass of the scheduler, or of the host event loop."""
@@ -253,7 +254,7 @@ class Link:
         self._reader.feed(chunk)
         self.received_at = now = trio.current_time()
         self.pinged = False
-        self.corked = True
+        self.corked, waiting = True, len(pending)
         try:
             # Every complete value ended in this chunk, so its length bounds their number.
             for response in self._reader.take(len(chunk)):
@@ -277,6 +278,7 @@ class Link:
                     self._dispatch(request_id, status, value)
         finally:
             self.corked = False
+        self._is_sequential = len(pending) == waiting - 1
         self.flush()
 
     def forget(self, request_id: Any) -> None:
@@ -329,7 +331,8 @@ class Link:
 
     def _schedule_flush(self, is_first: bool) -> None:
         """Make sure that queued data is sent in this scheduler pass."""
-        if len(self.pending) <= 1:
+        if len(self.pending) <= 1 or self._is_sequential:  # the others may be long polls
+            self._is_sequential = False
             self.flush()  # a single request gains nothing from batching
         elif is_first:
             self.flush_soon()

@@ -14,7 +14,7 @@ from tremula.client.call import Call
 from tremula.client.link import Link, Sink
 from tremula.errors import LimitExceeded, Malformed
 from tremula.limits.keys import SERIES_BYTES_MAX, SERIES_CALLS_MAX
-from tremula.protocol import SERIES, SERIES_NAMES, decode_meta
+from tremula.protocol import OK, SERIES, SERIES_NAMES, decode_meta
 
 REQUEST_BYTES_MAX = SERIES_BYTES_MAX + 66
 Results = list[tuple[int, Any]]
@@ -212,3 +212,16 @@ def test_a_malformed_series_is_refused(args: list[Any], meta: Any) -> None:
     """A malformed series is rejected before any of its requests starts."""
     with pytest.raises(Malformed):
         Series.of(8, args, meta)
+
+
+async def test_a_sequential_caller_does_not_wait_beside_a_long_poll() -> None:
+    """The first request after a lone response is sent at once. Further ones are batched."""
+    wire = RecordingSession()
+    link = link_to(wire)
+    link.send(call_of("job.wait", ["q", 1], 0), 500)
+    link.send(call_of("put", ["k", b""], 1), 500)
+    link.flush()
+    link._feed(msgpack.packb([2, OK, 7]))
+    for seq in (2, 3):
+        link.send(call_of("put", ["k", b""], seq), 500)
+    assert [request[0] for request in wire.requests()] == [1, 2, 3]
