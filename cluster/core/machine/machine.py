@@ -62,7 +62,9 @@ DIGEST_BYTES: Final = 32
 UNCOMMITTED_ENTRIES_MAX: Final = 64
 UNCOMMITTED_BYTES_MAX: Final = 128 << 10
 """The limits of one transaction, which is committed between two steps."""
-_DATA_OPERATIONS: Final = frozenset({"put", "delete", "publish", "publish_batch"})
+_DATA_OPERATIONS: Final = frozenset(
+    (EACH, "put", "delete", "publish", "publish_batch", *plugins().data_operations)
+)
 _BULK_OPERATIONS: Final = {"put": kv.put_each, "publish": publish_each}
 """Each applies as many of the first calls of a series as it can, and returns their results."""
 
@@ -85,7 +87,7 @@ class Machine:
         self.fingerprints = Fingerprints(connection)  # replaced after each change of access rights
         self.digests = {self.applied_index: self.digest}  # of the most recent entries, by index
         self.duplicates = 0  # requests answered from the retry window, since start
-        # Whether an entry did more than write keys and events, unchecked. Its reader resets it.
+        # Whether an entry had anything but unchecked _DATA_OPERATIONS. Its reader resets it.
         self.changed_metadata = True
         self._series_calls = 0  # in the current entry, beyond the first of each series
         self._leader = meta.leader
@@ -168,8 +170,8 @@ class Machine:
     ) -> Applied:
         """Apply the entry at `index`.
 
-        An entry that was applied before is ignored, and has no results. If it only writes keys and
-        events, `on_results` is called before its bookkeeping, and must not read the state.
+        An entry that was applied before is ignored, and has no results. Unless metadata has
+        changed, `on_results` is called before its bookkeeping, and must not read the state.
         """
         if index <= self.applied_index:
             return Applied(index, term, [], None, None, self.wall_ms, 0)
@@ -336,9 +338,12 @@ class Machine:
         for payload in payloads:
             operation = unpack(payload, self.fingerprints, apply.version)
             if isinstance(operation, Rejection):
+                self.changed_metadata = True
                 add_result(operation)
                 continue
             client_id, seq, name, args, apply.meta, apply.own_leases_only, key = operation
+            if name not in _DATA_OPERATIONS:  # also for a repetition, which does not reach `_run`
+                self.changed_metadata = True
             apply.operation = apply.revision
             run = self._run
             if key is not None:

@@ -99,6 +99,8 @@ class MachinePlugin:
     """Operations whose last two arguments are the name and the arguments of another."""
     internal_effects: tuple[str, ...] = ()
     """Operations that a node may put in the place of a handler's effects."""
+    data_operations: tuple[str, ...] = ()
+    """Frequent operations that, like a put, need not set `Machine.changed_metadata`."""
     weights: Mapping[str, Callable[[bytes], int | None]] = field(default_factory=dict)
     """The extra cost of a packed operation that contains this name (weights.py), or None if the
     name is only a part of its data."""

@@ -15,7 +15,7 @@ import trio
 from cluster.core.config import NodeConfig
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION, VERSION_MIN
-from cluster.core.machine.results import Applied, Each
+from cluster.core.machine.results import Applied
 from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
@@ -179,9 +179,7 @@ class Replica:
     def _respond_early(self, core: Core, index: int, term: int, results: list[object]) -> None:
         """Respond while a committed entry is still being stored. No request is read until it is,
         and after a crash it is applied again with the same results. Hot path."""
-        # The responses to earlier entries share the last one's write. Callbacks may read the state
-        # for results other than revisions.
-        if index == core.commit_index and set(map(type, results)) <= {int, Each}:
+        if index == core.commit_index:  # the responses to earlier entries share its write
             core.proposals.applied(index, term, results)
             for callback in self.on_flush:
                 callback()

@@ -171,7 +171,8 @@ class Fetches:
         machine = self._node.machine
         if self._groups:
             self._elapsed = (machine.elapsed_ms, trio.current_time())
-        if not self._awake:
+        has_changes = machine.changed_metadata or machine.revision != self._seen or self._woken
+        if not (self._awake and has_changes):
             self._seen = machine.revision
             return
         counts = machine.operations

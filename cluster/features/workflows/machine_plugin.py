@@ -20,6 +20,7 @@ PLUGIN: Final = MachinePlugin(
     payer_columns=(("workflow_waits", "payer"),),
     on_open=(_extend_jobs, waits.load_index),
     on_events=(waits.match_events,),
+    data_operations=("workflow.step",),
     weights={"workflow.spawn": lambda payload: ROWS_WEIGHT},
     txn_items={"workflow.signal": waits.signal},
 )
