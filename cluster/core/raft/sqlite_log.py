@@ -20,7 +20,7 @@ import msgpack
 
 from cluster.core.raft.log import LOCKED, CorruptLog, LogEntry, LogStore, MetaValue, StorageFailed
 from cluster.core.raft.wal_tail import FRAME_HEADER_BYTES, check_tail
-from cluster.core.system.private_files import create_private_database
+from cluster.core.system.private_files import create_private_database, open_private
 
 FORMAT = 1
 BUSY_MS = 5_000  # a program that inspects a stopped node's file may be about to close it
@@ -120,7 +120,8 @@ class SqliteLog(LogStore):
         times as long. `posix_fallocate` does not avoid that.
         """
         frame = bytes(FRAME_HEADER_BYTES + self._connection.pragma("page_size"))
-        with suppress(OSError), open(self._connection.filename_wal, "ab", buffering=0) as wal:
+        path = self._connection.filename_wal
+        with suppress(OSError), open(path, "ab", buffering=0, opener=open_private) as wal:
             while wal.tell() < CHECKPOINT_PAGES * len(frame):
                 wal.write(frame)  # after larger writes, Linux would cache and sync larger units
             os.fsync(wal)
