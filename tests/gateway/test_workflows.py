@@ -179,5 +179,5 @@ def test_each_route_needs_one_grant_for_its_queue(tmp_path: Path) -> None:
         job = check("jobs.submit:orders", 201, "POST", "", {"name": "fulfil"})["id"]
         check("jobs.submit:orders", 200, "POST", f"/{job}/signals", {"name": "approve"})
         check("jobs.read:orders", 200, "GET", f"/{job}")
-        assert "no entry 1" in check("jobs.read:orders", 404, "GET", f"/{job}/children/1")["detail"]
+        assert check("jobs.read:orders", 200, "GET", f"/{job}/children/1") == []
         check("jobs.read:orders", 404, "GET", f"/{job + 1000}/children/1")

@@ -61,15 +61,11 @@ def children(
     limit: int | None,
 ) -> object:
     """`workflow.children` -> maps, by id."""
-    connection, job_id = context.machine.connection, _job(context, queue, run_id)[1].id
-    run = table.find_run(connection, job_id) or table.Run(job_id)
-    if not run.first_number <= number < run.next_number:
-        raise Rejected("unknown_entry", f"run {run_id} has no entry {number}: see its timeline")
-    rows = connection.execute(
+    rows = context.machine.connection.execute(
         "SELECT id, queue, name, result, error,"
         " coalesce(state, (SELECT state FROM jobs WHERE id = c.id), ?) FROM workflow_children AS c"
         " WHERE run = ? AND number = ? AND id > ? ORDER BY id LIMIT ?",
-        (CANCELLED, job_id, number, after or 0, page_size(limit)),
+        (CANCELLED, _job(context, queue, run_id)[1].id, number, after or 0, page_size(limit)),
     )
     fields = ("id", "queue", "name", "result", "error")
     return [dict(zip(fields, row, strict=False), state=NAMES[row[-1]]) for row in _page(rows)]
