@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from unittest.mock import patch
 
 import pytest
 
 from cluster.core.machine import operations
+from cluster.core.raft.batch_delay import BatchDelay
 from cluster.core.raft.leader import (
     COMMIT_NOTICE_S,
     DEFER_IDLE_S,
@@ -110,6 +112,7 @@ def test_idle_followers_apply_the_end_of_a_stream_without_a_heartbeat() -> None:
         assert nodes.values("b") == nodes.values("c") == nodes.values("a")
 
 
+@patch.object(BatchDelay, "should_wait", lambda *_: False)  # its pauses would end the stream too
 def test_entries_that_do_not_commit_do_not_extend_a_deferral() -> None:
     """Otherwise new writes would keep the leader waiting for a silent follower."""
     nodes = ensemble_with_leader()

@@ -524,6 +524,21 @@ MUTANTS = [
     Mutant(retries_are_forgotten, "the log has a write twice|and is in the log at"),
     Mutant(a_snapshot_forgets_retries, STATES, pinned=BUSY_CUT),
     Mutant(an_entry_is_applied_again_after_a_restart, f"{STATES}| applied .* then "),
+    Mutant(
+        edit(
+            "an_early_response_skips_the_retry_record",
+            cluster.core.machine.machine.Machine.apply,
+            "on_results(index, term, results)",
+            "on_results(index, term, results); self._sessions._touched.clear()",
+        ),
+        STATES,
+    ),
+    Mutant(
+        edit(
+            "a_bulk_put_leaves_the_cache_stale", kv.put_each, "rows[key] = row_id,", "_ = row_id,"
+        ),
+        f"{STATES}|NotLinearizable",
+    ),
     # time
     Mutant(keys_expire_by_the_leaders_clock, "ms were requested", pinned=LATE_CLOCKS),
     Mutant(a_clock_that_was_ahead_runs_back, "time went backwards", pinned=EARLY_CLOCKS),
