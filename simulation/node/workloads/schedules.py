@@ -186,7 +186,10 @@ class SchedulesClient(RoundsClient[Schedules]):
         if details is None:
             return
         stored = self._schedules[name] = details["definition"]
-        expect(f"the options of {name}", {key: stored.get(key) for key in options}, options)
+        found = {key: stored.get(key) for key in options}
+        if stored == previous and {found["missed"], options["missed"]} == {None, "latest"}:
+            found["missed"] = options["missed"]  # spelling out the default changes nothing
+        expect(f"the options of {name}", found, options)
         expect(f"the timing of {name}", {key: stored["timing"].get(key) for key in when}, when)
         if "every_ms" in when and stored != previous:
             from_ms = stored["timing"].get("from_ms", 0)
