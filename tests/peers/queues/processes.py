@@ -20,7 +20,7 @@ from tests.peers.queues.systems import System
 
 PROGRAMS = Path(__file__).with_name("programs")
 START = Struct("d")
-TIMEOUT_S = 120.0
+TIMEOUT_S = 600.0  # a Celery chord of 10,000 tasks takes minutes
 POLL_S = 0.002
 LOG_LINES = 20
 
