@@ -181,10 +181,8 @@ def describe(settings: Settings) -> dict[str, Any]:
     """Return the options that apply to the group's mode, in the format of `parse`."""
     described: dict[str, Any] = {}
     for name in _OPTIONS:
-        value = getattr(settings, name)
-        if _ONLY_FOR_MODE.get(name) is None or settings.is_competing == (
-            _ONLY_FOR_MODE.get(name) == COMPETING
-        ):
+        value, mode = getattr(settings, name), _ONLY_FOR_MODE.get(name)
+        if mode is None or settings.is_competing == (mode == COMPETING):
             described[name] = list(value) if isinstance(value, tuple) else value
     return described
 
