@@ -61,8 +61,7 @@ def encode(value: Any) -> Any:
     if hasattr(type(value), "model_dump"):
         return value.model_dump(mode="json", by_alias=True, round_trip=True)
     if dataclasses.is_dataclass(value):
-        fields = dataclasses.fields(value)
-        return {each.name: encode(getattr(value, each.name)) for each in fields}
+        return encode(_parts(value))
     if isinstance(value, Mapping):
         return {encode(key): encode(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
@@ -97,7 +96,7 @@ def decode(data: Any, hint: Any) -> Any:
     elif isinstance(data, dict) and (dataclasses.is_dataclass(kind) or issubclass(kind, Mapping)):
         return _decode_object(data, kind, arguments)
     elif isinstance(data, list) and issubclass(kind, tuple) and arguments[1:] != (...,):
-        hints = arguments or _fields_of(kind).values() or [Any] * len(data)
+        hints = _field_types(kind, arguments).values() or arguments or [Any] * len(data)
         return getattr(kind, "_make", tuple)(
             decode(*each) for each in zip(data, hints, strict=True)
         )
@@ -108,13 +107,63 @@ def decode(data: Any, hint: Any) -> Any:
     raise TypeError(f"expected {expected}, got {type(data).__name__}")
 
 
+def check_restored(value: Any, restored: Any) -> None:
+    """Raise TypeError if decoding has not restored a value, such as an instance of a subclass.
+
+    Parts without an annotation may become JSON data, and containers may change their type.
+    """
+    name, found = type(value).__name__, type(restored)
+    is_typed = isinstance(value, bytes) or (_is_record(value) and _is_record(restored))
+    # By name, because each simulated node has its own copy of a class.
+    if is_typed and name not in [base.__name__ for base in found.__mro__]:
+        raise TypeError(
+            f"{name} would be read as {found.__name__}: annotate its exact type, and give similar"
+            " classes of a union a Literal field"
+        )
+    if hasattr(value, "get_secret_value") and value != restored:
+        raise TypeError(f"pydantic masks a {name}: read the secret in the step that uses it")
+    parts = _parts(restored)
+    for key, part in _parts(value).items():
+        if key in parts and type(part) not in _SCALARS:
+            check_restored(part, parts[key])
+
+
+def _is_record(value: Any) -> bool:
+    is_named = hasattr(value, "_fields") or hasattr(type(value), "model_dump")
+    return is_named or dataclasses.is_dataclass(value) or isinstance(value, Enum)
+
+
+def _parts(value: Any) -> Mapping[Any, Any]:
+    """Return the fields or items of a value."""
+    if dataclasses.is_dataclass(value):
+        return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if hasattr(type(value), "model_dump"):
+        return {name: item for name, item in vars(value).items() if item is not None}
+    return value if isinstance(value, Mapping) else {}
+
+
 def _distance(data: Any, hint: Any) -> int:
     """Rank the members of a union: the exact type, then dataclasses by how their fields differ."""
     if isinstance(data, dict) and dataclasses.is_dataclass(hint):
         return len(data.keys() ^ {each.name for each in dataclasses.fields(hint)})
     if isinstance(data, dict) and hasattr(hint, "model_fields"):
         return len(data.keys() ^ hint.model_fields.keys())
-    return int(type(data) is not hint)
+    return 2 if hint is datetime else int(type(data) is not hint)  # it would accept a date too
+
+
+def _field_types(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    """Return the annotations of a class, with the arguments of a generic one filled in."""
+    bound = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
+
+    def fill(hint: Any) -> Any:
+        if variables := get_origin(hint) and getattr(hint, "__parameters__", ()):
+            return hint[tuple(map(fill, variables))]
+        return bound.get(hint, hint)
+
+    hints = _fields_of(kind)
+    return {name: fill(hint) for name, hint in hints.items()} if bound else hints
 
 
 def _decode_key(key: str, hint: Any) -> Any:
@@ -128,7 +177,7 @@ def _decode_object(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) 
     if not (dataclasses.is_dataclass(kind) or is_typeddict(kind)):
         keys, items = (*arguments, Any, Any)[:2]
         return {_decode_key(key, keys): decode(item, items) for key, item in data.items()}
-    hints = _fields_of(kind)
+    hints = _field_types(kind, arguments)
     given = {name: decode(item, hints.get(name, Any)) for name, item in data.items()}
     if is_typeddict(kind):
         return given

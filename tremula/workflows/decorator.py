@@ -74,6 +74,7 @@ def workflow(
         handler: Any = run_async if is_async(function) else run_sync
         handler.__signature__ = inspect.signature(handler)
         job(queue, name=name, **options)(wraps(function)(handler))
+        handler.__tremula_input__ = definition.parameter
         if on is not None:
             starter = hook(
                 on, name=f"{name or function.__name__}-start", version=options.get("version")

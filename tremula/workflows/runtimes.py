@@ -51,15 +51,19 @@ class Runtime:
             self._is_trio and hasattr(trio.lowlevel.current_clock(), "autojump_threshold")
         )
         work = resolve(function() if is_inline else _in_thread(function))
-        if timeout_s is None:
-            return await work
         if self._is_trio:
+            if timeout_s is None:
+                return await work
             with trio.move_on_after(timeout_s):
                 return await work
         else:
             try:
                 async with _asyncio().timeout(timeout_s) as scope:
                     return await work
+            except _asyncio().CancelledError as error:
+                if _asyncio().current_task().cancelling():
+                    raise
+                raise RuntimeError("the step awaited a task that was cancelled") from error
             except TimeoutError:
                 if not scope.expired():
                     raise
@@ -131,16 +135,19 @@ def _in_thread(function: Callable[[], T]) -> Future[T]:
     future.set_running_or_notify_cancel()
 
     def deliver(result: outcome.Outcome[T]) -> None:
-        if isinstance(result, outcome.Error):
-            future.set_exception(result.error)
-        else:
+        try:
             future.set_result(result.unwrap())
+        except StopIteration as error:  # an asyncio future refuses it, and would never complete
+            replacement = RuntimeError("the step raised StopIteration")
+            future.set_exception(replacement.with_traceback(error.__traceback__))
+        except BaseException as error:
+            future.set_exception(error)
 
     trio.lowlevel.start_thread_soon(partial(copy_context().run, function), deliver)
     return future
 
 
-def _timed_out(timeout_s: float) -> TimeoutError:
+def _timed_out(timeout_s: float | None) -> TimeoutError:
     return TimeoutError(f"the step did not end within its timeout of {timeout_s:g} s")
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Any, Final, Unpack, get_args, get_origin
 
 from tremula.effects import Effect, submit
 from tremula.handlers.decorators import MARK
-from tremula.jobs.options import JobOptions, encode_payload, split_target
+from tremula.jobs.options import JobOptions, as_json, encode_payload, split_target
 from tremula.values import typed_json
 from tremula.workflows.types import WithEffects
 
@@ -61,7 +62,12 @@ def start_workflow(
         options["unique_key"] = unique_key_of(target, id)
         if "unique_ms" not in options:
             options.setdefault("unique", UNIQUE)
-    return submit(*address_of(target), _payload(input), headers=headers, **options)
+    payload, parameter = _payload(input), getattr(target, "__tremula_input__", None)
+    # JSON data is left to the worker, which keeps a run whose input does not fit.
+    if parameter and parameter.annotation is not parameter.empty and payload != input:
+        hint = typed_json.annotation(target, parameter.name)
+        typed_json.check_restored(input, typed_json.decode(json.loads(as_json(payload)), hint))
+    return submit(*address_of(target), payload, headers=headers, **options)
 
 
 def signal_workflow(target: Target, id: str, name: str, value: object = None) -> Effect:

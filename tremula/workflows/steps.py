@@ -69,7 +69,7 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
         if (size := len(text.encode())) > RESULT_BYTES_MAX:
             raise ValueError(f"{size} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
         if hint is not Any and not (type(returned) is hint and hint in (int, str, bool)):
-            typed_json.decode(json.loads(text), hint)
+            typed_json.check_restored(returned, typed_json.decode(json.loads(text), hint))
     except Exception as error:  # the validators of models may raise anything
         raise GiveUp(f"the result cannot be stored: {error}") from None
     return text, effects
@@ -119,7 +119,7 @@ async def _attempt(
     try:
         returned = await runtime.call(call.function, call.timeout_ms and call.timeout_ms / 1000)
         result, effects = split(returned, call.result_type)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         log.warning('step "%s" of run %d failed', name, journal.job_id, exc_info=error)
         is_final |= isinstance(error, GiveUp | NotRun)
         text = f"{type(error).__name__}: {error}"

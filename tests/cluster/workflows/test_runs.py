@@ -40,8 +40,8 @@ from tremula.workflows.starting import address_of
 LONG = "60s"
 EXAMPLE = Path(__file__).parents[3] / "examples/order_flow/order_flow.py"
 ON_NODE = """
-import asyncio
-from tremula import workflow
+import asyncio, sys
+from tremula import StepFailed, workflow
 
 @workflow("node")
 def blocking(run, n):
@@ -51,6 +51,24 @@ def blocking(run, n):
 @workflow("node")
 async def on_asyncio(run):
     return await asyncio.gather(run.child("c", blocking, 1), run.step("s", asyncio.sleep, 0.001, 3))
+
+async def await_cancelled():
+    task = asyncio.create_task(asyncio.sleep(1))
+    task.cancel()
+    await task
+
+def ambiguous() -> bytes | str:
+    return b"ab"
+
+@workflow("node")
+async def fail_unusually(run):
+    errors = []
+    for function in (iter(()).__next__, sys.exit, await_cancelled, ambiguous):
+        try:
+            await run.step("fail", function, max_attempts=1)
+        except StepFailed as failure:
+            errors.append(failure.error)
+    return errors
 """
 
 
@@ -336,6 +354,15 @@ async def test_a_retry_repeats_only_what_ended_the_run(endpoint: str) -> None:
         await handle.retry()
         assert await handle.wait(timeout=LONG) == list("abc")
     assert sorted(calls) == ["a", "b", "b", "c", "handled"]
+
+
+async def test_any_error_of_a_step_fails_only_that_step(endpoint: str) -> None:
+    """Neither does the run hang, nor do the job's retries exceed the step's `max_attempts`."""
+    async with tremula.open_trio_client(endpoint) as client:
+        errors = await (await client.start_workflow("node/fail_unusually")).wait(timeout=LONG)
+    reasons = "StopIteration", "SystemExit", "was cancelled", "bytes would be read as str"
+    for reason, error in zip(reasons, errors, strict=True):
+        assert reason in error
 
 
 async def test_children_are_started_and_collected_in_pages(endpoint: str) -> None:

@@ -6,14 +6,16 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Literal, NamedTuple, NewType, TypedDict
+from typing import Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
 from uuid import UUID
 
 import pydantic
 import pytest
 
-from tremula.values.typed_json import decode, encode
+from tremula import Run, start_workflow, workflow
+from tremula.values.typed_json import check_restored, decode, encode
 
+T = TypeVar("T")
 Color = Enum("Color", "RED")
 
 
@@ -40,6 +42,27 @@ class Tree:
     below: list["Leaf | Tree"] = field(default_factory=list)
 
 
+@dataclass(frozen=True)
+class Needle(Leaf):
+    pass
+
+
+@dataclass
+class Page(Generic[T]):
+    first: T
+    rest: list[T] | None
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+def store_and_restore(value: Any, hint: Any) -> Any:
+    restored = decode(json.loads(json.dumps(encode(value))), hint)
+    check_restored(value, restored)
+    return restored
+
+
 @pytest.mark.parametrize(
     ("value", "hint"),
     [
@@ -50,11 +73,13 @@ class Tree:
         ((Point(date.max),), tuple[Point, ...]),
         ({"price": Decimal("0.10")}, NewType("Priced", Row)),
         (["a", 1, "1"], list[Literal["a"] | float | int | Decimal | str]),
+        (Page(Leaf(b"a"), [Leaf(b"b")]), Page[Leaf]),
+        ([date.max, datetime.now(UTC)], list[datetime | date]),
     ],
 )
 def test_a_value_is_restored_by_its_annotation(value: Any, hint: Any) -> None:
     """The types are equal too."""
-    restored = decode(json.loads(json.dumps(encode(value))), hint)
+    restored = store_and_restore(value, hint)
     assert (restored, type(restored)) == (value, type(value))
 
 
@@ -63,3 +88,34 @@ def test_other_data_is_refused(data: Any, hint: Any) -> None:
     """Nothing is coerced."""
     with pytest.raises((TypeError, ValueError)):
         decode(data, hint)
+
+
+@pytest.mark.parametrize(
+    ("value", "hint", "reason"),
+    [
+        (Needle(b""), Leaf | Needle, "Needle would be read as Leaf"),
+        ({"a": Tree(b"", [Needle(b"")])}, dict[str, Tree], "Needle would be read as Leaf"),
+        (b"ab", bytes | str, "bytes would be read as str"),
+        ([Login(password="secret")], list[Login], "masks a SecretStr"),
+    ],
+)
+def test_a_value_that_would_change_is_refused(value: Any, hint: Any, reason: str) -> None:
+    """The data names no class, so the annotation must identify it."""
+    with pytest.raises(TypeError, match=reason):
+        store_and_restore(value, hint)
+
+
+def test_parts_without_an_annotation_become_json_data() -> None:
+    """That is not a reason to refuse the value."""
+    assert store_and_restore({"a": (Page(1, None),)}, dict) == {"a": [{"first": 1, "rest": None}]}
+
+
+def test_an_input_that_would_change_starts_no_run() -> None:
+    """The caller gets the error."""
+
+    @workflow()
+    async def prune(run: Run, part: Leaf) -> None: ...
+
+    assert start_workflow(prune, Leaf(b"")) == start_workflow(prune, {"data": ""})
+    with pytest.raises(TypeError, match="Needle would be read as Leaf"):
+        start_workflow(prune, Needle(b""))
