@@ -467,6 +467,12 @@ def test_a_missing_table_names_the_command(client: Client, url: str) -> None:
         commit(url, publish("a", 1))
 
 
+def test_a_url_must_be_a_string() -> None:
+    """An unset variable or an engine gets the same advice as a wrong URL."""
+    with pytest.raises(outbox.OutboxError, match="expected a database URL"):
+        outbox.Table(None)
+
+
 @pytest.mark.parametrize(
     ("bad_url", "advice"),
     [

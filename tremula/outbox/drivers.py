@@ -33,7 +33,7 @@ class Database:
 
     def __init__(self, url: str) -> None:
         # Errors never quote the URL. A driver may quote a password that it has split wrongly.
-        if (scheme := _SCHEME.match(url)) is None:
+        if not isinstance(url, str) or (scheme := _SCHEME.match(url)) is None:
             raise OutboxError(_INVALID_URL)
         self.dialect: str = _ALIASES.get(scheme[1], scheme[1])
         self._url = f"{self.dialect}://{url[scheme.end() :]}"
