@@ -163,6 +163,12 @@ def _field_types(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
         return bound.get(hint, hint)
 
     hints = _fields_of(kind)
+    for base in filter(get_origin, getattr(kind, "__orig_bases__", ())):  # as in class A(B[int])
+        declared = _fields_of(get_origin(base))
+        inherited = _field_types(get_origin(base), get_args(base))
+        hints = hints | {
+            name: inherited[name] for name in declared if hints[name] == declared[name]
+        }
     return {name: fill(hint) for name, hint in hints.items()} if bound else hints
 
 

@@ -53,6 +53,10 @@ class Page(Generic[T]):
     rest: list[T] | None
 
 
+class Leaves(Page[Leaf]):
+    pass
+
+
 class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
@@ -74,6 +78,7 @@ def store_and_restore(value: Any, hint: Any) -> Any:
         ({"price": Decimal("0.10")}, NewType("Priced", Row)),
         (["a", 1, "1"], list[Literal["a"] | float | int | Decimal | str]),
         (Page(Leaf(b"a"), [Leaf(b"b")]), Page[Leaf]),
+        (Leaves(Leaf(b"a"), None), Leaves),
         ([date.max, datetime.now(UTC)], list[datetime | date]),
     ],
 )
