@@ -183,7 +183,8 @@ def test_a_preallocated_file_is_recovered_and_checked(tmp_path: Path) -> None:
     torn = wal[: HEADER + transactions(wal)[-1][-1] * FRAME - 512].ljust(len(wal), b"\0")
     assert reopened(disk.path, torn)[2] == content(disk.log)[2][:-1]
     disk.log.preallocate()
-    assert file.read_bytes() == wal
+    is_unchanged = file.read_bytes() == wal  # in CI, pytest would diff megabytes for minutes
+    assert is_unchanged
     disk.close()
 
 
