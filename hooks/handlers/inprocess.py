@@ -40,11 +40,13 @@ from tremula import effects
 from tremula.effects import Effect
 from tremula.handlers.context import Clients, HookContext, Log
 from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto
-from tremula.jobs.options import as_json
+from tremula.jobs.options import PARENT_HEADER, as_json
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.tasks import callables
 from tremula.tasks.callables import NotRun, call_blocking, is_async, is_wrong_loop, resolve
 from tremula.values.encoding import keep_tail
+from tremula.workflows.starting import result_type
+from tremula.workflows.steps import encode_result
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process
 _FRAMES_SHOWN: Final = 3
@@ -156,9 +158,8 @@ async def call_async(
     due = scope.deadline  # the handler may move it
     with scope:
         try:
-            return outcome_of_result(
-                await _in_own_context(resolve(function(context))), context, limits
-            )
+            returned = await _in_own_context(resolve(function(context)))
+            return outcome_of_result(function, returned, context, limits)
         except trio.Cancelled:
             raise
         except propagated:
@@ -206,7 +207,7 @@ def call_sync(
         returned = call_blocking(function, context)
         if returned is not None and inspect.isawaitable(returned):
             return returned
-        return outcome_of_result(returned, context, limits)
+        return outcome_of_result(function, returned, context, limits)
     except propagated:
         raise
     except BaseException as error:
@@ -268,7 +269,7 @@ def failed(error: BaseException, limits: HookLimits, loop_advice: str = "") -> F
     return Failed(FailureKind.ERROR, error_text, final=final, quoted=quoted)
 
 
-def _encode_result(returned: object) -> str | bytes:
+def _encode_plain_result(returned: object) -> str | bytes:
     """Encode a job's result. Raise TypeError or ValueError if it is not a valid result."""
     result = returned if isinstance(returned, bytes) else as_json(returned)
     size = len(result if isinstance(result, bytes) else result.encode())
@@ -289,12 +290,17 @@ def _describe_error(error: BaseException) -> str:
     return f"{''.join(traceback.format_exception_only(error)).strip()} [{where}]"
 
 
-def outcome_of_result(returned: object, context: HookContext, limits: HookLimits) -> Outcome:
+def outcome_of_result(
+    function: Function, returned: object, context: HookContext, limits: HookLimits
+) -> Outcome:
+    is_result = context.delivery.is_job and not effects.are_effects(returned)
     try:
-        if context.delivery.is_job and not effects.are_effects(returned):
-            return Succeeded(result=_encode_result(returned))
+        if is_result:
+            return Succeeded(result=_encode_plain_result(returned))
         return Succeeded(check_effects(returned, limits))
     except (TypeError, ValueError) as error:
+        if is_result and PARENT_HEADER in context.event.headers:  # its parent restores the type
+            return Succeeded(result=encode_result(returned, result_type(function)))
         return Failed(FailureKind.ERROR, keep_tail(str(error), limits.error_bytes_max))
 
 

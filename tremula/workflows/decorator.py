@@ -22,7 +22,7 @@ from tremula.workflows import dry_run, steps
 from tremula.workflows.journal import Journal
 from tremula.workflows.run import BlockingRun, Run
 from tremula.workflows.runtimes import BlockingRuntime, Runtime, finish, take_turns
-from tremula.workflows.starting import result_type, start_workflow
+from tremula.workflows.starting import encode_input, result_type, start_workflow
 from tremula.workflows.types import RunCancelled, StepFailed, Suspended
 
 Function = Callable[..., Any]
@@ -114,13 +114,14 @@ async def _execute(definition: _Definition, context: Any, runtime: Runtime) -> A
     journal = Journal(runtime, queue, job_id, context.fencing_token, context.traceparent)
     if (revision := submitted.headers.get(EVENT_HEADER, "").partition(" ")[0]).isdecimal():
         journal.since = min(int(revision), job_id)
+    encode = partial(encode_input, definition.function, definition.parameter)
     journal.look_ahead = partial(
-        dry_run.look_ahead, lambda dry: _call(definition, dry, Run(dry, name, context))
+        dry_run.look_ahead, lambda dry: _call(definition, dry, Run(dry, name, context, encode))
     )
     try:
         await journal.begin(*submitted.data[3:4])
         try:
-            return await _complete(definition, journal, Run(journal, name, context))
+            return await _complete(definition, journal, Run(journal, name, context, encode))
         except BaseException as error:
             await _abort(journal, list(errors_in(error)))
             raise

@@ -53,12 +53,15 @@ def _checked(method: F) -> F:
 class Run:
     """A run of an async workflow. Each method returns the recorded outcome if there is one."""
 
-    def __init__(self, journal: Journal, name: str, context: Any) -> None:
+    def __init__(
+        self, journal: Journal, name: str, context: Any, encode_input: Callable[[object], object]
+    ) -> None:
         self.id: str | None = journal.unique_key and journal.unique_key.removeprefix(f"{name}/")
         self.job_id = journal.job_id
         self.context = context  # the HookContext on a node, and the job in a worker program
         self._journal = journal
         self._name = name
+        self._encode_input = encode_input
 
     @overload
     def step(
@@ -174,8 +177,8 @@ class Run:
     @_checked
     def restart(self, input: object = None) -> Pending[NoReturn]:
         """Start over with a new input and an empty journal. The id and buffered signals stay."""
-        journal = self._journal
-        units = journal.units([start_workflow(f"{journal.queue}/{self._name}", input)])
+        journal, payload = self._journal, self._encode_input(input)
+        units = journal.units([start_workflow(f"{journal.queue}/{self._name}", payload)])
 
         async def restart(name: str) -> NoReturn:
             sources = [[on.kind, on.name, on.of_key, at, at] for on, at in journal.cursors.items()]

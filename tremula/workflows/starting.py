@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from inspect import Parameter
 from typing import Any, Final, Unpack, get_args, get_origin
 
 from tremula.effects import Effect, submit
@@ -62,12 +63,18 @@ def start_workflow(
         options["unique_key"] = unique_key_of(target, id)
         if "unique_ms" not in options:
             options.setdefault("unique", UNIQUE)
-    payload, parameter = _payload(input), getattr(target, "__tremula_input__", None)
+    payload = encode_input(target, getattr(target, "__tremula_input__", None), input)
+    return submit(*address_of(target), payload, headers=headers, **options)
+
+
+def encode_input(function: Target, parameter: Parameter | None, input: object) -> object:
+    """Return an input as a payload. Raises TypeError if the parameter would not restore it."""
+    payload = _payload(input)
     # JSON data is left to the worker, which keeps a run whose input does not fit.
     if parameter and parameter.annotation is not parameter.empty and payload != input:
-        hint = typed_json.annotation(target, parameter.name)
+        hint = typed_json.annotation(function, parameter.name)
         typed_json.check_restored(input, typed_json.decode(json.loads(as_json(payload)), hint))
-    return submit(*address_of(target), payload, headers=headers, **options)
+    return payload
 
 
 def signal_workflow(target: Target, id: str, name: str, value: object = None) -> Effect:

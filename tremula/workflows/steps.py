@@ -21,6 +21,7 @@ from tremula.workflows.journal import REFUSALS, Journal
 from tremula.workflows.types import CURRENT_STEP, Step, WithEffects
 
 log: Final = logging.getLogger("tremula.jobs")
+_MIXED_EFFECTS: Final = "return either effects or WithEffects(result, effects)"
 
 
 class StepOptions(TypedDict, total=False):
@@ -60,11 +61,16 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
         returned, effects = returned.result, list(as_list(returned.effects))
     elif are_effects(returned) and returned:
         returned, effects = None, list(as_list(returned))
+    if not are_effects(effects):
+        raise GiveUp(f"the result cannot be stored: {_MIXED_EFFECTS}")
+    return None if returned is None else encode_result(returned, hint), effects
+
+
+def encode_result(returned: Any, hint: Any) -> str:
+    """Return the result of a step or a child as JSON. Raises GiveUp if it cannot be stored."""
     try:
-        if not are_effects(effects) or any(isinstance(each, Effect) for each in leaves(returned)):
-            raise TypeError("return either effects or WithEffects(result, effects)")
-        if returned is None:
-            return None, effects
+        if any(isinstance(each, Effect) for each in leaves(returned)):
+            raise TypeError(_MIXED_EFFECTS)
         text = as_json(typed_json.encode(returned))
         if (size := len(text.encode())) > RESULT_BYTES_MAX:
             raise ValueError(f"{size} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
@@ -72,7 +78,7 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
             typed_json.check_restored(returned, typed_json.decode(json.loads(text), hint))
     except Exception as error:  # the validators of models may raise anything
         raise GiveUp(f"the result cannot be stored: {error}") from None
-    return text, effects
+    return text
 
 
 async def perform(journal: Journal, call: Call, name: str) -> Any:

@@ -5,39 +5,30 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from decimal import Decimal
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pydantic
 import pytest
 import trio
 
 import tremula
 from tests.cluster.cli_node import run as cli
 from tests.cluster.cli_node import running_node
+from tests.cluster.workflows.workers import LONG, connect, fails, suspended, working
 from tests.waiting import until, until_sync
 from tremula import (
     BlockingRun,
     GiveUp,
-    JobFailed,
     On,
     Run,
     StepFailed,
-    TrioClient,
     WithEffects,
-    current_step,
     put,
     workflow,
 )
 from tremula.tasks import tracing
-from tremula.workflows.starting import address_of
 
-LONG = "60s"
 EXAMPLE = Path(__file__).parents[3] / "examples/order_flow/order_flow.py"
 ON_NODE = """
 import asyncio, sys
@@ -72,16 +63,6 @@ async def fail_unusually(run):
 """
 
 
-@dataclass
-class Order:
-    id: str
-    total: Decimal
-
-
-class Receipt(pydantic.BaseModel):
-    paid: Decimal
-
-
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     directory = tmp_path_factory.mktemp("workflows")
@@ -89,65 +70,6 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     (directory / "order_flow.py").write_text(EXAMPLE.read_text())
     with running_node(directory, '[hooks]\nmodules = ["on_node", "order_flow"]\n') as address:
         yield address
-
-
-def connect(endpoint: str, token: str | None) -> Any:
-    return tremula.open_trio_client(endpoint, options=tremula.ClientOptions(token=token))
-
-
-@asynccontextmanager
-async def working(
-    endpoint: str, *functions: Any, token: str | None = None
-) -> AsyncIterator[TrioClient]:
-    """Run a worker for functions of one queue, and yield its client."""
-    by_name = {address_of(each)[1]: each for each in functions}
-    async with connect(endpoint, token) as client, trio.open_nursery() as tasks:
-        tasks.start_soon(partial(client.work, address_of(functions[0])[0], by_name, concurrency=8))
-        yield client
-        tasks.cancel_scope.cancel()
-
-
-async def suspended(handle: Any) -> None:
-    async def is_waiting() -> bool:
-        return bool((await handle.timeline())["is_waiting"])
-
-    await until(is_waiting)
-
-
-async def fails(handle: Any, match: str) -> None:
-    with pytest.raises(JobFailed, match=match):
-        await handle.wait(timeout=LONG)
-
-
-async def test_a_sync_run_is_typed_and_runs_each_step_once(endpoint: str) -> None:
-    """Values keep their types, a failed attempt is retried, and the id outlives its window."""
-    calls = []
-
-    def charge(order: Order) -> WithEffects[Receipt]:
-        calls.append(current_step())
-        if len(calls) == 1:
-            raise OSError("the bank is down")
-        return WithEffects(Receipt(paid=order.total), [put("paid", order.id)])
-
-    @workflow("typed")
-    def pay(run: BlockingRun, order: Order) -> Order:
-        receipt = run.step("charge", charge, order, backoff=["1ms"])
-        tip = run.wait_for_signal("tip").content(Decimal)
-        return Order(run.id, receipt.paid + tip)
-
-    async with working(endpoint, pay) as client:
-        handle = await client.start_workflow(pay, Order("o", Decimal("1.10")), id="7")
-        await client.txn([], [tremula.signal_workflow(pay, "7", "tip", Decimal("0.2"))])
-        assert await handle.wait(timeout=LONG) == Order("7", Decimal("1.30"))
-        again = await client.start_workflow(pay, id="7", unique="1ms")
-        assert (again.id, again.is_new) == (handle.id, False)
-        assert (await client.get("paid")).version == 1
-        step = (await handle.timeline())["entries"][0]
-        assert (step["attempts"], step["failures"][0]["error"]) == (2, "OSError: the bank is down")
-        with pytest.raises(tremula.Rejected, match="completed"):
-            await handle.signal("tip")
-    assert [each.attempt for each in calls] == [1, 2]
-    assert calls[0].idempotency_key == calls[1].idempotency_key
 
 
 def test_workflows_run_on_the_node(endpoint: str) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import ctypes
 import inspect
+import json
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future
@@ -50,6 +51,8 @@ from tremula.tasks.callables import (
 )
 from tremula.tasks.tracing import Span
 from tremula.values.units import format_duration
+from tremula.workflows.starting import result_type
+from tremula.workflows.steps import encode_result
 
 __all__ = ["Stopped", "on_stop_signal", "work"]
 
@@ -233,7 +236,9 @@ class Work:
                     " job.complete(result, effects)"
                 ) from None
             if PARENT_HEADER in job.delivery.event.headers:
-                raise GiveUp(f"the result cannot be stored: {error}") from None
+                result = encode_result(returned, result_type(self._function_of(job)))
+                job.complete_nowait(json.loads(result))
+                return
             log.warning("%r is done, its result is not kept: %s", job, error)
             await _log_errors(job.progress(None, f"the result is not kept: {error}"), job)
             job.end_nowait()
