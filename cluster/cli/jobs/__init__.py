@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Annotated, Any, NamedTuple
 
@@ -47,7 +48,7 @@ IdsArgument = Annotated[
 ]
 All = Annotated[bool, typer.Option("--all", help="Select all jobs in the queue.")]
 Priority = Annotated[
-    str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
+    str | None, typer.Option("--priority", help=f"{', '.join(PRIORITIES)}, or -100 to 100.")
 ]
 Wait = Annotated[
     bool,
@@ -145,10 +146,11 @@ async def _submit(
     """Submit a job to a queue. The queue is created if it does not exist."""
     data = value_bytes(payload if payload is not None or file else "", file)
     given = {
-        "priority": priority, "delay_ms": delay_ms, "at": at, "key": key, "tenant": tenant,
+        "priority": _parse_priority(priority), "delay_ms": delay_ms, "at": at, "key": key,
         "concurrency_key": concurrency_key, "concurrency": concurrency, "unique_key": unique_key,
         "unique": unique, "if_exists": if_exists, "tags": tag, "timeout_ms": time_limit_ms,
         "max_attempts": max_attempts, "backoff_ms": backoff_ms, "max_age_ms": max_age_ms,
+        "tenant": tenant,
     }  # fmt: skip
     options: Any = {option: value for option, value in given.items() if value is not None}
     await submit_job(cli, context, queue, name, data, options, wait=wait, break_glass=break_glass)
@@ -332,7 +334,7 @@ async def _move(
 ) -> None:
     """Change the priority or start time of waiting jobs, or move waiting and dead jobs to another
     queue."""
-    given = {"priority": priority, "delay_ms": delay_ms}
+    given = {"priority": _parse_priority(priority), "delay_ms": delay_ms}
     changes: Any = {change: value for change, value in given.items() if value is not None}
     if not changes and to is None:
         raise typer.BadParameter("specify --priority, --delay or --to")
@@ -457,3 +459,7 @@ COMMANDS = {
     "job move": _with_filters(_move, every=All, yes=Yes),
     **job_worker.COMMANDS,
 }
+
+
+def _parse_priority(text: str | None) -> str | int | None:
+    return int(text) if text and re.fullmatch(r"-?[0-9]{1,3}", text) else text

@@ -37,6 +37,14 @@ def _submit(endpoint: str, queue: str, *arguments: str) -> str:
     return str(_run_at(endpoint, "job", "submit", queue, *arguments, "--json").json["id"])
 
 
+def test_a_priority_can_be_a_number(endpoint: str) -> None:
+    """The CLI takes the priorities that it lists for the jobs of programs."""
+    job_id = _submit(endpoint, "numbered", "send", "--priority", "50")
+    assert _run_at(endpoint, "job", "list", "numbered", "--json").json["jobs"][0]["priority"] == 50
+    _run_at(endpoint, "job", "move", "numbered", job_id, "--priority", "-7")
+    assert _run_at(endpoint, "job", "list", "numbered", "--json").json["jobs"][0]["priority"] == -7
+
+
 def test_job_lifecycle(endpoint: str) -> None:
     """A job can be submitted, listed, shown, moved and cancelled."""
     submitted = _run_at(
@@ -120,6 +128,7 @@ def test_queue_options_are_set_and_reset(endpoint: str) -> None:
     ("arguments", "expected_text"),
     [
         (["--priority", "hgh"], "critical, high, normal, low"),
+        (["--priority", "101"], "-100 to 100"),
         (["--at", "soon"], "2027-01-15T09:00"),
         (["--concurrency", "3"], "concurrency_key"),
     ],
