@@ -139,6 +139,7 @@ def test_events_are_published_once_read_and_waited_for(api: Api) -> None:
     first, second = (api("POST", "/topics/paid?key=o7", b'{"id":7}', **post) for _ in range(2))
     revision = first.json["revision"]
     assert (first.status, second.json["revision"]) == (201, revision)
+    assert str(api("GET", "/events?pattern=a..b").json).count("pattern: ") == 1
     page = api("GET", f"/events?after={revision - 1}&pattern=paid").json
     (event,) = page["events"]
     assert (event["revision"], event["key"], event["data"]["payload"]) == (

@@ -24,7 +24,7 @@ closed: Final = with_config(extra="forbid")
 
 
 def _check_pattern(pattern: str) -> str:
-    if problem := validate_pattern(pattern):
+    if problem := validate_pattern(pattern, None):  # the caller names the argument
         raise ValueError(problem)
     return pattern
 
