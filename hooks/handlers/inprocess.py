@@ -299,7 +299,8 @@ def outcome_of_result(
             return Succeeded(result=_encode_plain_result(returned))
         return Succeeded(check_effects(returned, limits))
     except (TypeError, ValueError) as error:
-        if is_result and PARENT_HEADER in context.event.headers:  # its parent restores the type
+        is_typed = is_result and isinstance(error, TypeError)
+        if is_typed and PARENT_HEADER in context.event.headers:  # its parent restores the type
             return Succeeded(result=encode_result(returned, result_type(function)))
         return Failed(FailureKind.ERROR, keep_tail(str(error), limits.error_bytes_max))
 

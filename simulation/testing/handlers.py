@@ -12,6 +12,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import wraps
 from importlib.util import module_from_spec
 from inspect import isawaitable
 from types import ModuleType
@@ -164,7 +165,7 @@ class AttemptRecorder:
         dead."""
         for handler_id, function in registry.functions.items():
             watch = self._watch_async if is_async(function) else self._watch_sync
-            registry.functions[handler_id] = watch(function, machine)
+            registry.functions[handler_id] = wraps(function)(watch(function, machine))
         return registry
 
     def _watch_async(self, function: Function, machine: Machine) -> Function:

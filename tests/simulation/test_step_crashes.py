@@ -25,8 +25,9 @@ def charge_unless_remembered() -> None:
 
 
 @job("orders")
-def label(context: HookContext) -> None:
+def label(context: HookContext) -> list[bytes]:
     bank("child")
+    return [b"\xff"]  # can be stored only if the simulator keeps the annotation
 
 
 @workflow("orders")
@@ -39,7 +40,7 @@ async def fulfil(run: Run) -> None:
     await run.step("charge", charge_unless_remembered)
     await run.step("keyed", lambda: bank(current_step().idempotency_key))
     await run.sleep("rest", "1d")
-    await run.child("label", label)
+    assert await run.child("label", label) == [b"\xff"]
     await run.child("blocking", blocking)
     await run.step("announce", publish, "done", b"")
 

@@ -21,7 +21,7 @@ from tremula.workflows.journal import REFUSALS, Journal
 from tremula.workflows.types import CURRENT_STEP, Step, WithEffects
 
 log: Final = logging.getLogger("tremula.jobs")
-_MIXED_EFFECTS: Final = "return either effects or WithEffects(result, effects)"
+_MIXED_EFFECTS: Final = "return only effects, or in a workflow one WithEffects(result, effects)"
 
 
 class StepOptions(TypedDict, total=False):
@@ -69,7 +69,7 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
 def encode_result(returned: Any, hint: Any) -> str:
     """Return the result of a step or a child as JSON. Raises GiveUp if it cannot be stored."""
     try:
-        if any(isinstance(each, Effect) for each in leaves(returned)):
+        if any(isinstance(each, Effect | WithEffects) for each in leaves(returned)):
             raise TypeError(_MIXED_EFFECTS)
         text = as_json(typed_json.encode(returned))
         if (size := len(text.encode())) > RESULT_BYTES_MAX:

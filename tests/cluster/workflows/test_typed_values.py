@@ -102,13 +102,19 @@ async def test_child_jobs_return_typed_results(endpoint: str) -> None:
     def quote(job: Any) -> Order:
         return {"plain": Order, "gift": GiftOrder}[job.content()]("1", Decimal("9.90"))
 
+    @tremula.job("quotes")
+    def mixed(job: Any) -> Any:
+        return WithEffects(1, [put("never", "applied")])
+
     @workflow("quotes")
     async def parent(run: Run) -> bool:
         with pytest.raises(StepFailed, match="GiftOrder would be read as Order"):
             await run.child("gift", quote, "gift")
+        with pytest.raises(StepFailed, match="return only effects"):
+            await run.child("mixed", mixed)
         return await run.child("plain", quote, "plain") == Order("1", Decimal("9.90"))
 
-    async with working(endpoint, parent, quote) as client:
+    async with working(endpoint, parent, quote, mixed) as client:
         assert await (await client.start_workflow(parent)).wait(timeout=LONG)
         year, error = await (await client.start_workflow("node/typed_children")).wait(timeout=LONG)
     assert year == 2027

@@ -236,6 +236,8 @@ class Work:
                     " job.complete(result, effects)"
                 ) from None
             if PARENT_HEADER in job.delivery.event.headers:
+                if not isinstance(error, Malformed):
+                    raise GiveUp(f"the result cannot be stored: {error}") from None
                 result = encode_result(returned, result_type(self._function_of(job)))
                 job.complete_nowait(json.loads(result))
                 return
