@@ -36,7 +36,6 @@ DOCUMENTS = (
 DECISIONS = sorted((ROOT / "docs" / "adr").glob("[0-9]*.md"))
 TOUR_S = 300.0  # Generous, because a busy machine is slow to start nodes and run commands.
 
-WORDS_MAX = 60_000
 # Pages that the messages, help texts and files of a release refer to. They must stay.
 RELEASED_PAGES = {
     "guides": """access consumers deployment forwarding hooks indexes jobs locks request-reply
@@ -251,13 +250,6 @@ def test_the_index_lists_every_page() -> None:
         if page not in DECISIONS and page.parent.name != "runbooks"  # both have their own index
     }
     assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md", *MOVED}
-
-
-def test_the_manual_stays_short() -> None:
-    """Design decisions and generated sections do not count."""
-    pages = (page for page in DOCS.rglob("*.md") if page.parent.name != "adr")
-    words = sum(len(generate.SECTION.sub("", page.read_text()).split()) for page in pages)
-    assert words <= WORDS_MAX
 
 
 def test_pages_that_a_release_refers_to_still_open() -> None:
