@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, SupportsIndex, Unpack
 from tremula.groups.steps import operation_steps
 from tremula.limits.events import INTEGER_MAX
 from tremula.values.lease_ids import parse_lease_id
-from tremula.values.units import in_ms
+from tremula.values.units import Duration, in_ms
 
 if TYPE_CHECKING:  # every client imports this module
     from tremula.events.event import Event
@@ -57,7 +57,7 @@ def put(
     key: str,
     value: bytes | str,
     *,
-    ttl: str | None = None,
+    ttl: Duration | None = None,
     ttl_ms: int | None = None,
     expected_revision: int | None = None,
     lease: SupportsIndex | str | None = None,
@@ -121,7 +121,7 @@ def publish_later(
     topic: str,
     payload: object,
     *,
-    delay: str | None = None,
+    delay: Duration | None = None,
     delay_ms: int | None = None,
     key: str | None = None,
     content_type: str | None = None,
@@ -164,7 +164,7 @@ def emit(
     topic: str,
     payload: object,
     *,
-    reply_within: str | None = None,
+    reply_within: Duration | None = None,
     reply_within_ms: int | None = None,
     key: str | None = None,
     content_type: str | None = None,

@@ -25,7 +25,7 @@ from simulation.testing.time_skipping import TimeSkipper
 from tremula.client import Client
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, closest
-from tremula.values.units import EXPECTED_DURATION, parse_duration
+from tremula.values.units import EXPECTED_DURATION, Duration, in_seconds
 
 T = TypeVar("T")
 
@@ -83,19 +83,19 @@ class Cluster:
 
     # --- waiting ---
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float | Duration) -> None:
         """Let the cluster run for this long."""
-        await trio.sleep(seconds)
+        await trio.sleep(in_seconds(seconds))
 
-    async def advance(self, duration: str) -> None:
+    async def advance(self, duration: Duration) -> None:
         """Let a duration such as "3d" pass, and skip the time in which nothing happens.
 
         Timers fire in order, and the work that they cause is done before the next one. Work in
         progress at the start or the end may finish, which adds up to a tenth of the duration each.
         """
-        if not isinstance(duration, str):
+        if not isinstance(duration, Duration):
             raise TypeError(f"advance: expected {EXPECTED_DURATION}, got {duration!r}")
-        await TimeSkipper(self._run).advance(parse_duration(duration) / 1000)
+        await TimeSkipper(self._run).advance(in_seconds(duration))
 
     async def wait_leader(self, within_s: float = TIMEOUT_S) -> str:
         """Wait for a leader, and return its name."""
@@ -192,8 +192,9 @@ class Cluster:
         for machine in [self._machine(node) for node in self._at_least_one(nodes)]:
             machine.start()
 
-    def freeze(self, node: str, seconds: float) -> None:
+    def freeze(self, node: str, seconds: float | Duration) -> None:
         """Suspend a node or a program for this long, as SIGSTOP and SIGCONT do."""
+        seconds = in_seconds(seconds)
         process = self._process(node)
         if isinstance(process, Program):
             process.freeze(seconds)
@@ -218,13 +219,15 @@ class Cluster:
         self._run.stage.cut(self._host(sender), self._host(receiver))
         self._run.record("fault", f"cut {sender} → {receiver}")
 
-    def slow_link(self, sender: str, receiver: str, seconds: float) -> None:
+    def slow_link(self, sender: str, receiver: str, seconds: float | Duration) -> None:
         """Add latency to the traffic in one direction."""
+        seconds = in_seconds(seconds)
         self._run.stage.delay(self._host(sender), self._host(receiver), seconds)
         self._run.record("fault", f"{sender} → {receiver} takes {seconds:g} s more")
 
-    def slow_disk(self, node: str, seconds: float) -> None:
+    def slow_disk(self, node: str, seconds: float | Duration) -> None:
         """Make each fsync of a node's disk take this long."""
+        seconds = in_seconds(seconds)
         self._machine(node)
         self._run.record(node, f"a sync takes {seconds:g} s")
         self._run.stage.slow_disk(node, (seconds, 0.0))
@@ -262,7 +265,7 @@ class Cluster:
     @asynccontextmanager
     async def chaos(
         self,
-        seconds: float = 5.0,
+        seconds: float | Duration = 5.0,
         *,
         kinds: Sequence[str] | None = None,
         rate: float | None = None,
@@ -271,6 +274,7 @@ class Cluster:
 
         `kinds` are the names of faults, and `rate` is the number of faults per second.
         """
+        seconds = in_seconds(seconds)
         if seconds <= 0 or (rate is not None and rate <= 0):
             raise ValueError("chaos: seconds and rate must be greater than 0")
         for kind in kinds or ():

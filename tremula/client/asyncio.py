@@ -66,6 +66,7 @@ from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.client.tuples import Key, Subspace
 from tremula.effects import Effect
 from tremula.tasks.callables import await_future
+from tremula.values.units import Duration
 
 P = ParamSpec("P")
 
@@ -259,7 +260,7 @@ class AsyncioClient(
     start_workflow = _submit_method(Client.start_workflow)
     find_run = _submit_method(Client.find_run)
 
-    def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> AsyncioLease:
+    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> AsyncioLease:
         """Return a lease that is granted, renewed and revoked by `async with`."""
         portal, client = self._resolve()
         return AsyncioLease(self._lifetime, portal, client.lease(ttl, ttl_ms=ttl_ms))

@@ -56,6 +56,7 @@ from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
 from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.effects import Effect
+from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them
     from tremula.client.deferred_facades import BlockingCollection as BlockingCollection
@@ -240,7 +241,7 @@ class BlockingClient(
     start_workflow = _submit_method(Client.start_workflow)
     find_run = _submit_method(Client.find_run)
 
-    def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> BlockingLease:
+    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> BlockingLease:
         """Return a lease that is granted, renewed and revoked by `with`."""
         portal, client = self._resolve()
         return BlockingLease(self._lifetime, portal, client.lease(ttl, ttl_ms=ttl_ms))

@@ -66,6 +66,7 @@ from tremula.net.dialer import Dialer, TcpDialer
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
 from tremula.requests import PROPOSED, TRACED
 from tremula.tasks import tracing
+from tremula.values.units import Duration
 from tremula.version import VERSION
 
 if TYPE_CHECKING:  # most programs never need them
@@ -131,7 +132,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         name: str,
         args: Sequence[Any] = (),
         *,
-        timeout: str | None = None,
+        timeout: Duration | None = None,
         timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
@@ -194,7 +195,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         key: str,
         value: bytes | str,
         *,
-        ttl: str | None = None,
+        ttl: Duration | None = None,
         ttl_ms: int | None = None,
         expected_revision: int | None = None,
         lease: LeaseOrId | None = None,
@@ -383,7 +384,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         request = partial(self.request, **wait)
         return await join_pages(request, "group.list", after, limit, search=search)
 
-    def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> Lease:
+    def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> Lease:
         """Return a lease that is granted, renewed and revoked by `async with`; see `Lease`."""
         return Lease(self, ttl_of(ttl, ttl_ms))
 

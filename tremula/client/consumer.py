@@ -27,6 +27,7 @@ from tremula.client.requesting import Requesting, in_ms
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
 from tremula.groups.lease import MemberLease
 from tremula.limits.events import RENEWED_MEMBERS_MAX
+from tremula.values.units import Duration
 
 if TYPE_CHECKING:
     from tremula.client.intake import Intake
@@ -50,7 +51,7 @@ class Consuming(TypedDict, total=False):
     """Options of a consumer."""
 
     prefetch: int | None  # maximum unacknowledged events
-    ttl: str | None  # session timeout, such as "10s"; other members then get the events
+    ttl: Duration | None  # session timeout, such as "10s"; other members then get the events
     ttl_ms: int | None
 
 
@@ -65,7 +66,7 @@ class Consumer:
         *,
         prefetch: int | None = None,
         auto_ack: bool = True,
-        ttl: str | None = None,
+        ttl: Duration | None = None,
         ttl_ms: int | None = None,
     ) -> None:
         if prefetch is not None and not (isinstance(prefetch, int) and prefetch >= 1):

@@ -25,6 +25,7 @@ from tremula.limits.events import (
     REDELIVERY_DELAY_MS_MAX,
 )
 from tremula.values.encoding import shorten
+from tremula.values.units import Duration
 
 if TYPE_CHECKING:
     from tremula.groups.failures import Failure
@@ -147,7 +148,11 @@ class Delivery:
         self.holder.settle(self, verdict_of(effects) if effects else None, None)
 
     async def nack(
-        self, delay_ms: int | None = None, error: str | None = None, *, delay: str | None = None
+        self,
+        delay_ms: int | None = None,
+        error: str | None = None,
+        *,
+        delay: Duration | None = None,
     ) -> None:
         """Request a redelivery after `delay`, such as "10s", or after the group's backoff."""
         delay_ms = in_ms("delay", delay, delay_ms)
@@ -165,7 +170,7 @@ class Delivery:
         self.holder.settle(self, verdict, waiter)
         await waiter.wait()
 
-    async def extend(self, lease_ms: int | None = None, *, lease: str | None = None) -> None:
+    async def extend(self, lease_ms: int | None = None, *, lease: Duration | None = None) -> None:
         """Extend the lease beyond the group's default.
 
         The consumer renews leases automatically; this requests more time at once. It does nothing

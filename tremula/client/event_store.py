@@ -9,6 +9,7 @@ from tremula.client.requesting import Requesting, TimeoutOptions
 from tremula.client.results import Event, EventPage, Trace, event_from_wire
 from tremula.events.event import Identifier
 from tremula.protocol import LINEARIZABLE
+from tremula.values.units import Duration
 
 
 class EventFilter(TypedDict, total=False):
@@ -42,7 +43,7 @@ class EventStore(Requesting):
         limit: int | None = None,
         descending: bool = False,
         level: str = LINEARIZABLE,
-        timeout: str | None = None,
+        timeout: Duration | None = None,
         timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
     ) -> EventPage:
@@ -60,7 +61,7 @@ class EventStore(Requesting):
         limit: int | None = None,
         descending: bool = False,
         level: str = LINEARIZABLE,
-        timeout: str | None = None,
+        timeout: Duration | None = None,
         timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
     ) -> AsyncGenerator[EventPage, None]:

@@ -13,10 +13,11 @@ from collections.abc import Iterable
 from typing import Any, Unpack
 
 from tremula.client.consumer import Consumer, Consuming
-from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
+from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed
 from tremula.client.subscription import Start
 from tremula.limits.events import PARTITIONS_DEFAULT
 from tremula.protocol import LINEARIZABLE
+from tremula.values.units import Duration, backoff_in_ms
 
 COMPETING = "competing"
 
@@ -37,12 +38,12 @@ class Group:
         partitions: int | None = None,
         version: int = 0,
         protected: bool | None = None,
-        cooldown: str | None = None,
+        cooldown: Duration | None = None,
         cooldown_ms: int | None = None,
-        lease: str | None = None,
+        lease: Duration | None = None,
         lease_ms: int | None = None,
         max_deliveries: int | None = None,
-        backoff: Iterable[str] | None = None,
+        backoff: Duration | Iterable[Duration] | None = None,
         backoff_ms: Iterable[int] | None = None,
         max_in_flight: int | None = None,
         ordered: bool | None = None,
@@ -56,8 +57,7 @@ class Group:
         docs/guides/consumers.md describes the options.
         """
         if backoff is not None:
-            steps = [backoff] if isinstance(backoff, str) else backoff
-            backoff_ms = [in_ms("backoff", each, None) or 0 for each in steps]
+            backoff_ms = raises_malformed(backoff_in_ms)(backoff)
         given = {
             "protected": protected, "cooldown_ms": in_ms("cooldown", cooldown, cooldown_ms),
             "lease_ms": in_ms("lease", lease, lease_ms), "max_deliveries": max_deliveries,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from tremula.errors import Malformed
-from tremula.values.units import in_ms
+from tremula.values.units import Duration, in_ms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,7 +16,7 @@ class ClientOptions:
 
     # Default request timeout.
     timeout_ms: int = 10_000
-    timeout: str | None = None  # the same as a duration such as "5s"; converted to `timeout_ms`
+    timeout: Duration | None = None  # the same as a duration; converted to `timeout_ms`
     # Timeout per node for a request that can be retried. A node cut off from its cluster must not
     # use up the whole timeout while another node could respond.
     attempt_timeout_ms: int = 3_000

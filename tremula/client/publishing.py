@@ -12,6 +12,7 @@ from tremula.effects import Effect, as_list
 from tremula.errors import Malformed
 from tremula.protocol import LINEARIZABLE
 from tremula.values.traceparent import validate_traceparent
+from tremula.values.units import Duration
 
 
 class Publishing(Requesting):
@@ -85,7 +86,7 @@ class Publishing(Requesting):
         topic: str,
         payload: object,
         *,
-        delay: str | None = None,
+        delay: Duration | None = None,
         delay_ms: int | None = None,
         at_ms: int | None = None,
         key: str | None = None,

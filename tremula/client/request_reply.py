@@ -24,6 +24,7 @@ from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, wait_fo
 from tremula.client.results import Event, Reply
 from tremula.errors import Malformed
 from tremula.limits.events import REPLY_MS_MAX
+from tremula.values.units import Duration
 
 REPLY_MARGIN_MS: Final = 10_000
 """How long after the deadline a requester keeps polling, since the cluster may have no leader.
@@ -53,7 +54,7 @@ class RequestReply(Requesting):
         topic: str,
         payload: object,
         *,
-        reply_within: str | None = None,
+        reply_within: Duration | None = None,
         reply_within_ms: int | None = None,
         **how: Unpack[RequestOptions],
     ) -> int:

@@ -18,6 +18,7 @@ from tremula.errors import Malformed, Timeout
 from tremula.limits.events import READ_ROWS_MAX
 from tremula.requests import REQUESTS, Request
 from tremula.values import units as durations
+from tremula.values.units import Duration
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,7 +43,7 @@ in_ms = raises_malformed(durations.in_ms)
 class TimeoutOptions(TypedDict, total=False):
     """A timeout that overrides the client's default."""
 
-    timeout: str | None  # like "5s"
+    timeout: Duration | None  # like "5s"
     timeout_ms: int | None
 
 
@@ -79,7 +80,7 @@ class Requesting(ABC):
         name: str,
         args: Sequence[Any] = (),
         *,
-        timeout: str | None = None,
+        timeout: Duration | None = None,
         timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,

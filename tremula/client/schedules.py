@@ -14,6 +14,7 @@ from typing import Any, Unpack
 
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from tremula.effects import Effect
+from tremula.values.units import Duration, format_timedeltas
 
 Details = dict[str, Any]
 Rows = list[Details]
@@ -29,10 +30,10 @@ class Schedules:
     async def add(
         self,
         name: str,
-        when: str,
+        when: Duration,
         *does: Effect,
         zone: str | None = None,
-        jitter: str | None = None,
+        jitter: Duration | None = None,
         jitter_ms: int | None = None,
         excluded: Iterable[str] = (),
         times: int | None = None,
@@ -47,8 +48,8 @@ class Schedules:
         program can call this at every start.
         """
         timing = {
-            "when": when, "zone": zone, "jitter_ms": in_ms("jitter", jitter, jitter_ms),
-            "excluded": [*excluded],
+            "when": format_timedeltas(when), "zone": zone,
+            "jitter_ms": in_ms("jitter", jitter, jitter_ms), "excluded": [*excluded],
         }  # fmt: skip
         options = {"missed": missed, "times": times, "pause_after": pause_after}
         args = [name, timing, [effect.to_wire() for effect in does], options]

@@ -14,6 +14,7 @@ from typing import Any, Final, Unpack
 
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from tremula.errors import Malformed
+from tremula.values.units import Duration
 
 Details = dict[str, Any]
 Rows = list[Details]  # `list` is a method below
@@ -34,7 +35,7 @@ class Tokens:
         grants: Texts = (),
         *,
         roles: Texts = (),
-        expires: str | None = None,
+        expires: Duration | None = None,
         is_certificate: bool = False,
         quota_bytes: int | None = None,
         **wait: Unpack[TimeoutOptions],
@@ -75,7 +76,7 @@ class Tokens:
         grants: Texts | None = None,
         *,
         roles: Texts | None = None,
-        expires: str | None = None,
+        expires: Duration | None = None,
         quota_bytes: int | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> None:
@@ -90,8 +91,8 @@ class Tokens:
         self,
         name: str,
         *,
-        overlap: str | None = None,
-        expires: str | None = None,
+        overlap: Duration | None = None,
+        expires: Duration | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> Details:
         """Generate a new secret. The old one stays valid for `overlap`, by default a day."""
@@ -115,7 +116,7 @@ class Tokens:
         await self._requesting.request("role.remove", [name], **wait)
 
     async def create_ticket(
-        self, pattern: str, *, expires: str | None = None, **wait: Unpack[TimeoutOptions]
+        self, pattern: str, *, expires: Duration | None = None, **wait: Unpack[TimeoutOptions]
     ) -> Details:
         """Create a `ticket` with which a browser can stream the events of a pattern.
 
@@ -153,7 +154,7 @@ class Tokens:
         return found
 
 
-def _lifetime_ms(expires: str | None) -> int | None:
+def _lifetime_ms(expires: Duration | None) -> int | None:
     """Parse `expires`. On the wire 0 means never, so a zero duration is rejected."""
     if expires == NEVER:
         return 0

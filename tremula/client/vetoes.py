@@ -12,6 +12,7 @@ from typing import Any, Unpack
 
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.errors import Rejected
+from tremula.values.units import Duration
 
 Details = dict[str, Any]
 Rows = list[Details]  # `list` is a method below
@@ -39,7 +40,7 @@ class Vetoes:
         on_failure: str | None = None,
         priority: int | None = None,
         version: int | None = None,
-        rule_timeout: str | None = None,
+        rule_timeout: Duration | None = None,
         rule_timeout_ms: int | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, Unpack
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from tremula.client.subscription import Start
 from tremula.errors import Malformed
+from tremula.values.units import Duration, format_timedeltas
 
 Details = dict[str, Any]
 Rows = list[Details]
@@ -48,7 +49,7 @@ class Webhooks:
 
         `owner` is the tenant that it belongs to, by default that of the client's token.
         """
-        definition = {**(settings or {}), "url": url, "pattern": events}
+        definition = format_timedeltas({**(settings or {}), "url": url, "pattern": events})
         named = {"secret": secret, "owner": owner}
         definition |= {key: text for key, text in named.items() if text is not None}
         options = {"name": name, "signature": signature, "verify": verify}
@@ -99,7 +100,8 @@ class Webhooks:
         )
 
         named = {"url": url, "pattern": events, "owner": owner}
-        changes = {**(settings or {}), **{key: text for key, text in named.items() if text}}
+        changes = format_timedeltas(dict(settings or {}))
+        changes |= {key: text for key, text in named.items() if text}
         options = {"verify": verify}
         if any(changes.get(key) for key in TABLES):
             whole = [replace] if isinstance(replace, str) else [*replace]
@@ -120,7 +122,7 @@ class Webhooks:
         self,
         webhook: str,
         *,
-        overlap: str | None = None,
+        overlap: Duration | None = None,
         overlap_ms: int | None = None,
         secret: str | None = None,
         **wait: Unpack[TimeoutOptions],

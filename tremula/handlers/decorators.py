@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, Literal, Never, TypeVar, get_args
 
 from tremula.tasks.callables import validate_callable
+from tremula.values.units import Duration, format_timedeltas
 
 Loop = Literal["asyncio", "trio"]
 
@@ -49,21 +50,21 @@ def hook(
     concurrency: int | None = None,
     rate_limit: str | None = None,
     rate_limit_per_key: str | None = None,
-    debounce: str | None = None,
+    debounce: Duration | None = None,
     debounce_ms: int | None = None,
-    debounce_max: str | None = None,
+    debounce_max: Duration | None = None,
     debounce_ms_max: int | None = None,
-    throttle: str | None = None,
+    throttle: Duration | None = None,
     throttle_ms: int | None = None,
     batch_max: int | None = None,
-    batch_wait: str | None = None,
+    batch_wait: Duration | None = None,
     batch_wait_ms: int | None = None,
-    timeout: str | None = None,
+    timeout: Duration | None = None,
     timeout_ms: int | None = None,
     retry_count: int | None = None,
     on_failure: str | None = None,
     breaker_failures: int | None = None,
-    breaker_open: str | None = None,
+    breaker_open: Duration | None = None,
     breaker_open_ms: int | None = None,
     report_executions: bool | None = None,
     execution_mode: str | None = None,
@@ -90,7 +91,7 @@ def hook(
     options = {k: v for k, v in given.items() if k not in _NON_OPTIONS and v is not None} | unknown
 
     def mark(function: _F) -> _F:
-        setattr(function, MARK, Mark(pattern, name, options))
+        setattr(function, MARK, Mark(pattern, name, format_timedeltas(options)))
         setattr(function, LOOP, loop)
         return function
 

@@ -1,7 +1,7 @@
 """The exceptions with which a handler ends an attempt."""
 
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
-from tremula.values.units import format_duration, in_ms
+from tremula.values.units import Duration, format_duration, in_ms
 
 
 class GiveUp(Exception):
@@ -38,7 +38,7 @@ class TryAgain(Exception):
 class Snooze(Exception):
     """Raise this in a job to run it again after a delay like "10m". The attempt does not count."""
 
-    def __init__(self, delay: str | None = None, *, delay_ms: int | None = None) -> None:
+    def __init__(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
         found = in_ms("delay", delay, delay_ms) or 0
         if not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
             raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")

@@ -14,7 +14,14 @@ from typing import Any, Final, Literal, TypedDict
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, Option, validate_options
 from tremula.values import exact_json
-from tremula.values.units import format_duration, in_ms, parse_duration
+from tremula.values.units import (
+    Duration,
+    backoff_in_ms,
+    format_duration,
+    format_timedeltas,
+    in_ms,
+    parse_duration,
+)
 
 JSON: Final = "application/json"
 PARENT_HEADER: Final = "job-parent"  # the id of the run that waits for this job's result
@@ -26,7 +33,7 @@ class JobOptions(TypedDict, total=False):
     """The options of a job; see docs/guides/jobs.md."""
 
     priority: Literal["critical", "high", "normal", "low"] | int
-    delay: str | None
+    delay: Duration | None
     delay_ms: int | None
     at: datetime | str | None  # a time without a zone is local time
     at_ms: int | None
@@ -35,30 +42,30 @@ class JobOptions(TypedDict, total=False):
     concurrency: int | None
     tenant: str | None
     unique_key: str | None
-    unique: str | bool | None  # without a key, the name and payload decide
+    unique: Duration | bool | None  # without a key, the name and payload decide
     unique_ms: int | None
     if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
     tags: Iterable[str]
-    timeout: str | None
+    timeout: Duration | None
     timeout_ms: int | None
     max_attempts: int | None
-    backoff: Iterable[str] | None
+    backoff: Duration | Iterable[Duration] | None
     backoff_ms: Iterable[int] | None
-    max_age: str | None
+    max_age: Duration | None
     max_age_ms: int | None
 
 
 class QueueOptions(TypedDict, total=False):
     """The options of a queue. None restores the default."""
 
-    lease: str | None
+    lease: Duration | None
     lease_ms: int | None
     max_attempts: int | None
-    backoff: Iterable[str] | None
+    backoff: Duration | Iterable[Duration] | None
     backoff_ms: Iterable[int] | None
     concurrency: int | None
     rate: str | None
-    keep: str | None
+    keep: Duration | None
     keep_ms: int | None
     losses_max: int | None
 
@@ -69,7 +76,7 @@ _DURATIONS: Final = ("delay", "unique", "timeout", "max_age", "lease", "keep")
 def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:
     """Validate and convert a job's options. Raises ValueError."""
     given = {option: value for option, value in given.items() if value is not None}
-    unique = given.get("unique")
+    unique = format_timedeltas(given.get("unique"))  # a zero timedelta is false, unlike "0s"
     if unique and "unique_key" not in given:
         from tremula.jobs.unique_keys import derive_key  # rarely needed
 
@@ -121,8 +128,7 @@ def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, An
         if name in _DURATIONS and f"{name}_ms" in known:
             options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
         elif name == "backoff":
-            steps = [value] if isinstance(value, str) else value
-            options["backoff_ms"] = None if value is None else [_step(each) for each in steps]
+            options["backoff_ms"] = None if value is None else backoff_in_ms(value)
         elif name in ("backoff_ms", "tags") and value is not None:
             options[name] = [value] if isinstance(value, str) else list(value)
         elif name in known:
@@ -145,12 +151,6 @@ def _check_duration(name: str, value: object, option: Option | None) -> None:
     if not option.is_valid(value):
         least, most = map(format_duration, option.bounds)
         raise ValueError(f"{name.removesuffix('_ms')}: expected {least} to {most}")
-
-
-def _step(text: object) -> int:
-    if not isinstance(text, str):
-        raise ValueError(f'backoff: expected delays like "10s", got {text!r}')
-    return parse_duration(text)
 
 
 def _rate(text: object) -> dict[str, int | None]:

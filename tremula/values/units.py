@@ -2,9 +2,13 @@
 
 import re
 from collections.abc import Iterable
-from typing import Final, Literal
+from datetime import timedelta
+from typing import Any, Final, Literal
 
 from tremula.limits.events import INTEGER_MAX
+
+Duration = str | timedelta
+"""A duration in the Python API: a string such as "1h30m", or a timedelta."""
 
 UNITS_MS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 EXPECTED_DURATION: Final = "a duration like 90s, 10m, 1h30m or 7d"
@@ -44,7 +48,9 @@ def parse_seconds(value: str | float) -> float:
     return seconds
 
 
-def in_ms(name: str, duration: str | Literal[0] | None, milliseconds: int | None) -> int | None:
+def in_ms(
+    name: str, duration: Duration | Literal[0] | None, milliseconds: int | None
+) -> int | None:
     """Return the milliseconds of an argument given as a duration or as its numeric `_ms` form.
 
     Raises ValueError if both are given or the duration is invalid.
@@ -53,6 +59,10 @@ def in_ms(name: str, duration: str | Literal[0] | None, milliseconds: int | None
         return milliseconds
     if milliseconds is not None:
         raise ValueError(f"pass either {name} or {name}_ms, not both")
+    if isinstance(duration, timedelta):
+        if duration < timedelta(0):
+            raise ValueError(f"{name}: a duration cannot be negative, got -{-duration}")
+        return _rounded_up_ms(duration)
     if duration in (0, "0") and duration is not False:  # zero needs no unit
         return 0
     if not isinstance(duration, str):
@@ -63,6 +73,37 @@ def in_ms(name: str, duration: str | Literal[0] | None, milliseconds: int | None
         return parse_duration(duration)
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
+
+
+def _rounded_up_ms(duration: timedelta) -> int:
+    """Round up, so that nothing ends early and a short duration does not become zero."""
+    ms, rest = divmod(duration, timedelta(milliseconds=1))
+    return ms + 1 if rest else ms
+
+
+def backoff_in_ms(backoff: Duration | Iterable[Duration]) -> list[int]:
+    """Return the milliseconds of one delay or of several. Raises ValueError."""
+    delays = [backoff] if isinstance(backoff, Duration) else backoff
+    return [in_ms("backoff", delay, None) or 0 for delay in delays]
+
+
+def in_seconds(duration: float | Duration) -> float:
+    """Return the seconds of a duration, which may be a number of seconds. Raises ValueError."""
+    if isinstance(duration, Duration):
+        return (in_ms("duration", duration, None) or 0) / 1_000
+    return duration
+
+
+def format_timedeltas(setting: Any) -> Any:
+    """Replace each timedelta in a setting, or in a list or dict of them, with its string."""
+    if isinstance(setting, timedelta):
+        sign = "-" if setting < timedelta(0) else ""  # refused where the setting is parsed
+        return sign + format_duration(_rounded_up_ms(abs(setting)))
+    if isinstance(setting, dict):
+        return {name: format_timedeltas(value) for name, value in setting.items()}
+    if type(setting) in (list, tuple):
+        return type(setting)(map(format_timedeltas, setting))
+    return setting
 
 
 def format_duration(ms: int) -> str:

@@ -22,6 +22,7 @@ from tremula.effects import Effect, items
 from tremula.errors import JobFailed, Malformed
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.protocol import LINEARIZABLE
+from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
     from tremula.client.jobs.consumer import Jobs
@@ -54,7 +55,7 @@ class Changes(TypedDict, total=False):
     """Options that can be changed on a waiting job."""
 
     priority: Literal["critical", "high", "normal", "low"] | int
-    delay: str  # from now
+    delay: Duration  # from now
     delay_ms: int
 
 
@@ -123,7 +124,7 @@ class JobHandle:
 
     async def cancel(
         self,
-        grace: str | None = None,
+        grace: Duration | None = None,
         *,
         grace_ms: int | None = None,
         **wait: Unpack[TimeoutOptions],
@@ -214,7 +215,7 @@ class Queue:
     async def cancel(
         self,
         identities: Iterable[int],
-        grace: str | None = None,
+        grace: Duration | None = None,
         *,
         grace_ms: int | None = None,
         **wait: Unpack[TimeoutOptions],

@@ -29,6 +29,7 @@ from tremula.limits.events import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESU
 from tremula.tasks.tracing import Span
 from tremula.values.encoding import shorten
 from tremula.values.traceparent import normalized
+from tremula.values.units import Duration
 
 log: Final = logging.getLogger("tremula.jobs")
 POLICY_PREFIX: Final = "job-"
@@ -179,7 +180,7 @@ class Job:
     async def fail(
         self,
         error: str | BaseException,
-        retry_in: str | None = None,
+        retry_in: Duration | None = None,
         *,
         retry_in_ms: int | None = None,
     ) -> None:
@@ -190,7 +191,7 @@ class Job:
         delay_ms = _delay_ms("retry_in", retry_in, retry_in_ms)
         await self._settle("nack", [delay_ms, error_text(error)])
 
-    async def snooze(self, delay: str | None = None, *, delay_ms: int | None = None) -> None:
+    async def snooze(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
         """Run the job again after a delay such as "10m". This attempt does not count."""
         await self._settle("later", _delay_ms("delay", delay, delay_ms) or 0)
 
@@ -306,7 +307,7 @@ def _result(value: object) -> str | bytes | None:
     return raises_malformed(as_json)(value)
 
 
-def _delay_ms(name: str, delay: str | None, delay_ms: int | None) -> int | None:
+def _delay_ms(name: str, delay: Duration | None, delay_ms: int | None) -> int | None:
     found = in_ms(name, delay, delay_ms)
     if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
         raise Malformed(f"{name}: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any, TypedDict
 
+from tremula.values.units import Duration
+
 Function = Callable[[Any], Any]
 
 
@@ -11,4 +13,4 @@ class Working(TypedDict, total=False):
 
     concurrency: int  # jobs to run at once; default 1
     worker: str | None  # a name for this process
-    grace: str  # time to finish after a cancellation or shutdown; default "5s"
+    grace: Duration  # time to finish after a cancellation or shutdown; default "5s"

@@ -7,6 +7,7 @@ from typing import Any, Final, SupportsIndex, Unpack
 from tremula.client import effects
 from tremula.client.leases.lease import Lease, unknown_lease
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
+from tremula.values.units import Duration
 
 TTL_MS_DEFAULT: Final = 10_000
 
@@ -25,7 +26,7 @@ class Leases:
 
     async def grant(
         self,
-        ttl: str | None = None,
+        ttl: Duration | None = None,
         *,
         ttl_ms: int | None = None,
         id: int | str | None = None,
@@ -68,7 +69,7 @@ class Leases:
         return found[:limit]
 
 
-def ttl_of(ttl: str | None, ttl_ms: int | None) -> int:
+def ttl_of(ttl: Duration | None, ttl_ms: int | None) -> int:
     """Return the TTL in milliseconds from either form of the argument."""
     given = in_ms("ttl", ttl, ttl_ms)
     return TTL_MS_DEFAULT if given is None else given

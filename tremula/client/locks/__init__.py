@@ -19,6 +19,7 @@ from tremula.client.locks.held_lock import HeldLock, LockSettings
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.client.subscription import Subscription
 from tremula.errors import LockTimeout, Malformed
+from tremula.values.units import Duration
 
 T = TypeVar("T")
 
@@ -28,9 +29,9 @@ TTL_MS: Final = 15_000
 class LockOptions(TypedDict, total=False):
     """How to acquire a lock."""
 
-    ttl: str | None  # how long a holder that has crashed keeps the lock; default "15s"
+    ttl: Duration | None  # how long a holder that has crashed keeps the lock; default "15s"
     ttl_ms: int | None
-    timeout: str | Literal[0] | None  # how long to wait; by default forever, and with 0 not at all
+    timeout: Duration | Literal[0] | None  # how long to wait; by default forever, 0 not at all
     timeout_ms: int | None
 
 
