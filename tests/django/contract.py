@@ -5,6 +5,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import unittest
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -16,13 +17,13 @@ import django
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
-from django.test import override_settings
+from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
 from tests.cleanup import kill_at_exit
 from tests.databases import Postgres
 from tests.waiting import TIMEOUT_S, until_sync
-from tremula import DefiniteError, JobFailed, LimitExceeded
+from tremula import DefiniteError, JobFailed, LimitExceeded, outbox
 
 PACKAGE = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 BACKEND = "tremula.django.backend.TremulaBackend"
@@ -64,7 +65,8 @@ def tasks(server: Postgres, log: Path) -> Iterator[Any]:
     os.environ["DJANGO_SETTINGS_MODULE"] = "tests.django.project.settings"
     django.setup()
     call_command("migrate")
-    with log.open("w") as stream, worker("default", stderr=stream):
+    backends = [f"--backend={alias}" for alias in ("default", "retrying", "limited")]
+    with log.open("w") as stream, worker("default", *backends, stderr=stream):
         yield import_module("tests.django.project.tasks")
 
 
@@ -165,6 +167,67 @@ def test_other_submitters_can_run_only_tasks(tasks: Any, tmp_path: Path) -> None
     assert [*tmp_path.iterdir()] == []
 
 
+def test_a_task_runs_only_from_its_declared_queue(tasks: Any) -> None:
+    """Django's `using` still overrides the declaration."""
+    with pytest.raises(JobFailed, match="declared for the queue b"):
+        backend.client.submit("default", tasks.only_in_b.module_path).wait(timeout="90s")
+    assert finished(tasks.only_in_b.using(queue_name="default").enqueue()).status == "SUCCESSFUL"
+
+
+def stored_in_shared_queue(task: Any, alias: str, queue: str) -> Any:
+    """Enqueue a task as 0.4 does for every backend."""
+    with override_settings(TASKS={alias: {"BACKEND": BACKEND, "QUEUES": []}}):
+        return task.using(backend=alias, queue_name=queue).enqueue()
+
+
+def test_backends_and_prefixes_have_their_own_queues(tasks: Any) -> None:
+    """Stored tasks follow, whether or not their old queue has a worker."""
+    waiting = [
+        tasks.echo.using(backend="gpu").enqueue(),
+        tasks.echo.using(backend="prefixed").enqueue(),
+        stored_in_shared_queue(tasks.echo, "gpu", "default"),
+        stored_in_shared_queue(tasks.echo, "gpu", "a"),
+        stored_in_shared_queue(tasks.echo, "prefixed", "a"),
+    ]
+    foreign = tasks.echo.using(queue_name="a").enqueue()
+    until_sync(lambda: len(backend.client.queue("gpu.default").find()) == 2)
+    assert len(backend.client.queue("shop.default").find()) == 1
+    assert [backend.get_result(each.id).status for each in waiting] == ["READY"] * 5
+    flags = ["--backend=gpu", "--backend=prefixed", "--adopt-unprefixed", "--task=*.echo"]
+    with worker("default", "a", *flags) as process:
+        for result in waiting:
+            assert finished(result).worker_ids[0].endswith(f"-{process.pid}")
+        unlisted = backend.client.submit("gpu.a", tasks.position.module_path, max_attempts=1)
+        with pytest.raises(JobFailed, match="--task"):
+            unlisted.wait(timeout="90s")
+    assert backend.get_result(foreign.id).status == "READY"
+
+
+def test_the_result_of_a_removed_task_is_readable(tasks: Any, monkeypatch: Any) -> None:
+    """Its task keeps the path."""
+    before = finished(tasks.echo.enqueue(1))
+    monkeypatch.delattr(tasks, "echo")
+    after = backend.get_result(before.id)
+    assert (after.return_value, after.task.module_path) == ([[1], {}], before.task.module_path)
+
+
+def test_a_transaction_test_case_leaves_no_rows(tasks: Any, capsys: Any) -> None:
+    """The models need no migration, and add nothing to a dump."""
+
+    class Case(TransactionTestCase):
+        def test(self) -> None:
+            with transaction.atomic():
+                tasks.echo.enqueue()
+                outbox.inbox.record(connection, "event")
+            call_command("dumpdata", "--all")
+
+    assert unittest.TestSuite([Case("test")]).run(unittest.TestResult()).wasSuccessful()
+    assert capsys.readouterr().out.strip() == "[]"
+    for table in ("tremula_outbox", "tremula_inbox"):
+        assert tasks.select.call(f"count(*) FROM {table}") == 0
+    call_command("makemigrations", "--check")
+
+
 def test_unknown_ids_have_no_result(tasks: Any) -> None:
     """An enqueued task cannot be found by guessing its job's id."""
     key = tasks.echo.enqueue().id.partition(":")[2]
@@ -208,6 +271,9 @@ def test_missing_tables_are_explained(tasks: Any) -> None:
         tasks.echo.enqueue()
     with pytest.raises(CommandError, match="migrate"):
         call_command("tremula_relay", "--once")
+    with override_settings(MIGRATION_MODULES={"tremula": None}):
+        call_command("migrate", "--run-syncdb")
+    call_command("tremula_relay", "--once")
     call_command("migrate")
 
 
@@ -246,6 +312,7 @@ def test_a_forked_child_enqueues(tasks: Any) -> None:
         ({"OPTIONS": {"OUTBOX": True}}, "an alias in DATABASES"),
         ({"OPTIONS": {"TIMEOUT": "soon"}}, "soon"),
         ({"OPTIONS": {"TLS": True}}, "client_context"),
+        ({"OPTIONS": {"QUEUE_PREFIX": "a b"}}, "QUEUE_PREFIX"),
         ({"QUEUES": ["a b"]}, "no spaces"),
     ],
 )

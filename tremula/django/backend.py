@@ -8,6 +8,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from ssl import SSLContext
 from typing import Any, Final
 
@@ -20,9 +21,10 @@ from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.environment import ConnectionSettings, resolve_settings
 from tremula.client.options import ClientOptions
 from tremula.django import results
-from tremula.django.framework import BaseTaskBackend, exceptions, signals
+from tremula.django.framework import BaseTaskBackend, exceptions, signals, task_backends
+from tremula.django.loading import load_task, missing_task
 from tremula.effects import submit
-from tremula.errors import Rejected, TremulaError
+from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.events.topics import validate_name
 from tremula.jobs.options import parse_job_options
 from tremula.outbox.rows import decode
@@ -32,7 +34,7 @@ ATTEMPTS: Final = 5  # without the option MAX_ATTEMPTS, for a task that is inter
 QUEUE_CHARACTERS_MAX: Final = 38  # Django promises result ids of fewer than 64 characters
 _CONNECTION_OPTIONS: Final = ("ENDPOINTS", "TLS", "TOKEN")
 _JOB_OPTIONS: Final = ("MAX_ATTEMPTS", "BACKOFF", "TIMEOUT")
-_OPTIONS: Final = (*_CONNECTION_OPTIONS, *_JOB_OPTIONS, "OUTBOX")
+_OPTIONS: Final = (*_CONNECTION_OPTIONS, *_JOB_OPTIONS, "OUTBOX", "QUEUE_PREFIX")
 _RESULT_ID: Final = re.compile(r"(.+):(?:([0-9a-f]{24})|([0-9]{1,18}))")
 
 # Django creates a backend for each thread or request. A client reopens itself after a fork.
@@ -60,6 +62,36 @@ class TremulaBackend(BaseTaskBackend):
                 client.close()
         return _clients[key]
 
+    @property
+    def queue_prefix(self) -> str:
+        return str(self.options.get("QUEUE_PREFIX") or "")
+
+    def has_queue(self, queue: str) -> bool:
+        return queue in self.queues if self.queues else validate_name(queue, None) is None
+
+    def job_queue(self, queue: str) -> str:
+        """Return the cluster's name for a queue. Only one backend can have the plain name."""
+        for alias, other in tremula_backends().items():
+            if alias == self.alias:
+                break
+            is_same_cluster = other.options.get("ENDPOINTS") == self.options.get("ENDPOINTS")
+            if (
+                is_same_cluster
+                and other.queue_prefix == self.queue_prefix
+                and other.has_queue(queue)
+            ):
+                return f"{self.queue_prefix}{self.alias}.{queue}"
+        return self.queue_prefix + queue
+
+    def job_queues(self, queue: str, *, unprefixed: bool) -> list[str]:
+        """Return `job_queue`, and then the names that it has with other settings."""
+        names = [self.job_queue(queue)]
+        for prefix in [self.queue_prefix, ""] if unprefixed else [self.queue_prefix]:
+            names.append(prefix + queue)
+            if self.alias != "default":
+                names.append(f"{prefix}{self.alias}.{queue}")
+        return list(dict.fromkeys(names))
+
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Submit a task, or write it to the outbox if that database is in a transaction."""
         self.validate_task(task)
@@ -75,7 +107,8 @@ class TremulaBackend(BaseTaskBackend):
         payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
         options = self._job_options()
         options |= {"priority": priority or None, "at": task.run_after}
-        effect = submit(task.queue_name, task.module_path, payload, unique_key=key, **options)
+        queue = self.job_queue(task.queue_name)
+        effect = submit(queue, task.module_path, payload, unique_key=key, **options)
         alias = self.options.get("OUTBOX")
         if alias and connections[alias].in_atomic_block:
             outbox.add(connections[alias], effect)
@@ -86,42 +119,69 @@ class TremulaBackend(BaseTaskBackend):
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current result. Raises TaskResultDoesNotExist."""
-        parts, result = _RESULT_ID.fullmatch(str(result_id)), None
-        if parts and (
-            parts[1] in self.queues or not (self.queues or validate_name(parts[1], None))
-        ):
+        parts = _RESULT_ID.fullmatch(str(result_id))
+        result = None
+        if parts and self.has_queue(parts[1]):
             queue, key, job_id = parts.groups()
-            result = self._from_cluster(queue, key, job_id)
-            if result is None and key and self.options.get("OUTBOX"):
-                # The relay may move the row between the first two reads.
-                result = self._from_outbox(key) or self._from_cluster(queue, key, job_id)
+            if key:
+                result = self._find(queue, key)
+            else:
+                result = self._from_cluster(queue, self.job_queue(queue), int(job_id))
         if result is None or result.id != result_id:
             raise exceptions.TaskResultDoesNotExist(result_id)
         return result
 
-    def _from_cluster(self, queue: str, key: str | None, job_id: str) -> Any:
+    def _find(self, queue: str, key: str) -> Any:
+        """Look wherever a task may be. Its key is random, so no other project has the same."""
+        own = self.job_queue(queue)
+        result = self._from_cluster(queue, own, key)
+        if result is None and self.options.get("OUTBOX"):
+            result = self._from_outbox(queue, key)
+        if result is not None:
+            return result
+        backends = tremula_backends().values()
+        others = {name for each in backends for name in each.job_queues(queue, unprefixed=True)}
+        for name in sorted(others - {own}):
+            with suppress(Forbidden):
+                result = result or self._from_cluster(queue, name, key)
+        # A relay or a worker may have moved the task since the first read.
+        return result or self._from_cluster(queue, own, key)
+
+    def _from_cluster(self, queue: str, job_queue: str, key_or_id: str | int) -> Any:
         try:
-            found = self.client.queue(queue).list(unique_key=key) if key else [{"id": int(job_id)}]
-            if not found:
+            if isinstance(key_or_id, int):
+                ids = [key_or_id]
+            else:
+                ids = [job["id"] for job in self.client.queue(job_queue).list(unique_key=key_or_id)]
+            if not ids:
                 return None
-            job = self.client.job(queue, found[0]["id"]).info()
+            job = self.client.job(job_queue, ids[0]).info()
         except Rejected as error:
             if error.code not in ("unknown_queue", "unknown_job"):
                 raise
             return None
-        result = results.decode_result(self.alias, queue, job["id"], job["name"], job["payload"])
+        result = self._decode(queue, job["id"], job["name"], job["payload"])
         results.add_attempts(result, job)
         return result
 
-    def _from_outbox(self, key: str) -> Any:
+    def _decode(self, queue: str, job_id: int, name: str, data: bytes) -> Any:
+        payload = results.decode_payload(data)
+        alias = tremula_backends().get(payload.get("backend", ""), self).alias
+        try:
+            task = load_task(name)
+        except ImportError:
+            task = missing_task(name, alias, queue)
+        return results.initial_result(task, alias, queue, job_id, payload)
+
+    def _from_outbox(self, queue: str, key: str) -> Any:
         with connections[self.options["OUTBOX"]].cursor() as cursor:
             query = "SELECT effect, error FROM tremula_outbox WHERE effect LIKE %s"
             cursor.execute(query, [f'%"unique_key":"{key}"%'])
             effect, error = cursor.fetchone() or (None, None)
         if effect is None:
             return None
-        _, queue, name, payload, *_ = decode(effect)
-        result = results.decode_result(self.alias, queue, 0, name, payload)
+        _, _, name, payload, *_ = decode(effect)
+        result = self._decode(queue, 0, name, payload)
         if error is not None and not error.startswith(POSTPONED):
             results.add_error(result, error)
             results.update(result, "FAILED")
@@ -150,8 +210,16 @@ class TremulaBackend(BaseTaskBackend):
         for queue in self.queues:
             if validate_name(queue, None) or len(queue) > QUEUE_CHARACTERS_MAX:
                 yield f"queue {queue!r}: use 1 to {QUEUE_CHARACTERS_MAX} characters and no spaces"
+        if validate_name(self.job_queue("q" * QUEUE_CHARACTERS_MAX), None):
+            yield 'QUEUE_PREFIX: expected a short string without spaces, such as "shop."'
         try:
             parse_job_options(self._job_options(), "", b"")
             self.connection_settings()
         except (TypeError, ValueError, TremulaError) as error:
             yield f"OPTIONS: {error}"
+
+
+def tremula_backends() -> dict[str, TremulaBackend]:
+    """Return the project's backends by alias: `default`, and then in the order of `TASKS`."""
+    backends = sorted(task_backends.all(), key=lambda backend: backend.alias != "default")
+    return {each.alias: each for each in backends if isinstance(each, TremulaBackend)}

@@ -6,15 +6,13 @@ field is optional, so that a schedule or a program in another language can submi
 
 import json
 import re
-import sys
 from datetime import UTC, datetime
 from traceback import format_exception
 from typing import Any, Final
 
 from django.conf import settings
-from django.utils.module_loading import import_string
 
-from tremula.django.framework import TASK_TYPES, base
+from tremula.django.framework import base
 from tremula.limits.events import ERROR_BYTES_MAX, NAME_BYTES_MAX
 from tremula.values.encoding import shorten
 
@@ -26,16 +24,6 @@ _STATUSES: Final = {
     "cancelled": "FAILED",
 }
 _FAILURE: Final = re.compile(r"(?P<type>\S+): [^\n]*\nWorker: (?P<worker>\S+)\n")
-
-
-def load_task(path: str) -> Any:
-    """Import a task. A submitter chooses the path, so anything else raises ImportError."""
-    parts = path.split(".")
-    # Importing one of these may run a program.
-    is_refused = "__main__" in parts or parts[0] in sys.stdlib_module_names
-    if is_refused or not isinstance(task := import_string(path), TASK_TYPES):
-        raise ImportError(f"{path} is not a task: decorate a module-level function with @task")
-    return task
 
 
 def new_result(task: Any, payload: dict[str, Any]) -> Any:
@@ -56,14 +44,21 @@ def new_result(task: Any, payload: dict[str, Any]) -> Any:
     )
 
 
-def decode_result(backend: str, queue: str, job_id: int, name: str, data: bytes) -> Any:
-    """Return the result for a job's content, as it was before the first attempt."""
+def decode_payload(data: bytes) -> dict[str, Any]:
+    """Raises TypeError or ValueError."""
     payload = json.loads(data or "null") or {}
     if not isinstance(payload, dict):
         raise TypeError('expected a payload like {"args": [...], "kwargs": {...}}')
-    task, run_after = load_task(name), payload.get("run_after")
+    return payload
+
+
+def initial_result(
+    task: Any, backend: str, queue: str, job_id: int, payload: dict[str, Any]
+) -> Any:
+    """Return the result of a job as it was before the first attempt."""
+    run_after = payload.get("run_after")
     changes = {
-        "backend": payload.get("backend", backend),
+        "backend": backend,
         "queue_name": queue,
         "priority": payload.get("priority", 0),
         "run_after": run_after and datetime.fromisoformat(run_after),

@@ -8,8 +8,10 @@ import asyncio
 import inspect
 import os
 import socket
-from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from threading import Thread
+from typing import Any, Final, NamedTuple
 
 import trio
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
@@ -22,14 +24,18 @@ from tremula.client.jobs.handle import log
 from tremula.client.jobs.options import Working
 from tremula.client.jobs.worker import Stopped, on_stop_signal, work
 from tremula.django import results
-from tremula.django.backend import ATTEMPTS, TremulaBackend
+from tremula.django.adoption import adopt_tasks, move_task
+from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.framework import base, signals
-from tremula.errors import LimitExceeded
+from tremula.django.loading import load_task
+from tremula.errors import LimitExceeded, TremulaError
 from tremula.handlers.exceptions import GiveUp, Snooze
 from tremula.jobs.options import as_json
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.tasks.asyncio_thread import run_in_asyncio
 from tremula.tasks.callables import resolve
+
+HAND_OVER_DELAY: Final = "2s"
 
 
 class _Failure(NamedTuple):
@@ -38,27 +44,33 @@ class _Failure(NamedTuple):
 
 
 class Worker:
-    """The worker of one process."""
+    """Runs the tasks in one queue of one backend. `allowed` has the patterns of `--task`."""
 
-    def __init__(self, backend: TremulaBackend) -> None:
+    def __init__(self, backend: TremulaBackend, queue: str, allowed: Collection[str]) -> None:
         self.id = f"{socket.gethostname()[:48]}-{os.getpid()}"
+        self.queue = queue
+        self.job_queue = backend.job_queue(queue)
         self._backend = backend
+        self._allowed = allowed
 
-    async def run(self, queues: Iterable[str], how: Working) -> None:
-        """Work until SIGTERM or Ctrl-C, and then drain."""
-        for database in db.connections.settings.values():
-            database["CONN_HEALTH_CHECKS"] = True  # the server may restart between two tasks
+    async def run(self, stop: trio.Event, how: Working, adopt_unprefixed: bool) -> None:
+        adopt = partial(adopt_tasks, self._backend, self.queue, unprefixed=adopt_unprefixed)
+        Thread(target=adopt, daemon=True).start()  # a long search must not delay the work
         endpoints, tls, options = self._backend.connection_settings()
-        stop, token = trio.Event(), trio.lowlevel.current_trio_token()
-        with on_stop_signal(lambda: token.run_sync_soon(stop.set)):
-            opened = open_client(endpoints, tls=tls, options=options)
-            async with opened as client, trio.open_nursery() as nursery:
-                for queue in queues:
-                    nursery.start_soon(work, client, queue, self._start, stop, how)
+        async with open_client(endpoints, tls=tls, options=options) as client:
+            await work(client, self.job_queue, self._start, stop, how)
 
     def _start(self, job: BlockingJob) -> object:
+        payload = results.decode_payload(job.data)
+        alias = str(payload.get("backend", self._backend.alias))
+        if alias != self._backend.alias and alias in tremula_backends():
+            self._hand_over(job, tremula_backends()[alias])
+            return None
         # An import error is retried: during a deployment, another worker may have the task.
-        result = results.decode_result(self._backend.alias, job.queue, job.id, job.name, job.data)
+        task = load_task(job.name, self._allowed)
+        if "enqueued_ms" not in payload:
+            self._check_declared_queue(task)
+        result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
             results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())
         earlier = result.worker_ids[:-1]  # a job keeps only its most recent attempts
@@ -67,6 +79,27 @@ class Worker:
         if inspect.iscoroutinefunction(result.task.func):
             return self._await_in_trio(result, job)
         return _settle(job, self._attempt(result, job.attempt, db.close_old_connections))
+
+    def _hand_over(self, job: BlockingJob, owner: TremulaBackend) -> None:
+        """Pass on a task that was stored while its backend shared this queue."""
+        job.snooze(HAND_OVER_DELAY)  # a running job cannot move
+        if owner.queue_prefix != self._backend.queue_prefix:
+            log.warning("%r waits for --backend %s --adopt-unprefixed", job, owner.alias)
+            return
+        try:
+            move_task(self._backend.client, job.queue, job.id, owner.job_queue(self.queue))
+        except TremulaError as error:
+            log.warning("cannot move %r to the backend %s: %s", job, owner.alias, error)
+
+    def _check_declared_queue(self, task: Any) -> None:
+        """Only `using(...).enqueue()` overrides the queue or backend that a task names."""
+        is_own_backend = task.backend in ("default", self._backend.alias)
+        if not (is_own_backend and task.queue_name in ("default", self.queue)):
+            owner = tremula_backends().get(task.backend, self._backend)
+            raise GiveUp(
+                f"{task.module_path} is declared for the queue {owner.job_queue(task.queue_name)}"
+                f" of the backend {task.backend}; submit it there"
+            )
 
     async def _await_in_trio(self, result: Any, job: BlockingJob) -> object:
         async def in_asyncio() -> object:
@@ -109,6 +142,17 @@ class Worker:
             return outcome
         finally:
             close()
+
+
+async def run_workers(workers: Iterable[Worker], how: Working, adopt_unprefixed: bool) -> None:
+    """Work until SIGTERM or Ctrl-C, and then drain."""
+    for database in db.connections.settings.values():
+        database["CONN_HEALTH_CHECKS"] = True  # the server may restart between two tasks
+    stop, token = trio.Event(), trio.lowlevel.current_trio_token()
+    with on_stop_signal(lambda: token.run_sync_soon(stop.set)):
+        async with trio.open_nursery() as nursery:
+            for worker in workers:
+                nursery.start_soon(worker.run, stop, how, adopt_unprefixed)
 
 
 def _settle(job: Any, outcome: object) -> object:

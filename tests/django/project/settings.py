@@ -21,5 +21,7 @@ _TREMULA = {"BACKEND": "tremula.django.backend.TremulaBackend", "QUEUES": ["defa
 TASKS = {
     "default": {**_TREMULA, "OPTIONS": {"OUTBOX": "default"}},
     "retrying": {**_TREMULA, "OPTIONS": {"MAX_ATTEMPTS": 3, "BACKOFF": ["1ms"]}},
+    "gpu": _TREMULA,
+    "prefixed": {**_TREMULA, "OPTIONS": {"QUEUE_PREFIX": "shop."}},
     "limited": {**_TREMULA, "OPTIONS": {"MAX_ATTEMPTS": 1, "TIMEOUT": "1s"}},
 }

@@ -25,6 +25,11 @@ def echo(*args: object, **kwargs: object) -> object:
     return args, kwargs
 
 
+@task(queue_name="b")
+def only_in_b() -> None:
+    pass
+
+
 @task
 def position() -> int:
     return next(_positions)

@@ -6,29 +6,31 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
-from tremula.django.backend import TremulaBackend
-from tremula.django.framework import IS_BACKPORT, PACKAGE, task_backends
+from tremula.django.backend import TremulaBackend, tremula_backends
+from tremula.django.framework import IS_BACKPORT, PACKAGE
 from tremula.errors import TremulaError
 from tremula.outbox import OutboxError
+
+
+def find_backend(alias: str) -> TremulaBackend:
+    backend = tremula_backends().get(alias)
+    if backend is None:
+        path = "tremula.django.backend.TremulaBackend"
+        raise CommandError(f'set TASKS["{alias}"]["BACKEND"] to "{path}", or use --backend')
+    return backend
 
 
 class ServiceCommand(BaseCommand):
     """A command whose method `serve` runs until it is stopped."""
 
-    def add_arguments(self, parser: Any) -> None:
-        parser.add_argument("--backend", default="default", help="An alias in TASKS.")
-
-    def handle(self, *, backend: str, **options: Any) -> None:
-        if backend not in task_backends or not isinstance(task_backends[backend], TremulaBackend):
-            path = "tremula.django.backend.TremulaBackend"
-            raise CommandError(f'set TASKS["{backend}"]["BACKEND"] to "{path}", or use --backend')
+    def handle(self, **options: Any) -> None:
         # With DEBUG, Django already prints what its own loggers get.
         for name in ["tremula", PACKAGE] if IS_BACKPORT or not settings.DEBUG else ["tremula"]:
             if not settings.LOGGING:
                 logging.getLogger(name).addHandler(logging.StreamHandler())
                 logging.getLogger(name).setLevel("INFO" if options["verbosity"] else "WARNING")
         try:
-            self.serve(task_backends[backend], options)
+            self.serve(options)
         except Exception as error:
             while isinstance(error, ExceptionGroup):  # several queues may fail at once
                 error = error.exceptions[0]

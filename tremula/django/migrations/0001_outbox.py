@@ -1,25 +1,10 @@
-"""Create the outbox's tables. They have no models, because other programs use them too."""
-
-from collections.abc import Callable
-from functools import partial
-from typing import Any
+"""Create the outbox's tables, with the same statements as in programs without Django."""
 
 from django.db import migrations
 
-from tremula import outbox
-
-
-def _execute(statements: Callable[[str], list[str]], apps: object, editor: Any) -> None:
-    # With any other database, tasks still work without the outbox.
-    if editor.connection.vendor in ("postgresql", "mysql", "sqlite"):
-        for statement in statements(editor.connection.vendor):
-            editor.execute(statement, params=None)
+from tremula.django.tables import create_tables, drop_tables
 
 
 class Migration(migrations.Migration):
     atomic = False  # MySQL cannot create tables in a transaction
-    operations = (
-        migrations.RunPython(
-            partial(_execute, outbox.schema), partial(_execute, outbox.drop_schema)
-        ),
-    )
+    operations = (migrations.RunPython(create_tables, drop_tables),)

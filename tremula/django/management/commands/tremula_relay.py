@@ -7,19 +7,19 @@ from urllib.parse import quote, urlencode
 from django.db import connections
 
 from tremula import outbox
-from tremula.django.backend import TremulaBackend
-from tremula.django.management.service import ServiceCommand
+from tremula.django.management.service import ServiceCommand, find_backend
 
 
 class Command(ServiceCommand):
     help = "Move the outbox's rows to the cluster until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: Any) -> None:
-        super().add_arguments(parser)
+        parser.add_argument("--backend", default="default", help="An alias in TASKS.")
         parser.add_argument("--once", action="store_true", help="Exit when the outbox is empty.")
         parser.add_argument("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics.")
 
-    def serve(self, backend: TremulaBackend, options: dict[str, Any]) -> None:
+    def serve(self, options: dict[str, Any]) -> None:
+        backend = find_backend(options["backend"])
         url = database_url(connections[backend.options.get("OUTBOX") or "default"])
         relay = outbox.Relay(backend.client, url, metrics_address=options["metrics"])
         relay.run(once=options["once"])

@@ -1,0 +1,46 @@
+"""Find the task that a job names. The submitter chooses that name, and an import runs code."""
+
+import sys
+from collections.abc import Collection
+from fnmatch import fnmatchcase
+from typing import Any
+
+from django.apps import apps
+from django.utils.module_loading import import_string
+
+from tremula.django.declarations import declares_task
+from tremula.django.framework import TASK_TYPES, base
+
+
+def load_task(path: str, allowed: Collection[str] = ()) -> Any:
+    """Return a task, or raise ImportError. `allowed` has the worker's `--task` patterns."""
+    if allowed and not any(fnmatchcase(path, pattern) for pattern in allowed):
+        raise ImportError(f"{path} is not among this worker's tasks; add it with --task")
+    task = import_string(path) if path in allowed or _may_import(path) else None
+    if not isinstance(task, TASK_TYPES):
+        raise ImportError(
+            f"{path} is not a task: decorate a module-level function with @task, or, if the task "
+            "is created dynamically, import its module in AppConfig.ready()"
+        )
+    return task
+
+
+def _may_import(path: str) -> bool:
+    module, _, name = path.rpartition(".")
+    if "__main__" in path.split("."):
+        return False
+    if name in getattr(sys.modules.get(module), "__dict__", ()):  # `__getattr__` may import
+        return True
+    app, _, last = module.rpartition(".")
+    return (last == "tasks" and apps.is_installed(app)) or declares_task(module, name)
+
+
+def missing_task(path: str, backend: str, queue: str) -> Any:
+    """Return a placeholder for a task that was removed, so that its results stay readable."""
+
+    def function(*args: object, **kwargs: object) -> None:
+        raise ImportError(f"the task {path} does not exist in this project")
+
+    function.__module__, _, function.__name__ = path.rpartition(".")
+    function.__qualname__ = function.__name__
+    return base.task(function, backend=backend, queue_name=queue)
