@@ -6,39 +6,72 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import cache
+from functools import partial
 
 import trio
 
 from tremula.tasks.callables import ON_ASYNCIO, await_future, resolve
 
-_starting = threading.Lock()
+_Ended = Future[asyncio.Task[object]]
+
+
+class _LoopThread:
+    """Starts the loop on first use. If the loop fails, so do its callers, and a new one starts."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._waiting: set[_Ended] = set()
+
+    def loop(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                loop = asyncio.new_event_loop()
+                run = partial(self._run, loop)
+                threading.Thread(target=run, name="tremula-asyncio", daemon=True).start()
+                self._loop = loop
+            return self._loop
+
+    def loop_for(self, ended: _Ended) -> asyncio.AbstractEventLoop:
+        """Return the loop, and fail `ended` if the loop fails first."""
+        with self._lock:
+            loop = self.loop()
+            self._waiting.add(ended)
+            ended.add_done_callback(self._waiting.discard)
+            return loop
+
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            while True:
+                with suppress(SystemExit, KeyboardInterrupt):  # in a task, these also stop its loop
+                    loop.run_forever()
+        except BaseException as error:
+            with self._lock:
+                self._loop = None
+                waiting = list(self._waiting)
+            for ended in waiting:
+                ended.set_exception(RuntimeError(f"the asyncio event loop has failed: {error!r}"))
+            raise
+
+
+_threads: dict[int, _LoopThread] = {}  # by process ID, because a fork does not copy the thread
+
+
+def _thread() -> _LoopThread:
+    pid = os.getpid()
+    return _threads.get(pid) or _threads.setdefault(pid, _LoopThread())
 
 
 def asyncio_loop() -> asyncio.AbstractEventLoop:
     """Return the loop, which starts on first use and runs until the process exits."""
-    with _starting:
-        return _start(os.getpid())  # a fork does not copy the thread
-
-
-@cache
-def _start(pid: int) -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-
-    def run() -> None:
-        while True:
-            with suppress(SystemExit, KeyboardInterrupt):  # in a task, these also stop its loop
-                loop.run_forever()
-
-    threading.Thread(target=run, name="tremula-asyncio", daemon=True).start()
-    return loop
+    return _thread().loop()
 
 
 async def run_in_asyncio(function: Callable[[], object]) -> object:
     """Await a function on that loop, from trio. A cancellation waits for its cleanup."""
-    loop = asyncio_loop()
-    ended: Future[asyncio.Task[object]] = Future()
+    ended: _Ended = Future()
     ended.set_running_or_notify_cancel()  # so that `await_future` cannot cancel it
+    loop = _thread().loop_for(ended)
     tasks: list[asyncio.Task[object]] = []
 
     async def run() -> object:
@@ -46,8 +79,12 @@ async def run_in_asyncio(function: Callable[[], object]) -> object:
         return await resolve(function())
 
     def start() -> None:
-        tasks.append(loop.create_task(run()))
-        tasks[0].add_done_callback(ended.set_result)
+        try:
+            tasks.append(loop.create_task(run()))
+        except Exception as error:  # from a task factory that the user's code has set
+            ended.set_exception(error)
+        else:
+            tasks[0].add_done_callback(ended.set_result)
 
     loop.call_soon_threadsafe(start)
     try:
