@@ -2,14 +2,22 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
 from hooks.capture import Rule
 from hooks.configuration import handler_parsers, tables
 from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import HANDLERS
-from hooks.configuration.parsers import array, boolean, path_string, string, strings, variable_names
+from hooks.configuration.parsers import (
+    array,
+    boolean,
+    choice,
+    path_string,
+    string,
+    strings,
+    variable_names,
+)
 from hooks.configuration.schedules import SCHEDULES, DeclaredSchedule
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.tables import TableReader, parser, setting
@@ -19,6 +27,7 @@ from hooks.outgoing.address_guard import networks
 from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, is_reserved
+from tremula.handlers.decorators import Loop
 
 ENTRY_POINTS_GROUP: Final = "tremula.hooks"
 ENTRY_POINT: Final = "entry point "  # precedes the name of an entry point in a `LoadProblem`
@@ -130,6 +139,12 @@ class HooksConfig:
         _entry_points,
         False,
         "Entry points of the group `tremula.hooks` to load: `true` for all, or their names.",
+    )
+    loop: Loop | None = setting(
+        choice(get_args(Loop)),
+        None,
+        "The event loop for async functions without their own `loop=`. By default it is"
+        " `TREMULA_LOOP`, or else guessed from each function's code.",
     )
     required: bool = setting(
         boolean,

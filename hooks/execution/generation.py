@@ -123,6 +123,7 @@ class Generation:
             entry_points=self.config.entry_points,
             environment=env.environment,
             paths=env.module_paths,
+            loop=self.config.loop,
             limits=env.limits,
             spawn=env.spawn,
             client=env.client,

@@ -30,6 +30,7 @@ from hooks.handlers.host_process import HostProcess, Interrupted, handler_id_of
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import ClientFactory, Spawn
 from tremula.handlers.context import Log
+from tremula.handlers.decorators import LOOP_VARIABLE, Loop
 
 
 class HostNotStarted(Exception):
@@ -51,6 +52,7 @@ class Host(Runner):
         files: Sequence[str] = (),
         entry_points: bool | Sequence[str] = False,
         paths: Sequence[str] = (),
+        loop: Loop | None = None,
         limits: HookLimits = DEFAULT_LIMITS,
         spawn: Spawn = trio.lowlevel.open_process,
         client: ClientFactory | None = None,
@@ -60,6 +62,8 @@ class Host(Runner):
 
         `client` tells the host how to create `context.client` for its handlers.
         """
+        if loop is not None:
+            environment = {**environment, LOOP_VARIABLE: loop}
         settings = {
             "sources": [list(modules), list(files), entry_points],
             "paths": list(paths),

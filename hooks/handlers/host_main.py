@@ -38,9 +38,10 @@ from tremula.handlers.context import Clients, HookContext, Origin
 from tremula.handlers.decorators import CALLBACKS, Loop
 from tremula.handlers.delivery import Delivery, Exchange
 from tremula.handlers.exceptions import TryAgain
-from tremula.handlers.loop_choice import choose_loop
+from tremula.handlers.loop_choice import choose_loop, project_loop
 from tremula.shadowing import share_with_folders
 from tremula.tasks.callables import is_async
+from tremula.tasks.signal_handlers import replace_handler
 from tremula.values.encoding import keep_tail
 
 if TYPE_CHECKING:
@@ -66,6 +67,15 @@ class _Pipes:
         self._collecting = threading.Lock()
         self._collected: list[bytes] = []
         self._is_writing = False
+        self.is_in_child = False  # in a process that a handler has forked
+        os.register_at_fork(after_in_child=self._close_in_child)
+
+    def _close_in_child(self) -> None:
+        """A child with the pipes would hide this process's death, and could corrupt its frames."""
+        if not self.is_in_child:
+            self.is_in_child = True
+            os.close(self._in)
+            os.close(self._out)
 
     def read(self) -> bytes:
         return os.read(self._in, _READ_BYTES)
@@ -95,6 +105,8 @@ class _Pipes:
 
     def write(self, packed: bytes) -> None:
         """Write packed messages without interleaving them with others."""
+        if self.is_in_child:  # it has returned from an async handler
+            os._exit(1)
         with self._lock:
             try:
                 sent = os.write(self._out, packed)
@@ -173,7 +185,10 @@ class _PipeLog:
         plain = {name: keep_tail(str(value), _READ_BYTES) for name, value in fields.items()}
         named = {**plain, "handler": self._handler}
         text = keep_tail(str(message), _READ_BYTES)
-        self._pipes.send(frames.LOG, level, text, named, self._attempt_id)
+        if self._pipes.is_in_child:
+            print(text, *(f"{name}={value}" for name, value in named.items()))
+        else:
+            self._pipes.send(frames.LOG, level, text, named, self._attempt_id)
 
     debug = partialmethod(_write, "debug")
     info = partialmethod(_write, "info")
@@ -190,7 +205,11 @@ class _PipeJobChannel:
     is_cancelled: bool = False
 
     def report(self, text: str, percent: int | None) -> None:
-        self._pipes.send(frames.JOB_OUTPUT, self._attempt_id, keep_tail(text, _READ_BYTES), percent)
+        text = keep_tail(text, _READ_BYTES)
+        if self._pipes.is_in_child:
+            print(text)
+        else:
+            self._pipes.send(frames.JOB_OUTPUT, self._attempt_id, text, percent)
 
 
 class _HostClients:
@@ -482,7 +501,7 @@ def main() -> None:
     # Ctrl-C never reaches this process, and the node stops it with SIGKILL. A SIGINT can only come
     # from a handler's `interrupt_main`, which would abort all other attempts. SIG_IGN is not used,
     # because child processes would inherit it.
-    signal.signal(signal.SIGINT, lambda number, frame: None)
+    replace_handler(signal.SIGINT, lambda number, frame: None)
     pipes = _Pipes()
     reader = frames.FrameReader(64 * 1024 * 1024)
     start: tuple[Any, ...] = ()
@@ -499,6 +518,7 @@ def main() -> None:
     settings = more[0]
     gc.freeze()  # later collections skip the modules that are imported so far
     try:
+        project_loop()  # refuses an invalid value
         registry, *loaded = _load(pipes, settings["sources"], settings["paths"])
     except BaseException:  # including SystemExit from a module: report it to the node
         pipes.send(frames.REFUSED, keep_tail(traceback.format_exc(), _READ_BYTES))

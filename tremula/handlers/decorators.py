@@ -18,6 +18,7 @@ from tremula.values.units import Duration, format_timedeltas
 Loop = Literal["asyncio", "trio"]
 
 LOOP: Final = "__tremula_loop__"
+LOOP_VARIABLE: Final = "TREMULA_LOOP"  # for functions that declare none; `[hooks] loop` sets it
 MARK: Final = "__tremula_hook__"
 _NON_OPTIONS: Final = ("pattern", "name", "loop", "unknown")  # among the parameters of `hook`
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -83,7 +84,7 @@ def hook(
     validated when the node starts. Unknown arguments are reported then too, because raising here
     would keep the module's other handlers from loading.
 
-    `loop` overrides the choice between asyncio and trio for an async function.
+    `loop` overrides the project's loop (`[hooks] loop` or TREMULA_LOOP) for an async function.
     """
     given = dict(locals())
     if callable(pattern):

@@ -4,14 +4,15 @@ In doubt the choice is trio, which ran all async functions in earlier releases.
 """
 
 import inspect
+import os
 import re
 import sys
 from collections.abc import Iterable
 from functools import cache
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, cast, get_args
 
-from tremula.handlers.decorators import LOOP, Loop
+from tremula.handlers.decorators import LOOP, LOOP_VARIABLE, Loop
 from tremula.handlers.references import (
     OWN_PACKAGES,
     References,
@@ -29,11 +30,24 @@ _ASYNC_ORM: Final = re.compile(
 )
 
 
+def project_loop() -> Loop | None:
+    """Return the loop for functions that declare none, if it is set. Raises ValueError."""
+    loop = os.environ.get(LOOP_VARIABLE) or None
+    if loop not in (None, *get_args(Loop)):
+        raise ValueError(f'{LOOP_VARIABLE}: expected "asyncio" or "trio", got "{loop}"')
+    return cast("Loop | None", loop)
+
+
 def choose_loop(function: Any) -> Loop:
-    """Return the declared loop, or else the one that the function's code needs. This is slow."""
+    """Return the function's declared loop, or the project's, or else a guess, which is slow."""
     declared: Loop | None = getattr(function, LOOP, None)
     if declared in ("asyncio", "trio"):
         return declared
+    return project_loop() or _guess_loop(function)
+
+
+def _guess_loop(function: Any) -> Loop:
+    """Decide by the nearest evidence: in the function, in its modules, or in the project."""
     found = References(function)
     used = set(map(_classify, found.libraries))
     used |= {loop for loop in ("asyncio", "trio") if f"open_{loop}_client" in found.names}
@@ -47,11 +61,11 @@ def choose_loop(function: Any) -> Loop:
         return "asyncio"
     if "django.db.models.base" in found.libraries and "asyncio library" not in used:
         return "trio"  # Django refuses blocking queries under asyncio
-    if "asyncio library" in used and "portable" not in used:
+    if "asyncio library" in used:
         return "asyncio"
     # The function may share connections with its neighbours, so it follows them.
     nearby = set(map(_classify, _imports(found.user_modules)))
-    if not nearby & {"trio", "asyncio"}:
+    if not nearby & {"trio", "asyncio", "asyncio library"}:
         nearby = used | set(map(_classify, _imports(filter(_is_users, list(sys.modules)))))
     return "trio" if "trio" in nearby or nearby <= {"portable", "neutral"} else "asyncio"
 

@@ -6,6 +6,9 @@ awaitables and futures, and raise `NotRun` for work that nothing will ever start
 """
 
 import inspect
+import os
+import sys
+import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AsyncContextDecorator, ContextDecorator, suppress
@@ -13,7 +16,7 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import starmap
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
-from typing import Final, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 import trio
 
@@ -75,12 +78,33 @@ def call_blocking(function: Callable[[T], object], argument: T) -> object:
 
     Return its result, or an awaitable that the caller must pass to `resolve`. Raises NotRun.
     """
-    result = function(argument)
+    pid = os.getpid()
+    try:
+        result = function(argument)
+    except BaseException as error:
+        if os.getpid() != pid:
+            _exit_forked_child(error)
+        raise
+    if os.getpid() != pid:
+        _exit_forked_child(SystemExit())
     if result is None:
         return None
     while isinstance(result, Future):
         result = result.result()
     return result if inspect.isawaitable(result) else _reject_deferred(result)
+
+
+def _exit_forked_child(error: BaseException) -> NoReturn:
+    """Exit as Python would. The child must neither report an outcome nor wait for more work."""
+    status = 1
+    try:
+        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+            status = error.code or 0
+        else:
+            traceback.print_exception(error)
+        sys.stdout.flush()
+    finally:
+        os._exit(status)
 
 
 async def await_future(future: Future[T]) -> T:

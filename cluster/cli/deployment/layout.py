@@ -23,7 +23,7 @@ DATA_DIR: Final = "/var/lib/tremula"
 _CONFIGURATION: Final = """\
 # Node {name}. Relative paths start at the directory of this file.
 # `cluster docs configuration` lists all keys. Check changes: `cluster config check --files FILE`.
-
+{loop}
 [node]
 name = "{name}"
 {data_dir}
@@ -48,6 +48,9 @@ listen = {listen}
 hosts = {hosts}  # the names that clients may use, besides IP addresses
 certificate = "{name}.crt"
 key = "{name}.key"
+"""
+_LOOP: Final = """
+loop = "{loop}"  # for async hooks and jobs: "asyncio" or "trio"
 """
 _INITIAL: Final = f"""
 # Applied once, when the cluster forms. Later, use `cluster token` and `cluster retention`.
@@ -154,6 +157,7 @@ def render_configuration(
     hosts: Sequence[str],
     *,
     joins: bool,
+    loop: str | None = "asyncio",
     token_hash: str | None = None,
 ) -> str:
     """Return the `node.toml` of `node`, which forms a cluster with the other nodes or joins it.
@@ -176,7 +180,13 @@ def render_configuration(
     host = host if node.client.is_loopback or ip_address(host) else "0.0.0.0"
     client, peer, http = (_quoted(Address(host, port + offset)) for offset in range(PORTS))
     text = _CONFIGURATION.format(
-        name=node.name, data_dir=data_dir, cluster=cluster, client=client, peer=peer, http=http
+        name=node.name,
+        data_dir=data_dir,
+        cluster=cluster,
+        client=client,
+        peer=peer,
+        http=http,
+        loop=_LOOP.format(loop=loop) if loop else "",
     )
     if node.has_gateway:
         names = _gateway_hosts([node.client.host, *hosts])

@@ -49,6 +49,9 @@ def load(
     """
     table, sources = _tables(path, text)
     table = {**{name: dict(section) for name, section in instead.items()}, **table}
+    if "loop" in table and isinstance(table.setdefault("hooks", {}), dict):
+        # `cluster init` writes it before all sections, so that [hooks] can be appended or included.
+        table["hooks"].setdefault("loop", table.pop("loop"))
     problems = [*_override(table, environment, sources), *_schemas(table, sources)]
     reader = _read_sections(table)
     sections = reader.values

@@ -176,3 +176,18 @@ def test_certs_issue_names_the_initial_role(
     config = tmp_path / "a/node.toml"
     config.write_text(config.read_text().replace('"none"', f'"{role}"'))
     assert note in run("certs", "issue", "app", "--client", "--dir", str(tmp_path / folder)).err
+
+
+def test_a_new_cluster_uses_asyncio_and_added_nodes_follow_it(tmp_path: Path) -> None:
+    """A [hooks] section can still be appended, and a cluster without the setting stays so."""
+    run("init", "--nodes", "a=a", str(tmp_path))
+    file = tmp_path / "a/node.toml"
+    text = file.read_text()
+    for name, edited, loop in [
+        ("b", f"{text}[hooks]\nrequired = true", "asyncio"),
+        ("c", f'{text}[hooks]\nloop = "trio"', "trio"),
+        ("d", text.replace("loop =", "#"), None),
+    ]:
+        file.write_text(edited)
+        run("init", "--add", f"{name}={name}", str(tmp_path))
+        assert config_of(tmp_path, name).hooks.loop == loop

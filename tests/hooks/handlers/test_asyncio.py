@@ -1,6 +1,8 @@
 """asyncio handlers and callbacks in a real handler host."""
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ from hooks.limits import HookLimits
 from hooks.registry import Registry
 from tests.hooks.handlers.test_host import TIMED_OUT, run, running
 from tests.hooks.workbench import ListLog, attempt, definition
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 from tremula import HookContext, hook, put
 
 HANDLERS = """
@@ -137,3 +139,42 @@ async def test_a_simulated_node_says_how_to_replace_asyncio_code() -> None:
     registry.add(sleeps)
     outcome = await InlineRunner(registry, ListLog()).execute(attempt(definition(name="sleeps")))
     assert "through `outside`" in str(outcome)
+
+
+NAMES_ITS_LOOP = """
+from sniffio import current_async_library
+from tremula import hook, put
+@hook()
+async def plain(context): return put("loop", current_async_library())
+@hook(loop="trio")
+async def declared(context): return put("loop", current_async_library())
+"""
+
+
+async def test_the_projects_loop_replaces_the_guess(tmp_path: Path) -> None:
+    """Only a function's own `loop=` overrides it."""
+    async with running(files=write(tmp_path, handlers=NAMES_ITS_LOOP), loop="asyncio") as host:
+        assert await run(host, "plain") == Succeeded((put("loop", "asyncio"),))
+        assert await run(host, "declared") == Succeeded((put("loop", "trio"),))
+
+
+BREAKS_THE_LOOP = """
+import asyncio, os, trio
+from tremula.tasks.asyncio_thread import run_in_asyncio
+async def close_selector():
+    os.dup2(1, asyncio.get_running_loop()._selector.fileno())
+    await asyncio.Event().wait()
+try:
+    trio.run(run_in_asyncio, close_selector)
+except RuntimeError as error:
+    print(error)
+print(trio.run(run_in_asyncio, lambda: asyncio.sleep(0, "restarted")))
+"""
+
+
+def test_a_failed_asyncio_thread_leaves_no_caller_waiting() -> None:
+    """The caller gets the error, and the next one gets a new loop."""
+    command = [sys.executable, "-c", BREAKS_THE_LOOP]
+    error, result = subprocess.check_output(command, text=True, timeout=TIMEOUT_S).splitlines()
+    assert error.startswith("the asyncio event loop has failed: OSError")
+    assert result == "restarted"

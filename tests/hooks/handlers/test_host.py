@@ -18,6 +18,7 @@ from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until
 from tremula.effects import put
+from tremula.handlers.decorators import Loop
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 TIMED_OUT = Failed(FailureKind.TIMEOUT, "killed at its timeout: it did not return")
@@ -26,9 +27,11 @@ SAMPLES = "tests.hooks.sample_handlers"
 
 @asynccontextmanager
 async def running(
-    *modules: str, log: ListLog | None = None, files: Sequence[str] = ()
+    *modules: str, log: ListLog | None = None, files: Sequence[str] = (), loop: Loop | None = None
 ) -> AsyncIterator[Host]:
-    host = Host(modules, log or ListLog(), files=files, environment=os.environ, limits=LIMITS)
+    host = Host(
+        modules, log or ListLog(), files=files, loop=loop, environment=os.environ, limits=LIMITS
+    )
     async with trio.open_nursery() as nursery:
         with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
@@ -364,3 +367,13 @@ async def test_finished_attempts_are_not_repeated_when_another_blocks(tmp_path: 
             if revision == 15:
                 nursery.start_soon(run, host, "blocks_its_loop", "0", 2_000)
     assert sorted(map(int, note.read_text().split())) == list(range(1, 31))
+
+
+async def test_forked_children_inherit_nothing_of_the_host() -> None:
+    """They can be terminated, report no outcome, and do not hide a crash until its timeout."""
+    async with running("tests.hooks.forking_handlers") as host:
+        for name in ("forks", "logs_in_a_child"):
+            assert await run(host, name, timeout_ms=30_000) == Succeeded(())
+        outcome = await run(host, "crashes_beside_a_child", timeout_ms=30_000)
+        assert isinstance(outcome, Failed)
+        assert outcome.kind == FailureKind.CRASH

@@ -59,6 +59,7 @@ async def asyncio_method(c): await service.new()
 async def asyncio_table(c): await table[c.key][0]()
 async def asyncio_library(c):
     async with aiohttp.ClientSession(): pass
+async def asyncio_library_and_httpx(c): await shared.get(await aiohttp.request())
 async def asyncio_own_client(c):
     async with tremula.open_asyncio_client(): pass
 async def asyncio_late_library(c):
@@ -84,6 +85,15 @@ async def trio_client_only(c): await c.client.get("k")
 """,
 }
 WITHOUT_ASYNCIO = {"main": "import httpx\nasync def trio_httpx(c): await httpx.AsyncClient().get()"}
+UNRELATED_TRIO = {
+    "other": "import trio",
+    "db": "import asyncpg\npool = None",
+    "main": """
+import asyncpg, db, httpx, other
+async def asyncio_both(c): await httpx.AsyncClient().get(await asyncpg.connect())
+async def asyncio_pool_that_is_not_open_yet(c): await db.pool.execute()
+""",
+}
 CHOOSE = """
 import json, main
 from tremula.handlers.loop_choice import choose_loop
@@ -92,7 +102,7 @@ print(json.dumps({name: choose_loop(vars(main)[name]) for name in names}))
 """
 
 
-@pytest.mark.parametrize("project", [MIXED, WITHOUT_TRIO, WITHOUT_ASYNCIO])
+@pytest.mark.parametrize("project", [MIXED, WITHOUT_TRIO, WITHOUT_ASYNCIO, UNRELATED_TRIO])
 def test_each_function_gets_the_loop_that_it_needs(project: dict[str, str], tmp_path: Path) -> None:
     """The choice follows the user's code, and neither runs nor imports any of it."""
     for name, text in project.items():

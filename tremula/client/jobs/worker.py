@@ -39,6 +39,7 @@ from tremula.errors import Fenced, Malformed, TremulaError, unwrap_single
 from tremula.events.topics import did_you_mean
 from tremula.groups.lease import EventsLease
 from tremula.handlers.exceptions import GiveUp, Refused, Snooze
+from tremula.handlers.loop_choice import project_loop
 from tremula.jobs.options import PARENT_HEADER
 from tremula.tasks.callables import (
     NotRun,
@@ -405,6 +406,7 @@ async def work(
     for function in each:
         if problem := validate_callable(function):
             raise Malformed(f"work: {function!r} {problem}")
+    project_loop()  # an invalid value must fail the worker, not its jobs
     concurrency = how.get("concurrency", 1)
     grace_ms = in_ms("grace", how.get("grace", GRACE), None) or 0
     jobs = Jobs(client, queue, how.get("worker"), concurrency=concurrency)
