@@ -65,7 +65,7 @@ IO_MODULES = {
     "hooks/processes": "command keeper_main process_tree watchdog",
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
-    "tremula": "pytest_plugin",
+    "tremula": "lazy_imports pytest_plugin",
     "tremula/handlers": "context",
     "tremula/outbox": "metrics relay table term",
     "tremula/values": "typed_json",  # parses UUIDs
@@ -194,7 +194,8 @@ def _dependencies(module: str) -> set[str]:
 
 
 def _io_imports(path: Path) -> set[str]:
-    libraries = {module.partition(".")[0] for module in _imports(path)}
+    modules = (module.removeprefix("tremula.lazy_imports.") for module in _imports(path))
+    libraries = {module.partition(".")[0] for module in modules}
     return (libraries & IO_LIBRARIES) - TYPE_ONLY_IMPORTS.get(_name(path), set())
 
 

@@ -22,8 +22,6 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, Unpack
 
-import trio
-
 from tremula.client.admin_facades import (
     ErasuresFacade,
     HooksFacade,
@@ -65,6 +63,7 @@ from tremula.client.results import Event
 from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.client.tuples import Key, Subspace
 from tremula.effects import Effect
+from tremula.lazy_imports import trio
 from tremula.tasks.callables import await_future
 from tremula.values.units import Duration
 

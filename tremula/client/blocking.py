@@ -22,8 +22,6 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, Unpack
 
-import trio
-
 from tremula.client.admin_facades import (
     ErasuresFacade,
     HooksFacade,
@@ -56,6 +54,7 @@ from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
 from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.effects import Effect
+from tremula.lazy_imports import trio
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them

@@ -24,7 +24,6 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Unpack
 
 import outcome
-import trio
 
 from tremula.client import effects
 from tremula.client.call import Done
@@ -62,6 +61,7 @@ from tremula.client.vetoes import Vetoes
 from tremula.client.webhooks import Webhooks
 from tremula.effects import Effect, items
 from tremula.errors import TremulaError, unwrap_single
+from tremula.lazy_imports import trio
 from tremula.net.dialer import Dialer, TcpDialer
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
 from tremula.requests import PROPOSED, TRACED

@@ -15,8 +15,6 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-import trio
-
 from tremula.client.call import RETRY_WINDOW_REASONS, is_permanent
 from tremula.client.delivery import CLOSED, Delivery, Waiter
 from tremula.client.intake import Host
@@ -35,6 +33,7 @@ from tremula.errors import (
 from tremula.events.packed_events import PackedEvents
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import LeasedEvents, QueuedVerdict, as_verdicts
+from tremula.lazy_imports import trio
 from tremula.limits.events import FETCH_EVENTS_MAX, LEASE_MS_MIN
 
 FETCH_BYTES_MAX: Final = 1024 * 1024

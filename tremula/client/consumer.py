@@ -19,13 +19,12 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
-import trio
-
 from tremula.client.call import RETRY_WINDOW_REASONS, is_permanent
 from tremula.client.delivery import Delivery
 from tremula.client.requesting import Requesting, in_ms
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
 from tremula.groups.lease import MemberLease
+from tremula.lazy_imports import trio
 from tremula.limits.events import RENEWED_MEMBERS_MAX
 from tremula.values.units import Duration
 

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgpack
-import trio
 
 from tremula import effects
 from tremula.client.requesting import in_ms
 from tremula.client.results import Event
 from tremula.errors import LimitExceeded, Malformed, TremulaError
 from tremula.groups.cursor import Verdict
+from tremula.lazy_imports import trio
 from tremula.limits.events import (
     EFFECT_OPERATIONS_MAX,
     ERROR_BYTES_MAX,

@@ -16,14 +16,13 @@ from functools import partial
 from ssl import SSLContext
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-import trio
-
 from tremula.client import forks
 from tremula.client.client import Client, open_client, record_exit_error
 from tremula.client.connector import Endpoint
 from tremula.client.delivery import Delivery, Effect, verdict_of
 from tremula.client.options import ClientOptions
 from tremula.errors import Closed, TremulaError, unwrap_single
+from tremula.lazy_imports import trio
 from tremula.net.dialer import Dialer
 from tremula.tasks import tracing
 

@@ -9,12 +9,11 @@ from functools import wraps
 from random import Random
 from typing import Any, Final, ParamSpec, TypedDict, TypeVar
 
-import trio
-
 from tremula.client.call import Done
 from tremula.client.dispatcher import Dispatcher
 from tremula.client.leases.renewer import Renewer
 from tremula.errors import Malformed, Timeout
+from tremula.lazy_imports import trio
 from tremula.limits.events import READ_ROWS_MAX
 from tremula.requests import REQUESTS, Request
 from tremula.values import units as durations

@@ -11,8 +11,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-import trio
-
 from tremula.client.dispatcher import Dispatcher
 from tremula.client.link import Link
 from tremula.client.results import Event, event_from_wire
@@ -27,6 +25,7 @@ from tremula.errors import (
     from_wire,
 )
 from tremula.events import ancestry
+from tremula.lazy_imports import trio
 
 Start = int | str | list[Any]
 """A revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]."""

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-import trio
-
 from tremula.client.options import ClientOptions
 from tremula.errors import explain
+from tremula.lazy_imports import trio
 from tremula.values.encoding import NotText, decode_secret
 
 log = logging.getLogger("tremula.client")

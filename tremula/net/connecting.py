@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain, cycle, zip_longest
 from typing import Any, Final, NamedTuple
 
-import trio
+from tremula.lazy_imports import trio
 
 ATTEMPT_EVERY_S: Final = 0.25
 """The connection attempt delay of RFC 8305, section 5."""

@@ -13,14 +13,13 @@ import json
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
-import trio
-
 from tremula.client import effects
 from tremula.client.jobs.options import Function, Working
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
 from tremula.effects import Effect, items
 from tremula.errors import JobFailed, Malformed
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
+from tremula.lazy_imports import trio
 from tremula.protocol import LINEARIZABLE
 from tremula.values.units import Duration
 

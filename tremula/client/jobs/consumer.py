@@ -16,8 +16,6 @@ from math import inf
 from types import TracebackType
 from typing import Any, Final
 
-import trio
-
 from tremula.client.call import RETRY_WINDOW_REASONS
 from tremula.client.competing import FETCH_BYTES_MAX, CompetingIntake
 from tremula.client.consumer import MEMBER_TTL_MS, Consumer
@@ -41,6 +39,7 @@ from tremula.errors import (
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import EventsLease, LeasedJobs
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.lazy_imports import trio
 from tremula.limits.events import SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
 
 CANCELLING: Final = "hooks.job.cancelling"

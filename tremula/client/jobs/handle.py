@@ -17,14 +17,13 @@ from traceback import TracebackException
 from types import TracebackType
 from typing import Any, Final, Protocol
 
-import trio
-
 from tremula.client.delivery import Delivery, Effect, Waiter, verdict_of
 from tremula.client.requesting import in_ms, raises_malformed
 from tremula.errors import Fenced, LimitExceeded, Malformed
 from tremula.groups.cursor import Verdict
 from tremula.jobs.options import JSON, as_json
 from tremula.jobs.validation import JOB_OPTIONS
+from tremula.lazy_imports import trio
 from tremula.limits.events import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
 from tremula.tasks.tracing import Span
 from tremula.values.encoding import shorten

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from typing import Final, Self
 
-import trio
-
 from tremula.client.connector import log
 from tremula.client.leases.renewer import Term
 from tremula.client.requesting import Requesting
 from tremula.errors import LeaseLost, Rejected, TremulaError
+from tremula.lazy_imports import trio
 from tremula.values.lease_ids import format_lease_id
 from tremula.values.units import format_duration
 

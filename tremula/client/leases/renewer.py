@@ -10,11 +10,10 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
-import trio
-
 from tremula.client import forks
 from tremula.client.dispatcher import Dispatcher
 from tremula.errors import Forbidden, TremulaError
+from tremula.lazy_imports import trio
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX
 from tremula.values.units import format_duration
 

@@ -12,13 +12,12 @@ from collections.abc import AsyncGenerator
 from types import TracebackType
 from typing import Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, cast
 
-import trio
-
 from tremula.client import effects
 from tremula.client.locks.held_lock import HeldLock, LockSettings
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
 from tremula.client.subscription import Subscription
 from tremula.errors import LockTimeout, Malformed
+from tremula.lazy_imports import trio
 from tremula.values.units import Duration
 
 T = TypeVar("T")

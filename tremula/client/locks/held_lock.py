@@ -12,8 +12,6 @@ from math import inf
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, Unpack
 
-import trio
-
 from tremula.client import effects
 from tremula.client.call import is_permanent
 from tremula.client.leases.lease import Lease, revoke_or_abandon
@@ -29,6 +27,7 @@ from tremula.errors import (
     RetryRefused,
     TremulaError,
 )
+from tremula.lazy_imports import trio
 from tremula.limits.keys import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
 from tremula.tasks.callback_result import CallbackResult
 from tremula.values.lease_ids import format_lease_id
