@@ -1,6 +1,6 @@
 // Compile the package. A fresh clone has no compiler, and `npm pack` does not install one.
 import { execSync } from "node:child_process";
-import { existsSync, rmSync } from "node:fs";
+import { existsSync, rmSync, writeFileSync } from "node:fs";
 
 const compiler = "node_modules/typescript/bin/tsc";
 // Standard output belongs to `npm pack`, which prints the name of the file.
@@ -12,3 +12,8 @@ if (!existsSync(compiler)) {
 }
 rmSync("dist", { recursive: true, force: true });
 run(`node ${compiler}`);
+// An ESM bundle has no `require` for Node's modules. Bundlers take this build through the condition
+// "module", for `import` and `require` alike. Node ignores it, so no program gets both builds.
+const asModules = "--module es2022 --moduleResolution bundler --declaration false --noCheck";
+run(`node ${compiler} ${asModules} --outDir dist/esm`);
+writeFileSync("dist/esm/package.json", '{ "type": "module" }\n');

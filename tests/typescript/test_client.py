@@ -20,6 +20,7 @@ from tests.real.processes import ROOT, RealCluster, make_ca, make_certificate
 from tremula.version import VERSION
 
 PACKAGE = ROOT / "clients" / "typescript"
+ESBUILD = "esbuild@0.28.2"  # not a dependency of the package, which users build themselves
 FEW_KEYS = "[limits.client]\nidempotency_bytes_max = 40000\n"
 # The option --revision-margin would need ten restores to get there.
 RESTORE_BEYOND_2_53 = """
@@ -52,6 +53,8 @@ def install(folder: Path) -> Path:
     assert [each.name for each in project.glob("node_modules/[!.]*")] == ["tremula-client"]
     tools = source / "node_modules"
     run(project, tools / ".bin" / "tsc", "--typeRoots", tools / "@types")
+    bundling = "--bundle", "--minify", "--platform=node", "--format=esm", "--outfile=bundle.mjs"
+    run(project, "npx", "--yes", ESBUILD, "server.mjs", *bundling)
     return project
 
 

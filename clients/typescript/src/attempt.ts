@@ -131,5 +131,6 @@ export class Attempt {
 }
 
 function lossOf(cause: unknown): TremulaError {
-  return hasCode(cause, "cancelled") ? cause : new DefiniteError("lease_lost", messageOf(cause));
+  if (hasCode(cause, "cancelled")) return cause;
+  return new DefiniteError("lease_lost", messageOf(cause), {}, { cause });
 }

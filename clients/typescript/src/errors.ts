@@ -1,5 +1,6 @@
 /** Errors, split by what the caller may conclude. */
 
+import { types } from "node:util";
 import type { Problem } from "./api.generated.js";
 
 /** The fields of an error, as the error reference lists them for its kind. */
@@ -40,16 +41,21 @@ export class OutcomeUnknown extends TremulaError {
   }
 }
 
-export function malformed(message: string): DefiniteError {
-  return new DefiniteError("malformed", message);
+export function malformed(message: string, options?: { cause: unknown }): DefiniteError {
+  return new DefiniteError("malformed", message, {}, options);
 }
 
 export function hasCode(error: unknown, ...codes: string[]): error is TremulaError {
   return error instanceof TremulaError && codes.includes(error.code);
 }
 
+/** Also recognizes errors from another realm, such as Node's own under Jest. */
+export function isError(value: unknown): value is Error {
+  return value instanceof Error || types.isNativeError(value);
+}
+
 export function messageOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+  return isError(error) ? error.message : String(error);
 }
 
 /** Return whether the same request may succeed soon, or at another endpoint. */

@@ -1,7 +1,8 @@
 /** What a handler gets, and what its return value or exception means. */
 
-import { inspect, types } from "node:util";
+import { types } from "node:util";
 import type * as api from "./api.generated.js";
+import { describeFailure } from "./causes.js";
 import { Effect } from "./effects.js";
 import { inRange, malformed } from "./errors.js";
 import { Event } from "./events.js";
@@ -9,8 +10,6 @@ import { parseJson, stringifyJson } from "./json.js";
 import type { Member } from "./member.js";
 import { isBinary, toBase64, toBytes } from "./values.js";
 
-/** The cluster keeps no more of an error. */
-const ERROR_LENGTH_MAX = 4_096;
 const RESULT_BYTES_MAX = 64 * 1024;
 
 export type Verdict = Omit<api.Settlement, "receipt">;
@@ -106,9 +105,5 @@ export function completionOf(returned: unknown): Completion {
 /** Encode what a handler threw. */
 export function failure(thrown: unknown): Verdict {
   if (thrown instanceof Snooze) return { verdict: "later", delay_ms: thrown.delayMs };
-  // Not the properties of an error: those of HTTP libraries contain credentials.
-  const text =
-    thrown instanceof Error ? (thrown.stack ?? String(thrown)) : inspect(thrown, { depth: 0 });
-  const error = Buffer.from(text.slice(0, ERROR_LENGTH_MAX)).toString(); // without lone surrogates
-  return { verdict: thrown instanceof GiveUp ? "dead" : "nack", error };
+  return { verdict: thrown instanceof GiveUp ? "dead" : "nack", error: describeFailure(thrown) };
 }

@@ -4,7 +4,9 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { types } from "node:util";
 import { DefiniteError, malformed, messageOf } from "./errors.js";
+import { lossIn } from "./losses.js";
 
 const MARK = randomUUID();
 const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
@@ -30,18 +32,19 @@ export function stringifyJson(value: unknown): string {
     return text.replace(MARKED, "$1");
   } catch (error) {
     if (error instanceof DefiniteError) throw error;
-    throw malformed(`the value cannot be stored as JSON: ${messageOf(error)}`);
+    throw malformed(`the value cannot be stored as JSON: ${messageOf(error)}`, { cause: error });
   }
 }
 
 function mark(this: Record<string, unknown>, name: string, value: unknown): unknown {
-  // `value` is already a string in programs that define `BigInt.prototype.toJSON`.
-  if (typeof this[name] === "bigint") return MARK + this[name];
-  if (value instanceof Map || value instanceof Set || value instanceof Promise) {
-    throw new TypeError(`it contains a ${value.constructor.name}`);
-  }
+  const original = this[name]; // `value` is the result of its `toJSON`
+  // Some programs define `BigInt.prototype.toJSON`.
+  if (typeof original === "bigint") return MARK + original;
+  if (typeof value === "object" && types.isBoxedPrimitive(value)) value = value!.valueOf();
+  if (typeof value === "bigint") return MARK + value;
+  const loss = value === null && types.isDate(original) ? "an invalid Date" : lossIn(value, this);
+  if (loss) throw new TypeError(`${name ? `"${name}"` : "it"} is ${loss}`);
   if (typeof value !== "number" || Math.abs(value) <= Number.MAX_SAFE_INTEGER) return value;
-  if (!Number.isFinite(value)) throw new TypeError(`it contains ${value}`);
   // It may have been rounded. In this notation it is read back as a number, and refused as an id.
   return MARK + value.toExponential();
 }

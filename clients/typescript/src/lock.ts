@@ -148,7 +148,8 @@ export class Lock implements AsyncDisposable {
 
   #lostError(cause: unknown): DefiniteError {
     const { name } = this;
-    return new DefiniteError("lock_lost", `"${name}" is not held: ${messageOf(cause)}`, { name });
+    const message = `"${name}" is not held: ${messageOf(cause)}`;
+    return new DefiniteError("lock_lost", message, { name }, { cause });
   }
 }
 

@@ -2,6 +2,7 @@
 
 import { randomUUID } from "node:crypto";
 import { KEYED_ROUTES } from "./api.generated.js";
+import { summarizeFailure } from "./causes.js";
 import { Endpoint, type Request, encodeRequest, readResponse } from "./endpoint.js";
 import {
   DefiniteError,
@@ -10,7 +11,6 @@ import {
   inRange,
   isTemporary,
   malformed,
-  messageOf,
   refuseUnknown,
 } from "./errors.js";
 import type { ClientOptions, Input, Output, Route, WriteOptions } from "./options.js";
@@ -89,7 +89,7 @@ export class Transport {
     this.#timeoutMs = inRange("requestTimeoutMs", requestTimeoutMs ?? 20_000, 1);
     this.attemptTimeoutMs = inRange("attemptTimeoutMs", attemptTimeoutMs ?? 3_000, 1);
     this.warn =
-      onWarning ?? ((text, cause) => console.warn(`tremula: ${text}: ${messageOf(cause)}`));
+      onWarning ?? ((text, cause) => console.warn(`tremula: ${text}: ${summarizeFailure(cause)}`));
   }
 
   /** The endpoint that all requests use until it fails. */
@@ -248,5 +248,5 @@ function timeoutError(call: Call, timeoutMs: number): DefiniteError {
   const last = errors.find((error) => error.fields.status) ?? errors.at(-1);
   const reasons = errors.map((error) => `; ${error.message}`).join("");
   const message = `no gateway served the request within ${timeoutMs} ms${reasons}`;
-  return new DefiniteError(last?.code ?? "timeout", message, last?.fields);
+  return new DefiniteError(last?.code ?? "timeout", message, last?.fields, last && { cause: last });
 }

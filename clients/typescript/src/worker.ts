@@ -4,6 +4,7 @@ import { Attempt, RELEASE, type Run } from "./attempt.js";
 import { DefiniteError, hasCode, inRange, refuseUnknown } from "./errors.js";
 import { Member } from "./member.js";
 import type { WorkOptions } from "./options.js";
+import { onStopSignal } from "./signals.js";
 import { Scope, abortable, settledWithin } from "./tasks.js";
 import type { Transport } from "./transport.js";
 
@@ -11,7 +12,6 @@ import type { Transport } from "./transport.js";
 const CONCURRENCY_MAX = 1_000;
 /** The time for the last settlements after the grace period, and again for leaving the group. */
 const FINAL_MS = 5_000;
-const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 
 export class Worker {
   readonly #member: Member;
@@ -48,12 +48,11 @@ export class Worker {
       return Promise.allSettled([finished]);
     };
     this.transport.workers.add(stop);
-    // Not `once`: npm and some supervisors deliver a signal twice, which must not cut the drain.
-    if (this.#handlesSignals) for (const name of SIGNALS) process.on(name, stop);
+    const unregister = this.#handlesSignals ? onStopSignal(stop) : undefined;
     try {
       await finished;
     } finally {
-      for (const name of SIGNALS) process.off(name, stop);
+      unregister?.();
       this.transport.workers.delete(stop);
       this.#stopping.close();
     }

@@ -3,3 +3,4 @@ import "./keys.mjs";
 import "./workers.mjs";
 import "./locks.mjs";
 import "./workflows.mjs";
+import "./program.mjs";
