@@ -118,7 +118,7 @@ async def _show(
         group = await _resolve_group(client, group)
         letter, event = await _get_dead_letter(client, group, revision)
         cluster_id = await cluster_id_of(cli, client)
-    if raw:
+    if raw and not cli.out.as_json:
         cli.out.raw(_user_data(group, letter, event)[0])
         return
 

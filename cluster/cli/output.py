@@ -20,6 +20,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 import typer
 
+from cluster.cli import json_output
 from cluster.cli.table import aligned, columns_that_fit
 from cluster.core.system.terminal import escape, escape_line, unfiltered
 from tremula.values import exact_json
@@ -67,7 +68,7 @@ class Output:
         _write_line(sys.stdout, escape(text))
 
     def json_line(self, value: object) -> None:
-        _write_line(sys.stdout, exact_json.dumps(value, ensure_ascii=False, default=_plain))
+        _write_line(sys.stdout, json_output.dumps(value))
 
     def raw(self, data: bytes) -> None:
         stream: IO[bytes] = sys.stdout.buffer
@@ -147,7 +148,7 @@ class Output:
 
     def json_note(self, value: object) -> None:
         """Print one JSON value to standard error."""
-        _write_line(sys.stderr, json.dumps(value, ensure_ascii=False, default=_plain))
+        _write_line(sys.stderr, json_output.dumps(value))
 
 
 def progress_console() -> "Console":

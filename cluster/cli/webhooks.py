@@ -259,7 +259,8 @@ async def _deliveries(
     """List a webhook's recent delivery attempts, newest first."""
     async with cli.client() as client:
         if answer is not None:
-            cli.out.raw(await client.webhooks.answer(webhook, answer))
+            body = await client.webhooks.answer(webhook, answer)
+            cli.out.show({"answer": body}, lambda: cli.out.raw(body))
             return
         found = await client.webhooks.deliveries(webhook, before, limit)
     rows = [_delivery(each, wide) for each in found]

@@ -127,6 +127,21 @@ def test_a_run_on_the_command_line(live: LiveGateway) -> None:
     assert "cancelled" in workflow("wait", "fulfil/c").err
 
 
+def test_the_json_of_a_run_is_exact(live: LiveGateway) -> None:
+    """Its input keeps a final newline, and a signal keeps all digits."""
+    environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}
+
+    def workflow(verb: str, *words: str) -> CommandResult:
+        return run("workflow", verb, "orders", *words, "--json", environment=environment)
+
+    job = workflow("start", "fulfil", '"a"\n').json["id"]
+    wait_for_decision(live, job)
+    workflow("signal", str(job), "approve", "0.12345678901234567890")
+    shown = workflow("show", str(job))
+    assert shown.json["job"]["payload"] == '"a"\n'
+    assert '"content": 0.12345678901234567890' in shown.out
+
+
 @pytest.mark.slow
 def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
     """The timeline links to children, shows user text as text, and signals and retries."""

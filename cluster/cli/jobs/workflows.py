@@ -11,13 +11,13 @@ import typer
 from cluster.cli import jobs
 from cluster.cli.files import PayloadFile, value_bytes
 from cluster.cli.jobs import QueueArgument
+from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.publish import content_type_of
 from cluster.cli.session import BreakGlass, Cli
 from cluster.cli.times import show_time
 from tremula.client import Client
-from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.values import exact_json
 from tremula.workflows.starting import UNIQUE
@@ -106,12 +106,12 @@ async def _show(
 ) -> None:
     """Show a run's timeline: its steps, what it waits for, and its children."""
     async with cli.client() as client:
-        handle = client.job(queue, (await _find(client, queue, run))["id"])
+        handle = ExactJobHandle(client, queue, (await _find(client, queue, run))["id"])
         timeline: dict[str, Any] = {**await handle.timeline(), "job": await handle.info()}
         for entry in timeline["entries"]:
             if entry["event"]:
                 event = Event(*entry["event"][: len(Event._fields)])
-                content = publisher.content(event)
+                content = exact_content(event)
                 entry["event"] = {"topic": event.topic, "key": event.key, "content": content}
             if entry["children"]:
                 where = [queue, handle.id, entry["number"]]

@@ -82,7 +82,7 @@ class JobHandle:
         """Return the job's details. Raises Rejected("unknown_job") once it is no longer kept."""
         args = [self.queue, self.id, level]
         found = dict(await self._requesting.request("job.show", args, **wait))
-        return {**found, "result": _value(found["result"])}
+        return {**found, "result": self._value(found["result"])}
 
     async def wait(self, **wait: Unpack[TimeoutOptions]) -> Any:
         """Wait for the job to finish and return its result. The default timeout is ten seconds.
@@ -99,10 +99,10 @@ class JobHandle:
         if found["state"] != COMPLETED:
             raise JobFailed(self.queue, self.id, found["state"], found["error"])
         if self.result_type is Any or found["result"] is None:
-            return _value(found["result"])
+            return self._value(found["result"])
         from tremula.values import typed_json
 
-        return raises_malformed(typed_json.decode)(_value(found["result"]), self.result_type)
+        return raises_malformed(typed_json.decode)(self._value(found["result"]), self.result_type)
 
     async def signal(self, name: str, value: object = None, **wait: Unpack[TimeoutOptions]) -> None:
         """Send a signal to a workflow's run. Raises Rejected("run_ended") if it is too late."""
@@ -117,7 +117,7 @@ class JobHandle:
         while True:
             args = [self.queue, self.id, entries[-1]["number"] if entries else 0]
             page = await self._requesting.request("workflow.show", args, **wait)
-            entries += [{**each, "result": _value(each["result"])} for each in page["entries"]]
+            entries += [{**each, "result": self._value(each["result"])} for each in page["entries"]]
             if not page.pop("more"):
                 return {**page, "entries": entries}
 
@@ -151,6 +151,10 @@ class JobHandle:
         This handle stays valid.
         """
         return bool(await self._requesting.request("job.move", [self.queue, [self.id], to], **wait))
+
+    def _value(self, result: object) -> Any:
+        """Decode a result. JSON values are stored as strings."""
+        return json.loads(result) if isinstance(result, str) else result
 
 
 class Queue:
@@ -358,11 +362,6 @@ def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:
         steps += more
     if jobs:
         yield jobs[first:]
-
-
-def _value(result: object) -> Any:
-    """Decode a result. JSON values are stored as strings."""
-    return json.loads(result) if isinstance(result, str) else result
 
 
 def _changes(changes: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,37 @@
+"""`--json` keeps every byte and digit."""
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from cluster.cli import json_output
+from tests.cluster.cli_node import run, running_node
+from tremula import open_client
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+@pytest.mark.parametrize(
+    ("data", "text", "encoding"),
+    [(b'"a\\"\t\n', '"a\\"\t\n', None), (b"", "", None), (b"\xff\0\n", "/wAK", "base64")],
+)
+def test_a_payload_keeps_its_bytes(
+    endpoint: str, data: bytes, text: str, encoding: str | None
+) -> None:
+    """Text is not escaped twice, and binary data is marked."""
+    with open_client(endpoint) as client:
+        job = client.submit("payloads", "any", data)
+    shown = run("job", "show", "payloads", str(job.id), "--json", "--endpoints", endpoint).json
+    assert (shown["payload"], shown.get("payload_encoding")) == (text, encoding)
+
+
+def test_nested_bytes_and_lone_surrogates_are_kept() -> None:
+    """The effects of a schedule have bytes in arrays, and a JSON result may have any escape."""
+    printed = json_output.dumps([("put", b"a\n", b"\xff"), "\ud800"]).encode()
+    binary = {"value": "/w==", "value_encoding": "base64"}
+    assert json.loads(printed) == [["put", "a\n", binary], "\ud800"]
