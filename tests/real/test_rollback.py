@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from cluster.core.machine import state
+from cluster.core.machine.idempotency import KEYS_SINCE
 from cluster.core.machine.operations import VERSION
 from tests.fuzz.examples import prepare
 from tests.real.membership import add_learner, promote, remove
@@ -27,6 +28,7 @@ NEVER_LEADS = {
     "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
     "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
 }
+OLDER_VERSIONS = [pytest.param(version, marks=pytest.mark.full) for version in (9, 10)]
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
 
@@ -72,7 +74,7 @@ def read_tables(data_dir: Path) -> dict[str, tuple[str, list[Any]]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [pytest.param(9, marks=pytest.mark.full), ENTRY_VERSION])
+@pytest.mark.parametrize("version", [*OLDER_VERSIONS, ENTRY_VERSION])
 async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path, version: int) -> None:
     """Every request is sent to a new leader, and must leave an old follower with the same state.
 
@@ -141,20 +143,24 @@ async def test_a_new_cluster_with_a_hold_can_include_the_last_release(tmp_path: 
 
 
 @pytest.mark.slow
-async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [pytest.param(10, marks=pytest.mark.full), ENTRY_VERSION])
+async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(
+    tmp_path: Path, version: int
+) -> None:
     """The new node never stands for election, so the old one keeps running.
 
     It assumes the newest format, and so proposes operations that the leader does not know.
     """
     cluster = RealCluster(tmp_path, "ab", tls=True)
     cluster.nodes["a"].environment = NEVER_LEADS
-    cluster.nodes["b"].environment = previous_release(tmp_path / "release")
+    cluster.nodes["b"].environment = previous_release(tmp_path / "release", version)
     async with cluster, cluster.client("a") as client:
         findings = str(await client.request("doctor.node"))
         assert f"b does not support entry version {VERSION}" in findings
-        with pytest.raises(TremulaError):
-            await client.request("idempotent", ["once", b"", "put", ["k", b"1"]])
-        await send_every_request(client, ENTRY_VERSION)
+        if version < KEYS_SINCE:
+            with pytest.raises(TremulaError):
+                await client.request("idempotent", ["once", b"", "put", ["k", b"1"]])
+        await send_every_request(client, version)
         await cluster.until_converged()
 
 

@@ -27,7 +27,7 @@ from tremula.requests import REQUESTS
 
 APPLY = """
 import sys, msgpack
-from cluster.machine import machine, state
+from {package} import machine, state
 released = machine.Machine(state.open_state(sys.argv[1]))
 for entry in msgpack.unpackb(sys.stdin.buffer.read()):
     released.apply(*entry)
@@ -37,9 +37,10 @@ DAMAGED_CALLS = 40  # of each operation
 
 
 def assert_same_rows(driver: Driver, folder: Path) -> None:
-    """Apply the driver's entries with release 0.3, and compare every table."""
-    environment = previous_release(folder / "release")
-    command = [sys.executable, "-c", APPLY, str(folder / "state.db")]
+    """Apply the driver's entries with release 0.3 or 0.4, and compare every table."""
+    environment = previous_release(folder / "release", max(10, driver.version))
+    package = "cluster.core.machine" if driver.version >= 11 else "cluster.machine"
+    command = [sys.executable, "-c", APPLY.format(package=package), str(folder / "state.db")]
     subprocess.run(command, input=msgpack.packb(driver.entries), env=environment, check=True)
     with closing(state.connect(folder / "state.db")) as released:
         tables = released.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall()
@@ -86,8 +87,8 @@ def test_a_full_session_is_trimmed_at_the_same_entry(version: int, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [9, 10])
-def test_every_operation_stores_what_release_0_3_does(version: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [9, 10, 11])
+def test_every_operation_stores_what_its_release_does(version: int, tmp_path: Path) -> None:
     """That includes the message of each rejection, which therefore cannot be reworded yet."""
     driver = Driver(version=version)
     names = [name for name, row in REQUESTS.items() if row.is_operation]

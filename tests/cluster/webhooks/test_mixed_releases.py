@@ -42,7 +42,7 @@ def test_a_new_key_needs_all_nodes(
 @pytest.mark.slow
 async def test_the_client_merges_headers_for_an_older_node(tmp_path: Path) -> None:
     """That node would replace them."""
-    cluster = RealCluster(tmp_path, "a", environment=previous_release(tmp_path / "release"))
+    cluster = RealCluster(tmp_path, "a", environment=previous_release(tmp_path / "release", 10))
     async with cluster, cluster.client("a") as client:
         headers = {"headers": {"A": "1", "B": "2"}}
         await client.webhooks.create("http://127.0.0.1:9/", "a", headers, name="o")
