@@ -18,6 +18,7 @@ import msgpack
 
 from pubsub.event_summaries import SummaryCache
 from pubsub.job_extension import JobExtension
+from pubsub.job_statistics import JobStatistics
 from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
 from pubsub.wall_clock import NO_CORRECTION, Correction
@@ -48,6 +49,7 @@ class Apply:
         "correction",
         "elapsed_ms",
         "job_ended",
+        "job_statistics",
         "job_waiters",
         "jobs",
         "log_index",
@@ -76,6 +78,7 @@ class Apply:
         # Schedules submit such jobs, and count their failures here.
         self.job_ended: JobEnded = _ignore_job_end
         self.jobs = JobExtension()
+        self.job_statistics = JobStatistics()
         # Wakes this node's tasks that wait for the end of a job, by id. It is not state.
         self.job_waiters: dict[int, list[Callable[[], None]]] = {}
         # The state machine's callback that measures the stored values that operations would free.

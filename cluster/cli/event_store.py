@@ -20,7 +20,7 @@ from cluster.cli.outcome import Failure
 from cluster.cli.paging import AllResults, MaxResults
 from cluster.cli.patterns import check_pattern
 from cluster.cli.session import BreakGlass, Cli, Local
-from cluster.cli.times import parse_time, show_time
+from cluster.cli.times import parse_time_option, show_time
 from cluster.core.system.terminal import count_of
 from pubsub.index import trace
 from tremula.client import Client, EventFilter
@@ -182,7 +182,8 @@ def _build_filter(
     """Add the options that need validation to a filter."""
     if pattern is not None:
         check_pattern(pattern)
-    from_ms, to_ms = _time("--since", since), _time("--until", until)
+    from_ms = parse_time_option("--since", since)
+    to_ms = parse_time_option("--until", until)
     return {**rest, "pattern": pattern, "from_ms": from_ms, "to_ms": to_ms}
 
 
@@ -196,17 +197,6 @@ def parse_identifier(text: str, cluster_id: str) -> Identifier:
 
 def _identifier(text: str | None, cluster_id: str) -> Identifier | None:
     return None if text is None else parse_identifier(text, cluster_id)
-
-
-def _time(option: str, text: str | None) -> int | None:
-    if text is None:
-        return None
-    wall_ms = parse_time(text, is_end=option == "--until")
-    if wall_ms is None:
-        raise typer.BadParameter(
-            f"{option}: expected a time like 2026-01-31T12:00 or an age like 10m, got {text!r}"
-        )
-    return wall_ms
 
 
 async def _export(

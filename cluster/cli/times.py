@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from datetime import date, datetime, timedelta
 
+import typer
+
 from tremula.values.units import parse_duration
 
 
@@ -22,6 +24,18 @@ def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) ->
         return max(0, _end_of_day(text) if is_end else wall_ms_of(datetime.fromisoformat(text)))
     except (ValueError, OverflowError, OSError):
         return None
+
+
+def parse_time_option(option: str, text: str | None) -> int | None:
+    """Parse the value of `--since` or `--until`."""
+    if text is None:
+        return None
+    wall_ms = parse_time(text, is_end=option == "--until")
+    if wall_ms is None:
+        raise typer.BadParameter(
+            f"{option}: expected a time like 2026-01-31T12:00 or an age like 10m, got {text!r}"
+        )
+    return wall_ms
 
 
 def show_time(wall_ms: int) -> str:

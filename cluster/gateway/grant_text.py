@@ -29,6 +29,7 @@ _GRANTS: Final = {
     "group.define()": "groups.use:GROUP and topics.read for its old and new pattern",
     "group.manage()": "groups.use:GROUP",
     "groups()": "groups.use for the replay's group",
+    "job.list()": "jobs.read:QUEUE",
     "job.move()": "jobs.manage for both queues",
     "queue.define()": "jobs.manage:QUEUE, or without options jobs.work:QUEUE",
     "group.read()": "groups.use:GROUP and topics.read for its pattern",

@@ -36,7 +36,12 @@ TITLES: Final = {
     "webhooks": "Webhooks", "vetoes": "Veto rules", "certificates": "Certificates",
     "tickets": "Stream tickets", "usage": "Disk usage", "defrag": "Defragmentation",
 }  # fmt: skip
-_LISTED_UNDER: Final = {"contenders": "locks", "consumers": "groups", "delayed": "events"}
+_LISTED_UNDER: Final = {
+    "contenders": "locks",
+    "consumers": "groups",
+    "delayed": "events",
+    "jobs": "queues",
+}
 _CODE: Final = re.compile(r"`([^`]+)`")
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 

@@ -190,8 +190,20 @@ class AfterIdQuery(LimitQuery, ReadQuery, total=False):
     after: AfterId
 
 
-class JobsQuery(jobs.JobFilter, AfterIdQuery):
+class JobsQuery(jobs.JobFilter, AfterIdQuery, QueuePath):
     pass
+
+
+class AllJobsQuery(jobs.JobFilter, AfterIdQuery, total=False):
+    queue: str
+
+
+class JobCountsQuery(jobs.JobFilter, ReadQuery, total=False):
+    queue: str
+
+
+class JobIdsQuery(jobs.JobFilter, ReadQuery, total=False):
+    after: AfterId
 
 
 # Request bodies

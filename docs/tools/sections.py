@@ -73,9 +73,8 @@ def metrics() -> dict[str, tuple[str, str, str]]:
     node = NodeMetrics()
     # A family's label names are visible only in its samples, so give each family one.
     node.refused_connections.labels("", "").inc()
-    node.handler_attempt_seconds.source = lambda: {"": Counts((), (0,), 0)}
     for name, sampled in sampled_metrics().items():
-        values = {("",) * len(sampled.labels): 0.0}
+        values = {("",) * len(sampled.labels): Counts((), (0,), 0) if sampled.is_histogram else 0.0}
         node.sample(name, values.copy)
     found = {}
     for family in node.registry.collect():
@@ -89,7 +88,7 @@ METRIC_GROUPS = {
     "raft": ("raft_",),
     "log": ("log_", "event_index_"),
     "groups": ("group_",),
-    "jobs": ("queue_", "schedule_", "webhook_"),
+    "jobs": ("queue_", "job_", "schedule_", "webhook_"),
     "handlers": ("handler_", "veto_"),
 }
 

@@ -117,7 +117,9 @@ class Queue(CompetingGroup):
         for priority in priorities:
             while claims.jobs_left > leave and self._examined < JOBS_SCANNED_MAX:
                 rows: list[Any] = execute(
-                    "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs FROM jobs"
+                    "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs, name,"
+                    " coalesce(ready_ms, submitted_ms)"
+                    " FROM jobs LEFT JOIN job_ready_times USING(id)"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
                     (self.id, priority, claims.jobs_left - leave),
                 ).fetchall()
@@ -131,7 +133,8 @@ class Queue(CompetingGroup):
     def _claim_some(self, rows: list[Any], claims: _Claims) -> None:
         plain: list[tuple[int, int]] = []
         now_ms = self._apply.wall_ms
-        for job_id, attempt, size_bytes, order_key, limit_key, limit_jobs in rows:
+        queue = self.queue
+        for job_id, attempt, size_bytes, order_key, limit_key, limit_jobs, name, ready_ms in rows:
             if size_bytes > claims.bytes_left and claims.events:
                 claims.jobs_left = 0
                 break
@@ -146,6 +149,7 @@ class Queue(CompetingGroup):
             else:
                 plain.append((now_ms, job_id))
             claims.add((job_id, attempt + 1, size_bytes, keyed))
+            self._apply.job_statistics.record_start(queue, name, ready_ms, now_ms)
         self._start(plain)
 
     def _start(self, jobs: list[tuple[int, int]]) -> None:
@@ -378,14 +382,15 @@ class Queue(CompetingGroup):
             self._apply, self.id, [(0, dead_letter)], copy=False
         )
         self.dead += 1
+        self._apply.job_statistics.record_dead(self.queue, job.name)
         self._end([job.id], DEAD, group_tables.truncate_error(error))
 
     def _end(self, job_ids: list[int], state: int, *details: Any) -> None:
         """Put jobs into a final state, and emit an event for each. Hot path."""
         connection, now_ms = self._apply.connection, self._apply.wall_ms
         rows: list[Any] = connection.executemany(
-            "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops"
-            " FROM jobs WHERE id = ?",
+            "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops,"
+            " started_ms FROM jobs WHERE id = ?",
             [(job_id,) for job_id in job_ids],
         ).fetchall()
         due_ms = None
@@ -404,7 +409,10 @@ class Queue(CompetingGroup):
         actor, queue, topic = expand_meta(self._apply.meta)[0], self.queue, _TOPICS[state]
         is_traced = self._apply.version >= TRACED_SINCE
         traceparent = expand_meta(self._apply.meta)[4] if is_traced else None
-        for job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
+        for *row, started_ms in rows:
+            job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops = row
+            if state == COMPLETED:
+                self._apply.job_statistics.record_completion(queue, name, started_ms, now_ms)
             meta = tables.job_event_meta(actor, job_id, correlation, hops, traceparent)
             data = (queue, job_id, name, attempt, *details)
             self._apply.emit(topic, str(job_id), data, meta)
@@ -434,6 +442,8 @@ class Queue(CompetingGroup):
         return job
 
     def _store_job_failure(self, job: Job, error: str) -> None:
+        statistics = self._apply.job_statistics
+        statistics.record_failure(self.queue, job.name, job.started_ms, self._apply.wall_ms)
         execute = self._apply.connection.execute
         log, last = execute(
             "SELECT (SELECT log FROM job_notes WHERE id = ?1), coalesce(max(number), 0)"

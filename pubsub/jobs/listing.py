@@ -1,37 +1,27 @@
-"""Find jobs by state, name, tag, key, tenant or error."""
+"""Show a job, and list or count the jobs that match filters, in one queue or in all."""
 
-from typing import Any, Final
+import json
+from typing import Any, Protocol
 
 import apsw
 
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import COLUMNS, Job
 from pubsub.jobs.queues import unknown_queue
+from pubsub.jobs.search import Condition, condition_of
 from pubsub.wall_clock import correction_at
-from tremula.events.topics import did_you_mean
 from tremula.jobs.states import NAMES
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_FOUND_MAX, READ_ROWS_MAX
-from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 
-_FILTERS: Final = {
-    "name": "name = ?",
-    "key": "order_key = ?",
-    "concurrency_key": "limit_key = ?",
-    "unique_key": "unique_key = ?",
-    "tenant": "tenant = ?",
-    "tag": "id IN (SELECT id FROM job_tags WHERE tag = ?)",
-    "error": "id IN (SELECT f.id FROM job_failures AS f WHERE instr(error, ?) > 0)",
-    "search": (
-        "(SELECT CAST(jobs.id AS TEXT) = text OR instr(lower(concat_ws(char(10),"
-        "  name, order_key, limit_key, unique_key, tenant,"
-        "  (SELECT group_concat(tag, char(10)) FROM job_tags AS t WHERE t.id = jobs.id),"
-        "  (SELECT group_concat(error, char(10)) FROM job_failures AS f WHERE f.id = jobs.id)"
-        " )), text) FROM (SELECT lower(?) AS text))"
-    ),
-}
-_ORDERS: Final = ("oldest", "newest")
+
+class Access(Protocol):
+    """What a caller may see who may not read all data."""
+
+    def may_read_queue(self, queue: str) -> bool: ...
+
+    def may_read_content(self, queue: str, job_id: int) -> bool: ...
 
 
 def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any] | Rejection:
@@ -80,64 +70,119 @@ def outcome_of(
 
 def listing(
     connection: apsw.Connection,
-    queue: str,
+    queue: str | None,
     filters: dict[str, Any],
     after: int = 0,
     limit: int = READ_ROWS_MAX,
+    access: Access | None = None,
 ) -> list[dict[str, Any]] | Rejection:
     """Return a page of the jobs that match all filters, ordered by id."""
-    rows = _matching(connection, COLUMNS, queue, filters, after, min(limit, READ_ROWS_MAX))
-    if isinstance(rows, Rejection):
-        return rows
+    search = _prepare(connection, queue, filters, access)
+    if isinstance(search, Rejection):
+        return search
+    rows = search.page(f"group_id, {COLUMNS}", after, min(limit, READ_ROWS_MAX))
     offset_ms = correction_at(connection).offset_ms
-    return [{"queue": queue, **Job(*row).describe(offset_ms)} for row in rows]
+    return [
+        {"queue": search.queues[group_id], **Job(*row).describe(offset_ms)}
+        for group_id, *row in rows
+    ]
 
 
 def matching_ids(
-    connection: apsw.Connection, queue: str, filters: dict[str, Any], after: int = 0
-) -> list[int] | Rejection:
-    """Return a large page of the ids of the jobs that match all filters."""
-    rows = _matching(connection, "id", queue, filters, after, JOBS_FOUND_MAX)
-    return rows if isinstance(rows, Rejection) else [job_id for (job_id,) in rows]
-
-
-def _matching(
     connection: apsw.Connection,
-    columns: str,
     queue: str,
     filters: dict[str, Any],
-    after: int,
-    limit: int,
-) -> list[Any] | Rejection:
-    group_id = _group_id(connection, queue)
-    if group_id is None:
-        return unknown_queue(connection, queue)
-    is_descending = filters.get("order") == "newest"
-    clauses = ["group_id = ?", "id < ?" if is_descending and after else "id > ?"]
-    values: list[int | str] = [group_id, after]
-    for name, value in filters.items():
-        if name == "order":
-            if value not in _ORDERS:
-                return malformed(f"order: expected {' or '.join(_ORDERS)}")
-        elif name == "state" and value in NAMES:
-            clauses.append("state = ?")
-            values.append(NAMES.index(value))
-        elif name == "state":
-            return malformed(
-                f"state: expected one of {', '.join(NAMES)}{did_you_mean(value, NAMES)}"
-            )
-        elif name in _FILTERS and isinstance(value, str):
-            clauses.append(_FILTERS[name])
-            values.append(value)
-        else:
-            known = ("state", *_FILTERS, "order")
-            hint = did_you_mean(name, known)
-            return malformed(f"the filters are {', '.join(known)}, and each takes a string{hint}")
-    return connection.execute(
-        f"SELECT {columns} FROM jobs WHERE {' AND '.join(clauses)}"
-        f" ORDER BY id {'DESC' if is_descending else 'ASC'} LIMIT ?",
-        (*values, limit),
-    ).fetchall()
+    after: int = 0,
+    access: Access | None = None,
+) -> list[int] | Rejection:
+    """Return a large page of the ids of the jobs that match all filters."""
+    search = _prepare(connection, queue, filters, access)
+    if isinstance(search, Rejection):
+        return search
+    return [job_id for (job_id,) in search.page("id", after, JOBS_FOUND_MAX)]
+
+
+def counts(
+    connection: apsw.Connection,
+    queue: str | None,
+    filters: dict[str, Any],
+    access: Access | None = None,
+) -> list[dict[str, Any]] | Rejection:
+    """Count the jobs that match all filters, by queue and state."""
+    search = _prepare(connection, queue, filters, access)
+    if isinstance(search, Rejection):
+        return search
+    return [
+        {"queue": search.queues[group_id], "state": NAMES[state], "jobs": count}
+        for group_id, state, count in search.count()
+    ]
+
+
+class _Search:
+    """The queries for valid filters."""
+
+    def __init__(
+        self, connection: apsw.Connection, queues: dict[int, str], condition: Condition
+    ) -> None:
+        self.queues = queues  # by group id
+        self._connection = connection
+        self._where = f"group_id IN (SELECT value FROM json_each(:groups)) AND {condition.sql}"
+        self._values = {**condition.values, "groups": json.dumps(list(queues))}
+
+    def page(self, columns: str, after: int, limit: int) -> list[Any]:
+        is_descending = self._values.get("order") == "newest"
+        # No index has the order of ids, so a query that uses one examines all jobs of its queues.
+        # A broad or costly search reads the table in order instead, and stops at a full page.
+        is_broad = len(self.queues) > 1 or "text" in self._values
+        table = "jobs NOT INDEXED" if is_broad and "state" not in self._values else "jobs"
+        return self._connection.execute(
+            f"SELECT {columns} FROM {table}"
+            f" WHERE id {'<' if is_descending and after else '>'} :after AND {self._where}"
+            f" ORDER BY id {'DESC' if is_descending else 'ASC'} LIMIT :limit",
+            {**self._values, "after": after, "limit": limit},
+        ).fetchall()
+
+    def count(self) -> list[Any]:
+        return self._connection.execute(
+            f"SELECT group_id, state, count(*) FROM jobs WHERE {self._where}"
+            " GROUP BY 1, 2 ORDER BY 1, 2",
+            self._values,
+        ).fetchall()
+
+
+def _prepare(
+    connection: apsw.Connection, queue: str | None, filters: dict[str, Any], access: Access | None
+) -> _Search | Rejection:
+    if queue is None:
+        queues = _readable_queues(connection, access)
+    else:
+        group_id = _group_id(connection, queue)
+        if group_id is None:
+            return unknown_queue(connection, queue)
+        queues = {group_id: queue}
+    condition = condition_of(filters, is_restricted=access is not None)
+    if isinstance(condition, Rejection):
+        return condition
+    if access is not None:
+
+        def may_read_content(*arguments: Any) -> bool:
+            group_id, job_id = arguments
+            return group_id in queues and access.may_read_content(queues[group_id], job_id)
+
+        connection.create_scalar_function("may_read_content", may_read_content, 2)
+    return _Search(connection, queues, condition)
+
+
+def _readable_queues(connection: apsw.Connection, access: Access | None) -> dict[int, str]:
+    rows: Any = connection.execute(
+        "SELECT id, substr(name, ?) FROM job_queues JOIN consumer_groups ON id = group_id",
+        (len(QUEUE_PREFIX) + 1,),
+    )
+    return {
+        group_id: queue
+        for group_id, queue in rows
+        if access is None or access.may_read_queue(queue)
+    }
 
 
 def _job(connection: apsw.Connection, queue: str, job_id: int) -> tuple[str, Job] | Rejection:

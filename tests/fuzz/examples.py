@@ -44,7 +44,16 @@ DEAD_LETTERS = [[Id.EVENT, 1, "failed"]]
 PROGRESS = [0, Id.TOKEN, 0, [Id.DEAD, Id.EVENT], False, 1, DEAD_LETTERS, [], [[Id.DEAD, 1, 1, 1]]]
 SETTLE_ITEMS = [[Id.EVENT, Id.LEASE, "ack", None], [Id.DEAD, Id.LEASE, "nack", [10, "why"]]]
 QUERY = {"pattern": "orders.>", "key": "k", "actor": "a", "correlation_id": 1, "from_ms": 1}
-JOBS = {"state": "ready", "name": "send", "tag": "a", "key": "k", "error": "e"}
+JOBS = {
+    "state": "ready",
+    "name": "send",
+    "tag": "a",
+    "key": "k",
+    "error": "e",
+    "text": "t",
+    "from_ms": 0,
+    "runs": False,
+}
 GRANTS = ["keys.read:app/", "topics.read:orders.>", "jobs.work:mail*"]
 EXAMPLES: dict[str, list[Any]] = {
     "put": ["app/k", b"v", HOUR_MS, None],
@@ -162,6 +171,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "job.note": ["mail", "m", Id.JOB, Id.JOB_LEASE, 50, "text"],
     "job.show": ["mail", Id.JOB],
     "job.list": ["mail", JOBS, 0, 10],
+    "job.count": ["mail", JOBS],
     "job.find": ["mail", JOBS, 0],
     "job.wait": ["mail", Id.JOB, 1],
     "queue.define": [
@@ -179,6 +189,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "workflow.abort": [*RUN, ["step"]],
     "queue.remove": ["other"],
     "queue.show": ["mail"],
+    "queue.history": ["mail"],
     "queue.list": ["a"],
     "schedule.add": [
         "spare",

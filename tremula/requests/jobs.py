@@ -148,18 +148,32 @@ def job_show(queue: str, id: Count) -> t.JobDetails:
     "job.list",
     SEARCH,
     "cluster.features.jobs.queries:jobs",
-    "jobs.read queue",
+    "job.list()",
     BOUNDED,
     also="job filter",
     redact="[listed_job]",
+    gets_caller=True,
 )
 def job_list(
-    queue: str,
+    queue: str | None,
     filter: t.JobFilter | None = None,
     after: AfterId | None = None,
     limit: Limit | None = None,
 ) -> list[t.Job]:
-    """List the matching jobs of a queue."""
+    """List the matching jobs of a queue, or with null of all queues that the caller may read."""
+
+
+@Request(
+    "job.count",
+    SEARCH,
+    "cluster.features.jobs.queries:job_counts",
+    "job.list()",
+    BOUNDED,
+    also="job filter",
+    gets_caller=True,
+)
+def job_count(queue: str | None, filter: t.JobFilter | None = None) -> list[t.JobCount]:
+    """Count the jobs that `job.list` would return, by queue and state."""
 
 
 @Request(
@@ -169,6 +183,7 @@ def job_list(
     "jobs.read queue",
     BOUNDED,
     also="job filter",
+    gets_caller=True,
 )
 def job_find(
     queue: str, filter: t.JobFilter | None = None, after: AfterId | None = None
@@ -213,6 +228,11 @@ def queue_remove(queue: str) -> int:
 @Request("queue.show", READ, "cluster.features.jobs.queries:queue", "jobs.read queue", BOUNDED)
 def queue_show(queue: str) -> t.Queue:
     """Describe a queue."""
+
+
+@Request("queue.history", PAGE, "cluster.features.jobs.queries:history", "jobs.read queue", BOUNDED)
+def queue_history(queue: str) -> t.QueueHistory:
+    """Count a queue's attempts in the last six hours, or since the node started."""
 
 
 @Request(

@@ -105,7 +105,7 @@ class _Columns(NamedTuple):
     redact: str = ""
     is_local: bool = False  # a task on this node alone, which needs no leader
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
-    gets_caller: bool = False  # a query that gets its connection's Caller
+    gets_caller: bool = False  # a query or search that gets its connection's Caller
     # module:function that splits it if too costly (cluster/core/server/splitting.py)
     halve: str = ""
     by_ticket: bool = False  # a stream ticket allows it, if the ticket covers its `pattern`

@@ -91,6 +91,8 @@ export type Identity = { principal: string; grants: Array<string> };
 export type Job = { queue: string; id: Integer; name: string; state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; priority: "critical" | "high" | "low" | "normal" | Integer; size_bytes: Integer; attempt: Integer; losses: Integer; is_cancelling: boolean; tenant: string | null; order_key: string | null; limit_key: string | null; limit_jobs: Integer | null; held_by: string | null; unique_key: string | null; submitted_ms: Integer; started_ms: Integer | null; ended_ms: Integer | null; due_ms: Integer | null; forgotten_ms: Integer | null; payload_preview?: string | null };
 /** The options that can be changed while a job waits. */
 export type JobChanges = { priority?: "critical" | "high" | "low" | "normal" | Integer | null; delay_ms?: Integer | null };
+/** The number of matching jobs with one queue and state. */
+export type JobCount = { queue: string; state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; jobs: Integer };
 /** A job with its content, progress and result. */
 export type JobDetails = { queue: string; id: Integer; name: string; state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; priority: "critical" | "high" | "low" | "normal" | Integer; size_bytes: Integer; attempt: Integer; losses: Integer; is_cancelling: boolean; tenant: string | null; order_key: string | null; limit_key: string | null; limit_jobs: Integer | null; held_by: string | null; unique_key: string | null; submitted_ms: Integer; started_ms: Integer | null; ended_ms: Integer | null; due_ms: Integer | null; forgotten_ms: Integer | null; payload_preview?: string | null; tags: Array<string>; payload: string; content_type: string | null; headers: { [name: string]: string } | null; policy: JobPolicy; progress: Integer | null; log: string; result: string | null; failures: Array<FailedAttempt>; payload_encoding?: "base64" | "utf-8"; result_encoding?: "base64" | "utf-8" };
 /** Options of a job. */
@@ -137,6 +139,10 @@ export type PublishOptions = { message_id?: string | null; expected_last_revisio
 export type Published = { revision?: Integer; id?: Integer };
 /** A queue, with the number of its jobs in each state. */
 export type Queue = { queue: string; paused: boolean; workers: Integer; waiting: Integer; running: Integer; dead: Integer; ended: Integer; claimed: Integer; bytes: Integer; options: QueueOptions };
+/** The recent activity of a queue. */
+export type QueueHistory = { interval_ms: Integer; intervals: Array<QueueInterval> };
+/** The attempts of a queue in one interval. */
+export type QueueInterval = { start_ms: Integer; completed: Integer; failed: Integer; longest_wait_ms: Integer };
 /** Returned instead of a queue that was changed but could not be read. */
 export type QueueName = { queue: string };
 /** Options of a queue. Null restores the default. */
@@ -267,6 +273,8 @@ export interface Routes {
   "POST /handlers/{handler}/enable": { input: { path: { handler: string }; body?: { start?: "earliest" | "latest" | Integer | ["earliest" | "time", Integer] | null } }; output: { changed: boolean } };
   "GET /handlers/{handler}/history": { input: { path: { handler: string }; query?: { limit?: Integer } }; output: HandlerHistory };
   "GET /health": { input: {  }; output: Health };
+  "GET /jobs": { input: { query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; text?: string; from_ms?: Integer; to_ms?: Integer; runs?: boolean; order?: string; limit?: Integer; level?: "linearizable" | "local"; after?: Integer; queue?: string } }; output: Array<Job> };
+  "GET /jobs/counts": { input: { query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; text?: string; from_ms?: Integer; to_ms?: Integer; runs?: boolean; order?: string; level?: "linearizable" | "local"; queue?: string } }; output: Array<JobCount> };
   "GET /kv": { input: { query?: { limit?: Integer; level?: "linearizable" | "local"; after?: string; prefix?: string; keys_only?: boolean; key?: string } }; output: Keys };
   "PUT /kv": { input: { query: { key: string; ttl_ms?: Integer; lease?: string }; body?: Uint8Array }; output: Written };
   "DELETE /kv": { input: { query: { key: string } }; output: Deleted };
@@ -293,7 +301,9 @@ export interface Routes {
   "POST /queues/{queue}/cancel": { input: { path: { queue: string }; body: { ids: Array<Integer>; grace_ms?: Integer | null } }; output: { cancelled: Integer } };
   "POST /queues/{queue}/change": { input: { path: { queue: string }; body: { ids: Array<Integer>; options: JobChanges } }; output: { changed: Integer } };
   "POST /queues/{queue}/fetch": { input: { path: { queue: string }; body: { limit?: Integer | null; wait?: Integer | null; member: string; join?: boolean | null } }; output: Fetched };
-  "GET /queues/{queue}/jobs": { input: { path: { queue: string }; query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; order?: string; limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: Array<Job> };
+  "GET /queues/{queue}/history": { input: { path: { queue: string }; query?: { level?: "linearizable" | "local" } }; output: QueueHistory };
+  "GET /queues/{queue}/job-ids": { input: { path: { queue: string }; query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; text?: string; from_ms?: Integer; to_ms?: Integer; runs?: boolean; order?: string; level?: "linearizable" | "local"; after?: Integer } }; output: Array<Integer> };
+  "GET /queues/{queue}/jobs": { input: { path: { queue: string }; query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; text?: string; from_ms?: Integer; to_ms?: Integer; runs?: boolean; order?: string; limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: Array<Job> };
   "POST /queues/{queue}/jobs": { input: { path: { queue: string }; body: { name: string; payload?: unknown | null; payload_encoding?: "base64" | "utf-8" | null; content_type?: string | null; headers?: { [name: string]: string } | null; priority?: "critical" | "high" | "low" | "normal" | Integer | null; delay_ms?: Integer | null | null; timeout_ms?: Integer | null | null; max_attempts?: Integer | null | null; backoff_ms?: Array<Integer> | null; max_age_ms?: Integer | null | null; at_ms?: Integer | null | null; key?: string | null | null; concurrency_key?: string | null; concurrency?: Integer | null | null; tenant?: string | null | null; unique_key?: string | null | null; unique_ms?: Integer | null | null; if_exists?: "cancel" | "refuse" | "replace" | "reschedule" | "return" | null | null; delay?: string | null; at?: string | null; unique?: boolean | string | null; tags?: Array<string> | string | null; timeout?: string | null; backoff?: Array<string> | string | null; max_age?: string | null } }; output: Submitted };
   "GET /queues/{queue}/jobs/{id}": { input: { path: { queue: string; id: Integer }; query?: { level?: "linearizable" | "local" } }; output: JobDetails };
   "GET /queues/{queue}/jobs/{id}/outcome": { input: { path: { queue: string; id: Integer }; query?: { wait?: Integer } }; output: { outcome: JobOutcome | null } };

@@ -18,7 +18,7 @@ from cluster.cli.paging import MaxResults
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option, durations_option, with_durations
 from cluster.cli.session import BreakGlass, Cli, Wide, Yes, parameter
-from cluster.cli.times import show_time
+from cluster.cli.times import parse_time_option, show_time
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
@@ -47,6 +47,7 @@ IdsArgument = Annotated[
     typer.Argument(help="Job IDs. Alternatively, use the filter options or --all."),
 ]
 All = Annotated[bool, typer.Option("--all", help="Select all jobs in the queue.")]
+Runs = Annotated[bool, typer.Option("--runs", help="Select workflow runs.")]
 Priority = Annotated[
     str | None, typer.Option("--priority", help=f"{', '.join(PRIORITIES)}, or -100 to 100.")
 ]
@@ -63,6 +64,9 @@ _FILTERS = {
     "key": "Select jobs with this ordering key.",
     "tenant": "Select jobs of this tenant.",
     "error": "Select jobs with an error that contains this text.",
+    "text": "Select jobs with this ID, or this text in the name, payload, a key, tag or error.",
+    "since": "Select jobs submitted since this time (2026-01-31T12:00) or age (10m).",
+    "until": "Select jobs submitted up to this time or age. A date includes the whole day.",
 }
 
 
@@ -195,28 +199,35 @@ async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
 
 async def _list(
     cli: Cli,
-    queue: QueueArgument,
     chosen: Selection,
+    queue: Annotated[
+        str | None, typer.Argument(help="Queue name. Default: all queues that you may read.")
+    ] = None,
     limit: MaxResults = LIST_DEFAULT,
     wide: Wide = False,
 ) -> None:
-    """List the jobs in a queue, oldest first."""
+    """List the jobs in a queue or in all queues, oldest first."""
     found: list[dict[str, Any]] = []
     async with cli.client() as client:
         while len(found) <= limit:
             after = found[-1]["id"] if found else 0
-            page = await client.queue(queue).list(after, **chosen.filters)
+            page = await client.request("job.list", [queue, chosen.filters, after])
             found += page
             if not page:
                 break
     jobs, more = found[:limit], len(found) > limit
-    cli.out.show_table(
-        {"jobs": jobs, "more": more}, COLUMNS, map(_row, jobs), first=FIRST_COLUMNS, wide=wide
-    )
+    columns: tuple[str, ...] = COLUMNS
+    first: tuple[str, ...] = FIRST_COLUMNS
+    rows = [_row(job) for job in jobs]
+    if queue is None:
+        columns = (*COLUMNS, "queue")
+        first = ("queue", *FIRST_COLUMNS)
+        rows = [[*_row(job), job["queue"]] for job in jobs]
+    cli.out.show_table({"jobs": jobs, "more": more}, columns, rows, first=first, wide=wide)
     if more:
         cli.out.note(f"showing the first {limit}; use --limit to show more")
     if not jobs:
-        cli.out.note(f"queue {queue} has no matching jobs")
+        cli.out.note(f"queue {queue} has no matching jobs" if queue else "no jobs match")
 
 
 async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
@@ -391,6 +402,9 @@ def _with_filters(command: Command, **switches: object) -> Command:
 
     async def run(cli: Cli, **arguments: Any) -> None:
         given = {name: arguments.pop(name) for name in _FILTERS}
+        given["from_ms"] = parse_time_option("--since", given.pop("since"))
+        given["to_ms"] = parse_time_option("--until", given.pop("until"))
+        given["runs"] = arguments.pop("runs") or None
         filters: Any = {name: value for name, value in given.items() if value is not None}
         chosen = Selection(filters, **{name: arguments.pop(name) for name in switches})
         await command(cli, chosen=chosen, **arguments)
@@ -399,6 +413,7 @@ def _with_filters(command: Command, **switches: object) -> Command:
         parameter(name, Annotated[str | None, typer.Option(f"--{name}", help=text)], None)
         for name, text in _FILTERS.items()
     ]
+    options.append(parameter("runs", Runs, False))
     options += [parameter(name, annotation, False) for name, annotation in switches.items()]
     signature = inspect.signature(command, eval_str=True)
     own = [

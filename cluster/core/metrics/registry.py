@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import trio
 from prometheus_client import CollectorRegistry, Counter, generate_latest
@@ -22,8 +22,6 @@ from prometheus_client.registry import Collector
 
 from tremula.requests.features import load_plugins
 
-Values = Mapping[tuple[str, ...], float]
-
 
 class Counts(NamedTuple):
     """The data of a histogram. `counts` has one more item than `bounds`."""
@@ -32,6 +30,9 @@ class Counts(NamedTuple):
     counts: Sequence[int]
     sum: float
 
+
+Values = Mapping[tuple[str, ...], float]
+Samples = Mapping[tuple[str, ...], float | Counts]
 
 # From an fsync on a disk with a write cache (50 us) to a handler's timeout (10 s).
 _SAMPLES_PER_STEP = 500  # about 10 ms
@@ -47,6 +48,7 @@ class Sampled(NamedTuple):
     help: str
     labels: tuple[str, ...] = ()
     is_summed: bool = False  # collected samples with the same labels; otherwise the maximum
+    is_histogram: bool = False  # its values are `Counts`
 
 
 CORE_METRICS: Mapping[str, Sampled] = {
@@ -137,6 +139,9 @@ CORE_METRICS: Mapping[str, Sampled] = {
     "tremula_handler_attempts_total": Sampled(
         "Attempts ended on this node, by outcome: done, failed, timed_out, crashed or cancelled.",
         ("handler", "outcome"),
+    ),
+    "tremula_handler_attempt_seconds": Sampled(
+        "Duration of finished attempts.", ("handler",), is_histogram=True
     ),
     "tremula_handler_retries_total": Sampled("Attempts that followed a failed one.", ("handler",)),
     "tremula_handler_events_total": Sampled(
@@ -239,7 +244,7 @@ class NodeMetrics(Collector):
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=False)
-        self._sources: dict[str, Callable[[], Values]] = {}
+        self._sources: dict[str, Callable[[], Samples]] = {}
         self.registry.register(self)
         # Bound once, here: `labels(...)` is a lock and a dictionary, too slow for once per step.
         self.raft_fsync_seconds = self._histogram(
@@ -257,12 +262,6 @@ class NodeMetrics(Collector):
             "Operations that one Raft entry carried.",
             (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024),
         )
-        self.handler_attempt_seconds = SampledDistributions(
-            "tremula_handler_attempt_seconds",
-            "Duration of finished attempts.",
-            "handler",
-        )
-        self.registry.register(self.handler_attempt_seconds)
         self.refused_connections = Counter(
             "tremula_strangers_total",
             "Connections refused before or during the handshake, by port and reason.",
@@ -279,7 +278,7 @@ class NodeMetrics(Collector):
         """Add the connections that a port has refused, by reason, to the counter at each scrape."""
         self._refusal_sources.append((port, counts, {}))
 
-    def sample(self, name: str, values: Callable[[], Values]) -> None:
+    def sample(self, name: str, values: Callable[[], Samples]) -> None:
         """Call `values` at each scrape to get the metric `name`, as label values -> number."""
         if name not in sampled_metrics():
             raise KeyError(f"{name} is declared neither by the registry nor by a node plugin")
@@ -288,12 +287,7 @@ class NodeMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the sampled metrics."""
         for name, values in list(self._sources.items()):
-            sampled = sampled_metrics()[name]
-            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            family = kind(name, sampled.help, labels=sampled.labels)
-            for labels, value in values().items():
-                family.add_metric(labels, value)
-            yield family
+            yield _family(name, values())
 
     async def render(self) -> bytes:
         """Return all metrics in the text format of Prometheus. Other tasks run between metrics."""
@@ -347,20 +341,18 @@ class Distribution(Collector):
         yield family
 
 
-class SampledDistributions(Collector):
-    """A histogram for each value of one label, whose owners keep the counts."""
-
-    def __init__(self, name: str, text: str, label: str) -> None:
-        self.source: Callable[[], Mapping[str, Counts]] = dict
-        self._name = name
-        self._text = text
-        self._label = label
-
-    def collect(self) -> Iterator[Metric]:
-        family = HistogramMetricFamily(self._name, self._text, labels=(self._label,))
-        for label, counts in self.source().items():
-            _add(family, (label,), counts)
-        yield family
+def _family(name: str, values: Mapping[tuple[str, ...], Any]) -> Metric:
+    sampled = sampled_metrics()[name]
+    if sampled.is_histogram:
+        histogram = HistogramMetricFamily(name, sampled.help, labels=sampled.labels)
+        for labels, counts in values.items():
+            _add(histogram, labels, counts)
+        return histogram
+    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = kind(name, sampled.help, labels=sampled.labels)
+    for labels, value in values.items():
+        family.add_metric(labels, value)
+    return family
 
 
 def _add(family: HistogramMetricFamily, labels: Sequence[str], counts: Counts) -> None:

@@ -27,7 +27,7 @@ class NodePlugin:
     timers: Sequence[Timer] = ()
     metrics: Mapping[str, Sampled] = field(default_factory=dict)
     collect: Collect | None = None
-    """Computes all of `metrics` in a thread. Without it, `install` gives each its source."""
+    """Computes `metrics` in a thread, except those to which `install` gives a source."""
     handler_types: Mapping[str, ClientFactory] = field(default_factory=dict)
     """Built-in handlers, which run in the handler host."""
     stored_handlers: Callable[[apsw.Connection, int], list[str]] = lambda connection, limit: []

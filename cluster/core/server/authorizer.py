@@ -94,6 +94,8 @@ class Authorizer:
     def redacted(self, row: Request, args: list[Any], result: object) -> object:
         """Return a result without the data that the caller may not read."""
         has_changed = self.current_rights() is not self.admitted
+        if has_changed and row.kind is Kind.SEARCH and row.gets_caller:
+            return Stopping()  # it searched with the old grants, so the client has to try again
         if type(result) is EncodedList:  # it was redacted already, so the client has to try again
             return Stopping() if has_changed and row.redact else result
         if has_changed:

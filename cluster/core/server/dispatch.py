@@ -104,6 +104,8 @@ class Dispatcher:
     def _start_read(self, call: _Call) -> Read | None:
         row = call.row
         args = [each for at, each in enumerate(call.checked()) if at != row.level_position]
+        if row.gets_caller:
+            args.insert(0, call.caller)
         read = Read(call.id, partial(function_of(row), self._context, *args), row)
         if is_linearizable(call.args, row.level_position):
             self._callers.counters.add("reads_linearizable")

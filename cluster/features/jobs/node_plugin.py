@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import apsw
 import trio
 
-from cluster.core.metrics.registry import Sampled
+from cluster.core.metrics.registry import Counts, Sampled, Samples
 from cluster.core.node.metrics.backlogs import Sample
 from cluster.core.node.metrics.groups import label_at
 from cluster.core.node.node import Node
@@ -18,6 +18,7 @@ from cluster.features.jobs.findings import JobFindings
 from cluster.features.jobs.node_worker import LocalRequests
 from cluster.features.jobs.permissions import RULES
 from pubsub.group_state import job_tables as tables
+from pubsub.job_statistics import BOUNDS_MS, Durations, Series
 from pubsub.jobs import changes, queues
 from tremula.client.jobs.consumer import Jobs
 
@@ -33,6 +34,20 @@ _METRICS: Final = {
     ),
     "tremula_queue_workers": Sampled("Workers of the queue.", ("queue",), is_summed=True),
     "tremula_queue_paused": Sampled("1 while the queue is paused.", ("queue",)),
+    "tremula_job_wait_seconds": Sampled(
+        "Time from when a job was due until a worker leased it.",
+        ("queue", "name"),
+        is_histogram=True,
+    ),
+    "tremula_job_run_seconds": Sampled(
+        "Time from the lease of a job until it completed or failed.",
+        ("queue", "name"),
+        is_histogram=True,
+    ),
+    "tremula_job_failures_total": Sampled(
+        "Attempts that failed or lost their worker.", ("queue", "name")
+    ),
+    "tremula_job_dead_total": Sampled("Jobs that became dead letters.", ("queue", "name")),
 }
 
 
@@ -55,6 +70,25 @@ def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iter
         yield "tremula_queue_paused", (label,), int(queue["paused"])
 
 
+def _publish_statistics(node: Node) -> None:
+    def sample(metric: str, value_of: Callable[[Series], float | Counts]) -> None:
+        def values() -> Samples:
+            series = node.machine.job_statistics.series
+            return {labels: value_of(each) for labels, each in series.items()}
+
+        node.metrics.sample(metric, values)
+
+    sample("tremula_job_wait_seconds", lambda series: _in_seconds(series.waits))
+    sample("tremula_job_run_seconds", lambda series: _in_seconds(series.runs))
+    sample("tremula_job_failures_total", lambda series: series.failures)
+    sample("tremula_job_dead_total", lambda series: series.dead)
+
+
+def _in_seconds(durations: Durations) -> Counts:
+    bounds = [bound_ms / 1000 for bound_ms in BOUNDS_MS]
+    return Counts(bounds, durations.counts, durations.total_ms / 1000)
+
+
 def _install(node: Node) -> None:
     def open_jobs(queue: str, concurrency: int, nursery: trio.Nursery) -> Jobs:
         assert node.server is not None, "the node has a state"
@@ -63,6 +97,7 @@ def _install(node: Node) -> None:
         worker = f"{node.name}/{node.random.getrandbits(48):012x}"
         return Jobs(requests, queue, worker, concurrency=concurrency)
 
+    _publish_statistics(node)
     node.hooks.open_jobs = open_jobs
     node.checks.append(JobFindings(lambda: node.machine, lambda: node.clocks.stamps() is not None))
 

@@ -2,19 +2,40 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 
 from cluster.core.access.event_permissions import needs_for_job, needs_for_submitter
 from cluster.core.access.permissions import as_list, as_text, needs_for_content_type, optional
 from cluster.core.access.redaction import Row, needs_for_job_name, without
-from cluster.core.access.rules import AccessRules, Args, Needs, Redacting
-from cluster.core.machine.access.grants import Need, concealed
+from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting
+from cluster.core.machine.access.grants import Need, concealed, first_missing
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables as tables
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.arguments import is_count
+
+
+class JobAccess(NamedTuple):
+    """The jobs that some grants may read. Redaction and search both follow it."""
+
+    connection: apsw.Connection
+    grants: Grants
+
+    def may_read_queue(self, queue: str) -> bool:
+        return first_missing(self.grants, [Need("jobs.read", queue)]) is None
+
+    def may_read_content(self, queue: str, job_id: int) -> bool:
+        """Check the grants for the event that a job of a readable queue contains, if any."""
+        job = tables.event_of(self.connection, QUEUE_PREFIX + queue, job_id)
+        return job is None or first_missing(self.grants, needs_for_job(job)) is None
+
+
+def _list_jobs(args: Args, connection: apsw.Connection) -> Needs:
+    """A search of all queues skips those that the caller may not read."""
+    if args[0] is not None:
+        yield Need("jobs.read", as_text(args[0]))
 
 
 def _submit(args: Args, connection: apsw.Connection) -> Needs:
@@ -40,7 +61,7 @@ def _current_queues(action: str, queue: str, job_ids: Any, connection: apsw.Conn
 
 
 def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
-    """A filter would confirm guesses at the redacted fields of jobs that contain events."""
+    """Refuse a filter that would silently miss the redacted jobs of a handler's queue."""
     if {"key", "error", "search"}.intersection(optional(args, 1) or ()):
         for handler in registrations.load_resident(connection).values():
             if handler.policy.get("queue") == args[0]:
@@ -55,10 +76,8 @@ def _listed_job(job: Row, request: Redacting) -> Row:
 
 def _job(job: Row, request: Redacting) -> Row:
     current_queue = tables.locate(request.connection, *request.args[:2])
-    event = current_queue and tables.event_of(
-        request.connection, QUEUE_PREFIX + current_queue[1], request.args[1]
-    )
-    if not event or request.allows(needs_for_job(event)):
+    access = JobAccess(request.connection, request.grants)
+    if current_queue is None or access.may_read_content(current_queue[1], request.args[1]):
         return job
     return without(job, "order_key", "held_by", "payload", "log", "result", "error", "failures")
 
@@ -67,6 +86,7 @@ RULES: Final = AccessRules(
     needs={
         "jobs.submit": _submit,
         "queue.define()": _define_queue,
+        "job.list()": _list_jobs,
         "job.move()": _move_jobs,
         "moved job": lambda args, state: _current_queues("jobs.read", args[0], args[1:2], state),
         "moved jobs": lambda args, state: _current_queues("jobs.manage", args[0], args[1], state),

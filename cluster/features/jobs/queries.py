@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any, Final
 
 import apsw
 
+from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
+from cluster.features.jobs.permissions import JobAccess
 from hooks.attempts.job_submission import EVENT_TYPE
 from pubsub.group_state import job_tables
+from pubsub.job_statistics import INTERVAL_MS
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
 from tremula.values.rejection import Rejection
@@ -31,6 +35,17 @@ def queue(context: ReadContext, name: str) -> object:
     return job_queues.show(context.machine.connection, name)
 
 
+def history(context: ReadContext, queue: str) -> object:
+    """`queue.history` -> the attempts of the last hours."""
+    machine = context.machine
+    found = job_queues.show(machine.connection, queue)
+    if isinstance(found, Rejection):
+        return found
+    now_ms = max(machine.wall_ms, context.node.wall_ms())  # an idle cluster's clock stands still
+    intervals = machine.job_statistics.history(queue, now_ms)
+    return {"interval_ms": INTERVAL_MS, "intervals": [asdict(each) for each in intervals]}
+
+
 def job(context: ReadContext, queue: str, job_id: int) -> object:
     """`job.show` -> a map with everything about a job."""
     return listing.show(context.machine.connection, queue, job_id)
@@ -38,22 +53,28 @@ def job(context: ReadContext, queue: str, job_id: int) -> object:
 
 def jobs(
     context: ReadContext,
-    queue: str,
+    caller: Caller,
+    queue: str | None,
     filters: dict[str, Any] | None,
     after: int | None,
     limit: int | None,
     connection: apsw.Connection,
 ) -> object:
     """`job.list` -> maps, by id."""
-    found = listing.listing(connection, queue, filters or {}, after or 0, page_size(limit))
+    access = _access_of(caller, connection)
+    found = listing.listing(connection, queue, filters or {}, after or 0, page_size(limit), access)
     if isinstance(found, Rejection):
         return found
-    return [{**job, "payload_preview": _payload_preview(connection, job)} for job in found]
+    return [{**job, "payload_preview": _payload_preview(connection, job, access)} for job in found]
 
 
-def _payload_preview(connection: apsw.Connection, job: dict[str, Any]) -> str | None:
+def _payload_preview(
+    connection: apsw.Connection, job: dict[str, Any], access: JobAccess | None
+) -> str | None:
     """Return the start of a payload, unless it is large, binary, or an event with other grants."""
     if job["size_bytes"] >= job_tables.SUMMARIZED_FROM_BYTES:
+        return None
+    if access is not None and not access.may_read_content(job["queue"], job["id"]):
         return None
     content = job_tables.content_of(connection, job["id"])
     if content.content_type == EVENT_TYPE:
@@ -66,10 +87,28 @@ def _payload_preview(connection: apsw.Connection, job: dict[str, Any]) -> str | 
 
 def job_ids(
     context: ReadContext,
+    caller: Caller,
     queue: str,
     filters: dict[str, Any] | None,
     after: int | None,
     connection: apsw.Connection,
 ) -> object:
     """`job.find` -> ids."""
-    return listing.matching_ids(connection, queue, filters or {}, after or 0)
+    access = _access_of(caller, connection)
+    return listing.matching_ids(connection, queue, filters or {}, after or 0, access)
+
+
+def job_counts(
+    context: ReadContext,
+    caller: Caller,
+    queue: str | None,
+    filters: dict[str, Any] | None,
+    connection: apsw.Connection,
+) -> object:
+    """`job.count` -> maps, one for each queue and state with matches."""
+    return listing.counts(connection, queue, filters or {}, _access_of(caller, connection))
+
+
+def _access_of(caller: Caller, connection: apsw.Connection) -> JobAccess | None:
+    grants = caller.authorizer.restricted_grants
+    return None if grants is None else JobAccess(connection, grants)

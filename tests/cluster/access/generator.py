@@ -63,6 +63,7 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "timing": (NEVER,), "handler": ("direct", "queued", *WEBHOOKS), "webhook": WEBHOOKS,
     "reason": ("repair",), "number": (1, 2), "progress": (50,), "first": (1,),
     "job.list.filter": (None, {"error": "S"}), "job.find.filter": (None,),
+    "job.count.filter": (None, {"text": "S"}),
     "lease": (None, None, None, VAULT_LEASE, 2), "put.ttl_ms": (None, None, HOUR_MS),
     "lease.renew.ids": ([VAULT_LEASE], [2], [2, VAULT_LEASE]),
     **dict.fromkeys(("lease.grant.id", "lease.revoke.id", "lease.get.id"), (VAULT_LEASE, 2)),

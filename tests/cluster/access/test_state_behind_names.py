@@ -32,7 +32,7 @@ async def test_narrow_grants_cover_the_state_behind_a_name(tmp_path: Path) -> No
     """The steps share one node, because filling it takes seconds."""
     async with two_tenants(tmp_path) as tenants:
         for step in (
-            _check_redactions, _check_refusals, _check_groups, _check_packed,
+            _check_redactions, _check_job_search, _check_refusals, _check_groups, _check_packed,
             _check_members, _check_webhooks, _check_headers, _check_documented_grants,
             _check_orphans,
         ):  # fmt: skip
@@ -66,6 +66,25 @@ async def _check_redactions(tenants: Tenants) -> None:
         assert HIDDEN_NAME in repr(await narrow.send(*request))
         assert "did you mean" not in repr(await shop.send(*request))
     assert 'did you mean "shop-other"' in repr(await shop.send("job.retry", "shop-otter", []))
+
+
+async def _check_job_search(tenants: Tenants) -> None:
+    """Check that no filter confirms a guess at what `job.show` would refuse or redact."""
+    shop = await tenants.caller(*SHOP_GRANTS)
+    reader = await tenants.caller(*BUILT_IN_ROLES["reader"])
+    for name in ("text", "search", "error"):
+        for request in ("job.list", "job.count"):
+            assert "shop-events" in repr(await reader.do(request, None, {name: SECRET}))
+            assert not await shop.do(request, None, {name: SECRET})
+    assert not await shop.do("job.find", "shop-events", {"text": SECRET})
+    hidden = tenants.dead_letters("job.shop-events")[0]
+    assert hidden in await shop.do("job.find", "shop-events", {"text": str(hidden)})
+    own = {job["queue"] for job in await shop.do("job.list", None)}
+    assert own < {job["queue"] for job in await reader.do("job.list", None)}
+    for queue in own:
+        await shop.do("queue.show", queue)
+    observer = await tenants.caller("observe")
+    assert not await observer.do("job.count", None)
 
 
 async def _check_refusals(tenants: Tenants) -> None:

@@ -68,6 +68,10 @@ class JobFilter(TypedDict, total=False):
     search: Annotated[
         str, Doc("An id, or part of a name, key, tenant, tag or error. ASCII case is ignored.")
     ]
+    text: Annotated[str, Doc("Like `search`, but it also matches a part of the payload.")]
+    from_ms: Annotated[Count, Doc("The earliest time of submission, in milliseconds since 1970.")]
+    to_ms: Annotated[Count, Doc("The latest time of submission.")]
+    runs: Annotated[bool, Doc("Only workflow runs, or with false only other jobs.")]
     order: Annotated[str, Doc("`oldest` (default) or `newest` first. `after` follows this order.")]
 
 
@@ -100,6 +104,14 @@ class Job(TypedDict):
             Doc("In a list: the first 200 characters. Null if binary, an event, or from 16 KiB."),
         ]
     ]
+
+
+class JobCount(TypedDict):
+    """The number of matching jobs with one queue and state."""
+
+    queue: str
+    state: State
+    jobs: int
 
 
 class JobDetails(Job):
@@ -156,3 +168,19 @@ class Queue(TypedDict):
     claimed: Annotated[int, Doc("How many times a job was leased to a worker.")]
     bytes: int
     options: QueueOptions
+
+
+class QueueInterval(TypedDict):
+    """The attempts of a queue in one interval."""
+
+    start_ms: Time
+    completed: int
+    failed: int
+    longest_wait_ms: Annotated[int, Doc("Among the attempts that started in the interval.")]
+
+
+class QueueHistory(TypedDict):
+    """The recent activity of a queue."""
+
+    interval_ms: int
+    intervals: Annotated[list[QueueInterval], Doc("Oldest first. The last one has not ended.")]

@@ -131,7 +131,10 @@ def publish_handler_metrics(registry: NodeMetrics, hooks: HookRuntime) -> None:
         "tremula_handler_host_restarts_total",
         lambda: {(): hooks.host.restarts if hooks.host is not None else 0},
     )
-    registry.handler_attempt_seconds.source = lambda: {
-        name: Counts(BOUNDS_S, each.counts.durations, each.counts.duration_ms_total / 1000)
-        for name, each in latest.items()
-    }
+    sample(
+        "tremula_handler_attempt_seconds",
+        lambda: {
+            (name,): Counts(BOUNDS_S, each.counts.durations, each.counts.duration_ms_total / 1000)
+            for name, each in latest.items()
+        },
+    )

@@ -1,0 +1,123 @@
+"""Translate the filters of a job listing to an SQL condition on the table `jobs`.
+
+SQLite does all of the matching, so that a search in a thread does not hold the GIL while it scans.
+"""
+
+import json
+from typing import Any, Final, NamedTuple
+
+from tremula.events.topics import did_you_mean
+from tremula.jobs.states import NAMES
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
+
+
+def _bytes_after_length(length_bytes: int) -> str:
+    """Return SQL for a msgpack byte string that is the first item of the array `content`."""
+    length = "0"
+    for position in range(3, 3 + length_bytes):
+        # SQLite has no function for the value of a byte, so look up its position among all bytes.
+        length = f"({length}) * 256 + instr(:all_bytes, substr(content, {position}, 1)) - 1"
+    return f"substr(content, {3 + length_bytes}, {length})"
+
+
+def _in_details(text: str) -> str:
+    return (
+        f"CAST(jobs.id AS TEXT) = {text} OR instr(lower(concat_ws(char(10),"
+        " name, order_key, limit_key, unique_key, tenant,"
+        " (SELECT group_concat(tag, char(10)) FROM job_tags AS t WHERE t.id = jobs.id),"
+        " (SELECT group_concat(error, char(10)) FROM job_failures AS f WHERE f.id = jobs.id)"
+        f")), lower({text}))"
+    )
+
+
+def _in_payload(text: str) -> str:
+    payload = (
+        f"CASE substr(content, 2, 1) WHEN x'c4' THEN {_bytes_after_length(1)}"
+        f" WHEN x'c5' THEN {_bytes_after_length(2)} ELSE {_bytes_after_length(4)} END"
+    )
+    return (
+        f"(SELECT instr(lower({payload}), lower({text}))"
+        " FROM job_contents AS c WHERE c.id = jobs.id)"
+    )
+
+
+_FILTERS: Final = {  # the cheap ones first
+    "state": "state = :state",
+    "from_ms": "submitted_ms >= :from_ms",
+    "to_ms": "submitted_ms <= :to_ms",
+    "name": "name = :name",
+    "key": "order_key = :key",
+    "concurrency_key": "limit_key = :concurrency_key",
+    "unique_key": "unique_key = :unique_key",
+    "tenant": "tenant = :tenant",
+    "tag": "id IN (SELECT id FROM job_tags WHERE tag = :tag)",
+    # A run has no journal before its first step, but it has the name of other runs.
+    "runs": (
+        ":runs = ((group_id, name) IN (SELECT j.group_id, j.name"
+        " FROM workflow_runs AS r CROSS JOIN jobs AS j ON j.id = r.id))"
+    ),
+    "error": "id IN (SELECT f.id FROM job_failures AS f WHERE instr(error, :error) > 0)",
+    "search": _in_details(":search"),
+    "text": (
+        f"{_in_details(':text')} OR {_in_payload(':text')}"
+        f" OR (:json_text != :text AND {_in_payload(':json_text')})"
+    ),
+}
+_CONTENT_FILTERS: Final = {
+    "key": "false",
+    "error": "false",
+    "search": "CAST(id AS TEXT) = :search OR instr(lower(name), lower(:search))",
+    "text": "CAST(id AS TEXT) = :text OR instr(lower(name), lower(:text))",
+}
+"""The filters that read fields which may be redacted, and their conditions for such a job."""
+_CHOICES: Final = {"state": NAMES, "order": ("oldest", "newest")}
+
+
+class Condition(NamedTuple):
+    """An SQL expression and its named parameters."""
+
+    sql: str
+    values: dict[str, Any]
+
+
+def condition_of(filters: dict[str, Any], *, is_restricted: bool) -> Condition | Rejection:
+    """Combine all filters. For a restricted caller, the connection must have the function
+    `may_read_content(group_id, id)`."""
+    for name, value in filters.items():
+        if problem := _problem_of(name, value):
+            return malformed(problem)
+    clauses = ["true"]
+    for name, clause in _FILTERS.items():
+        if name not in filters:
+            continue
+        if is_restricted and name in _CONTENT_FILTERS:
+            clauses.append(
+                f"CASE WHEN {_CONTENT_FILTERS[name]} THEN true"
+                f" WHEN {clause} THEN may_read_content(group_id, id) END"
+            )
+        else:
+            clauses.append(f"({clause})")
+    values = dict(filters)
+    if "state" in filters:
+        values["state"] = NAMES.index(filters["state"])
+    if "text" in filters:
+        values["all_bytes"] = bytes(range(256))
+        values["json_text"] = json.dumps(filters["text"])[1:-1]  # many encoders write ü as \u00fc
+    return Condition(" AND ".join(clauses), values)
+
+
+def _problem_of(name: str, value: Any) -> str | None:
+    if name in _CHOICES:
+        choices = _CHOICES[name]
+        if value in choices:
+            return None
+        return f"{name}: expected one of {', '.join(choices)}{did_you_mean(value, choices)}"
+    if name not in _FILTERS:
+        known = (*_FILTERS, "order")
+        return f"the filters are {', '.join(known)}{did_you_mean(name, known)}"
+    if name.endswith("_ms"):
+        return None if is_count(value) else f"{name}: expected milliseconds since 1970"
+    if name == "runs":
+        return None if isinstance(value, bool) else "runs: expected true or false"
+    return None if isinstance(value, str) else f"{name}: expected a string"
