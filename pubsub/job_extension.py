@@ -20,5 +20,15 @@ class JobExtension:
         """Check whether an ended job holds its unique key beyond its window."""
         return False
 
+    def keeps_slot(self, job_id: int, limit_key: str) -> bool:
+        """Check whether a started job counts toward its concurrency key while it is not running."""
+        return False
+
+    def set_deadline(self, job_id: int, duration_ms: int) -> None:
+        """Cancel a new job unless it ends within this time."""
+
+    def on_forced_retry(self, job_id: int) -> None:
+        """Note that an operator retries a dead job with `force`."""
+
     def on_ended(self, queue: str, job_ids: list[int], state: int) -> None:
         """Note that jobs have ended. This must not change the counters of any queue. Hot path."""

@@ -289,6 +289,7 @@ class _JobOptions(jobs.UntaggedJobOptions, total=False):
     timeout: Duration
     backoff: list[Duration] | Duration
     max_age: Duration
+    deadline: Duration
 
 
 class JobSubmission(JobContent, _JobOptions):

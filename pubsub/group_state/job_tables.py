@@ -79,6 +79,8 @@ CREATE INDEX IF NOT EXISTS jobs_by_order ON jobs(group_id, order_key)
     WHERE order_key IS NOT NULL AND leads = 1;
 CREATE INDEX IF NOT EXISTS jobs_by_limit ON jobs(group_id, limit_key)
     WHERE limit_key IS NOT NULL AND state = 3;
+CREATE INDEX IF NOT EXISTS jobs_started ON jobs(group_id, limit_key)
+    WHERE limit_key IS NOT NULL AND started_ms NOT NULL AND ended_ms IS NULL;
 CREATE INDEX IF NOT EXISTS jobs_held ON jobs(group_id, held_by, priority, turn, id)
     WHERE held_by IS NOT NULL;
 CREATE TABLE IF NOT EXISTS job_contents(

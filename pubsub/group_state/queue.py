@@ -172,14 +172,24 @@ class Queue(CompetingGroup):
             ).get
         ):
             return f"={order_key}"
-        if limit_key is not None:
-            running = execute(
-                "SELECT count(*) FROM jobs WHERE group_id = ? AND limit_key = ? AND state = 3",
-                (self.id, limit_key),
-            ).get
-            if running >= limit_jobs:
-                return f"#{limit_key}"
+        if limit_key is not None and self._slots_taken(job_id, limit_key) >= limit_jobs:
+            return f"#{limit_key}"
         return None
+
+    def _slots_taken(self, job_id: int, limit_key: str) -> int:
+        """Count the jobs that compete with a job for its concurrency key."""
+        execute = self._apply.connection.execute
+        query = "SELECT count(*) FROM jobs WHERE group_id = ? AND limit_key = ? AND state = 3"
+        if self._apply.jobs.keeps_slot(job_id, limit_key):
+            if execute("SELECT started_ms NOT NULL FROM jobs WHERE id = ?", (job_id,)).get:
+                return 0  # it has its slot
+            # Entry version 11 may have held a started job, which needs another one's end to wake.
+            query = (
+                "SELECT count(*) FROM jobs INDEXED BY jobs_started WHERE group_id = ?"
+                " AND limit_key = ? AND started_ms NOT NULL AND ended_ms IS NULL"
+                f" AND state != {HELD}"
+            )
+        return int(execute(query, (self.id, limit_key)).get)
 
     def _hold(self, job_id: int, key: str, limit_key: str | None) -> None:
         self._apply.connection.execute(
@@ -236,7 +246,7 @@ class Queue(CompetingGroup):
         """Record a failed attempt, then schedule a retry or dead-letter the job."""
         job = self._job(event.revision)
         policy = tables.summary_of(self._apply.connection, job.id).policy
-        self._store_job_failure(job, error)
+        self.store_job_failure(job, error)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
@@ -265,7 +275,7 @@ class Queue(CompetingGroup):
         if job.losses + 1 < self.losses_max or job.is_cancelling:
             self.record_failure(event, f"{LOST}: {error}{hint}")
             return
-        self._store_job_failure(job, f"{LOST}: {error}{hint}")
+        self.store_job_failure(job, f"{LOST}: {error}{hint}")
         self._dead_letter_job(job, f"{LOST}: {job.losses + 1} workers did not answer for it{hint}")
 
     def postpone(self, event: PendingEvent, delay_ms: int) -> None:
@@ -278,7 +288,7 @@ class Queue(CompetingGroup):
         if chosen_ms:  # without a delay the job is only released, so its age is not checked
             policy = tables.summary_of(self._apply.connection, job.id).policy
             if self._exceeds_max_age(job, policy, chosen_ms):
-                self._store_job_failure(job, TOO_LATE)
+                self.store_job_failure(job, TOO_LATE)
                 self._dead_letter_job(job, TOO_LATE)
                 return
         self._schedule(job, chosen_ms, job.attempt - 1)
@@ -286,7 +296,7 @@ class Queue(CompetingGroup):
     def dead_letter(self, event: PendingEvent, error: str) -> None:
         """Dead-letter a job that its worker has failed permanently."""
         job = self._job(event.revision)
-        self._store_job_failure(job, error)
+        self.store_job_failure(job, error)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
         else:
@@ -311,6 +321,8 @@ class Queue(CompetingGroup):
         connection.execute(
             "UPDATE jobs SET attempt = 0, losses = 0, ended_ms = NULL WHERE id = ?", (job.id,)
         )
+        if job.limit_key is not None and self._apply.jobs.keeps_slot(job.id, job.limit_key):
+            connection.execute("UPDATE jobs SET started_ms = NULL WHERE id = ?", (job.id,))
         self.make_ready(job)
         self.dead_held -= 1
         return True
@@ -441,7 +453,8 @@ class Queue(CompetingGroup):
         assert job is not None, "a job that is leased is there"
         return job
 
-    def _store_job_failure(self, job: Job, error: str) -> None:
+    def store_job_failure(self, job: Job, error: str) -> None:
+        """Add an error to a job's history, with the log of its last attempt."""
         statistics = self._apply.job_statistics
         statistics.record_failure(self.queue, job.name, job.started_ms, self._apply.wall_ms)
         execute = self._apply.connection.execute

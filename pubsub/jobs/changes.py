@@ -91,11 +91,13 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
     return result
 
 
-def retry(apply: Apply, queue: Any, job_ids: Any) -> Any:
-    """Apply `job.retry [queue, ids]`: make dead and scheduled jobs ready, and return how many."""
+def retry(apply: Apply, queue: Any, job_ids: Any, force: Any = None) -> Any:
+    """Apply `job.retry`: make dead and scheduled jobs ready, and return how many."""
 
     def now(found: Queue, job: Job) -> bool:
         if job.state == DEAD:
+            if force:
+                apply.jobs.on_forced_retry(job.id)
             return found.requeue(job)
         if job.state == SCHEDULED:
             found.make_ready(job)

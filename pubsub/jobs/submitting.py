@@ -119,6 +119,8 @@ def _insert(
         "UPDATE job_queues SET jobs = jobs + 1, bytes = bytes + ? WHERE group_id = ?",
         (size_bytes, group_id),
     )
+    if options.get("deadline_ms") is not None:
+        apply.jobs.set_deadline(job_id, options["deadline_ms"])
     return [job_id, True]
 
 

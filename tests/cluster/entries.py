@@ -114,6 +114,8 @@ TABLES = (
     "workflow_signals",
     "workflow_children",
     "workflow_tasks",
+    "workflow_entry_details",
+    "workflow_run_details",
 )
 
 CHANGED = "hooks.audit.changed"

@@ -38,6 +38,7 @@ WEBHOOK = {
     "order_by": "key", "concurrency": 2, "priority": 5, "token": "t", "on_failure": "skip",
 }  # fmt: skip
 RUN = ["job.mail", Id.JOB, Id.JOB_LEASE]
+CALL = [1, False, True, [["step", 1]]]
 SOURCES = [["event", "orders.*", "k", 1, 1], ["signal", "go", None, None, None]]
 CHILDREN = [[Id.JOB, [["job.submit", [*JOB[:5], {"delay_ms": HOUR_MS}]]]]]
 DEAD_LETTERS = [[Id.EVENT, 1, "failed"]]
@@ -182,11 +183,15 @@ EXAMPLES: dict[str, list[Any]] = {
     "workflow.children": ["mail", Id.JOB, 1, 0, 10],
     "workflow.signal": ["mail", "go", b"{}", JSON, {"h": "v"}, Id.JOB],
     "workflow.begin": RUN,
-    "workflow.step": [*RUN, [[Id.JOB, EFFECTS[:1]]], "step", False, 1, "1", None, 10],
-    "workflow.wait": [*RUN, "wait", SOURCES, HOUR_MS],
-    "workflow.spawn": [*RUN, CHILDREN, "children", 0, 1],
+    "workflow.step": [*RUN, [[Id.JOB, EFFECTS[:1]]], "step", False, 1, "1", None, 10, CALL],
+    "workflow.wait": [*RUN, "wait", SOURCES, HOUR_MS, CALL, None],
+    "workflow.spawn": [*RUN, CHILDREN, "children", 0, 1, CALL],
     "workflow.restart": [*RUN, CHILDREN, SOURCES],
-    "workflow.abort": [*RUN, ["step"]],
+    "workflow.abort": [*RUN, ["step"], False],
+    "workflow.interrupt": [*RUN, "interrupted", "step", 1, 1, CALL],
+    "workflow.withdraw": [*RUN, "wait"],
+    "workflow.rename": [*RUN, "wait", "renamed"],
+    "workflow.note": [*RUN, [["step", 1]], [["step", "a warning"]], "1", HOUR_MS],
     "queue.remove": ["other"],
     "queue.show": ["mail"],
     "queue.history": ["mail"],

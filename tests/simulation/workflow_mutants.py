@@ -1,6 +1,6 @@
 """Bugs planted into workflows. Each breaks one guarantee."""
 
-from cluster.features.workflows import background, journal, lifecycle, waits
+from cluster.features.workflows import background, journal, lifecycle, matching
 from tests.simulation.mutant import Mutant, edit
 from tremula.workflows.journal import Journal
 
@@ -14,7 +14,7 @@ WORKFLOW_MUTANTS = [
         "ran again", pinned=QUIET,
     ),
     Mutant(
-        edit("a_wake_up_is_lost", waits.match_events, "if matches:", "if False:"),
+        edit("a_wake_up_is_lost", matching.match_events, "if matches:", "if False:"),
         STUCK, pinned=QUIET,
     ),
     Mutant(

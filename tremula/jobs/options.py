@@ -53,6 +53,8 @@ class JobOptions(TypedDict, total=False):
     backoff_ms: Iterable[int] | None
     max_age: Duration | None
     max_age_ms: int | None
+    deadline: Duration | None  # after its submission; it is then cancelled
+    deadline_ms: int | None
 
 
 class QueueOptions(TypedDict, total=False):
@@ -70,7 +72,7 @@ class QueueOptions(TypedDict, total=False):
     losses_max: int | None
 
 
-_DURATIONS: Final = ("delay", "unique", "timeout", "max_age", "lease", "keep")
+_DURATIONS: Final = ("delay", "unique", "timeout", "max_age", "deadline", "lease", "keep")
 
 
 def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:

@@ -92,8 +92,13 @@ JOB_OPTIONS: Final[dict[str, Option]] = {
     "max_attempts": _count(1, DELIVERIES_MAX),
     "backoff_ms": _BACKOFF,
     "max_age_ms": _count(1, JOB_KEEP_MS_MAX),
+    "deadline_ms": _count(1, DELAY_MS_MAX),
 }
-_EARLIER_JOB_OPTIONS: Final = JOB_OPTIONS | {"priority": _choice(*PRIORITIES)}
+JOB_OPTIONS_SINCE_12: Final = ("deadline_ms",)
+_JOB_OPTIONS_11: Final = {
+    name: option for name, option in JOB_OPTIONS.items() if name not in JOB_OPTIONS_SINCE_12
+}
+_EARLIER_JOB_OPTIONS: Final = _JOB_OPTIONS_11 | {"priority": _choice(*PRIORITIES)}
 QUEUE_OPTIONS: Final[dict[str, Option]] = {
     "lease_ms": _count(LEASE_MS_MIN, LEASE_MS_MAX),
     "max_attempts": _count(1, DELIVERIES_MAX),
@@ -108,7 +113,9 @@ QUEUE_OPTIONS: Final[dict[str, Option]] = {
 
 def job_options_at(version: int) -> dict[str, Option]:
     """Return the options that a job may have in an entry of this version."""
-    return JOB_OPTIONS if version >= NUMERIC_PRIORITY_SINCE else _EARLIER_JOB_OPTIONS
+    if version >= 12:
+        return JOB_OPTIONS
+    return _JOB_OPTIONS_11 if version >= NUMERIC_PRIORITY_SINCE else _EARLIER_JOB_OPTIONS
 
 
 def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:

@@ -15,3 +15,5 @@ SIGNALS_MAX: Final = 1_000  # buffered for one run
 SIGNAL_BYTES_MAX: Final = 64 * 1024  # one signal, with its name and headers
 WORKFLOW_SLICE_MAX: Final = 100  # wake-ups, timeouts and cancellations by one command
 LOOK_BACK_COST_MAX: Final = 10_000  # about microseconds in which one log entry's waits scan the log
+RECEIPTS_MAX: Final = 100  # received outcomes, or warnings, that one request of a worker reports
+WARNING_BYTES_MAX: Final = 512  # the warning of a journal entry

@@ -78,11 +78,13 @@ def job_cancel(queue: str, ids: list[Count], grace_ms: Count | None = None) -> i
     "jobs.manage queue",
     BOUNDED,
     since=7,
+    arguments_since=(12,),
     wakes_fetches=True,
     also="moved jobs",
 )
-def job_retry(queue: str, ids: list[Count]) -> int:
-    """Make dead or scheduled jobs ready now, and return their number."""
+def job_retry(queue: str, ids: list[Count], force: bool | None = None) -> int:
+    """Make dead or scheduled jobs ready now, and return their number. With `force`, a workflow run
+    repeats its failed step even if it has compensated for the failure."""
 
 
 @Request(

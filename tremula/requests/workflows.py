@@ -15,12 +15,28 @@ if TYPE_CHECKING:
 
 
 def _from_worker(
-    name: str, function: str, growth: Growth, vetoed: str = "", also: str = ""
+    name: str,
+    function: str,
+    growth: Growth,
+    *,
+    vetoed: str = "",
+    also: str = "",
+    since: int = 11,
+    arguments_since: tuple[int, ...] = (),
 ) -> Request:
     """Return the row of an operation under a lease. Those that veto rules see carry effects."""
-    permission, nests = ("complete()", "effects") if vetoed else ("group.work()", "")
-    columns = (name, MUTATION, f"cluster.features.workflows.{function}", permission, growth)
-    return Request(*columns, since=11, nests=nests, vetoed=vetoed, also=also)
+    return Request(
+        name,
+        MUTATION,
+        f"cluster.features.workflows.{function}",
+        "complete()" if vetoed else "group.work()",
+        growth,
+        since=since,
+        arguments_since=arguments_since,
+        nests="effects" if vetoed else "",
+        vetoed=vetoed,
+        also=also,
+    )
 
 
 @Request(
@@ -60,7 +76,7 @@ def workflow_children(
 @Request(
     "workflow.signal",
     MUTATION,
-    "cluster.features.workflows.waits:signal",
+    "cluster.features.workflows.signals:signal",
     "jobs.submit queue",
     GROWS,
     since=11,
@@ -85,7 +101,7 @@ def workflow_begin(group: str, run: Count, token: Count) -> t.Begun:
     then suspends it until one of its entries stops waiting."""
 
 
-@_from_worker("workflow.step", "operations:step", GROWS, vetoed=ALL_EFFECTS)
+@_from_worker("workflow.step", "operations:step", GROWS, vetoed=ALL_EFFECTS, arguments_since=(12,))
 def workflow_step(
     group: str,
     run: Count,
@@ -97,12 +113,13 @@ def workflow_step(
     result: str | None = None,
     error: str | None = None,
     retry_ms: Count | None = None,
+    call: t.CallDetails | None = None,
 ) -> t.Recorded:
     """Record an attempt of a step with its effects. An error without `retry_ms` is final. A
     cancellation interrupts the step and discards its effects, unless `is_cleanup` is set."""
 
 
-@_from_worker("workflow.wait", "waits:wait", GROWS, also="sources")
+@_from_worker("workflow.wait", "waits:wait", GROWS, also="sources", arguments_since=(12, 12))
 def workflow_wait(
     group: str,
     run: Count,
@@ -110,13 +127,30 @@ def workflow_wait(
     name: str,
     sources: list[t.Source],
     timeout_ms: Count | None = None,
+    call: t.CallDetails | None = None,
+    until_ms: Count | None = None,
 ) -> t.Recorded:
-    """Record a wait for the first of some events and signals, or a sleep if there are none."""
+    """Record a wait for the first of some events and signals, or a sleep if there are none.
+    `until_ms`, in milliseconds since 1970, replaces `timeout_ms`."""
 
 
-@_from_worker("workflow.spawn", "operations:spawn", GROWS, vetoed="job", also="children")
+@_from_worker(
+    "workflow.spawn",
+    "operations:spawn",
+    GROWS,
+    vetoed="job",
+    also="children",
+    arguments_since=(12,),
+)
 def workflow_spawn(
-    group: str, run: Count, token: Count, effects: t.Units, name: str, first: Count, total: Count
+    group: str,
+    run: Count,
+    token: Count,
+    effects: t.Units,
+    name: str,
+    first: Count,
+    total: Count,
+    call: t.CallDetails | None = None,
 ) -> t.Recorded:
     """Start the next page of an entry's children, given as `job.submit` effects."""
 
@@ -129,10 +163,53 @@ def workflow_restart(
     entry that says how far it has consumed `sources`."""
 
 
-@_from_worker("workflow.abort", "operations:abort", BOUNDED)
-def workflow_abort(group: str, run: Count, token: Count, names: list[str]) -> Done:
-    """Name the failed entries that end a run, which `job.retry` repeats. Without any, a cancelled
-    run has cleaned up. The worker then settles the job."""
+@_from_worker("workflow.abort", "retries:abort", BOUNDED, arguments_since=(12,))
+def workflow_abort(
+    group: str, run: Count, token: Count, names: list[str], is_compensated: bool | None = None
+) -> Done:
+    """Name the failed entries that end a run, which `job.retry` repeats unless they were
+    compensated. Without any, a cancelled run has cleaned up. The worker then settles the job."""
+
+
+@_from_worker("workflow.interrupt", "withdrawal:interrupt", GROWS, since=12)
+def workflow_interrupt(
+    group: str,
+    run: Count,
+    token: Count,
+    name: str,
+    kind: str,
+    took_ms: Count | None,
+    after_ms: Count,
+    call: t.CallDetails,
+) -> t.Recorded:
+    """Record that a call's task was cancelled `after_ms` into the job's attempt. `took_ms` is null
+    unless a step was running. Children are cancelled, and a signal goes to the next wait."""
+
+
+@_from_worker("workflow.withdraw", "withdrawal:withdraw", BOUNDED, since=12)
+def workflow_withdraw(group: str, run: Count, token: Count, name: str) -> bool:
+    """Stop a wait until it is recorded again. A signal that it has taken goes to the next wait.
+    Return False unless it was waiting or completed."""
+
+
+@_from_worker("workflow.rename", "withdrawal:rename", BOUNDED, since=12)
+def workflow_rename(group: str, run: Count, token: Count, name: str, new_name: str) -> bool:
+    """Pass the entry of a wait that a deploy has removed to the wait that replaces it.
+    Return False if there is no such wait, or the new name is taken."""
+
+
+@_from_worker("workflow.note", "operations:note", GROWS, since=12)
+def workflow_note(
+    group: str,
+    run: Count,
+    token: Count,
+    receipts: t.Receipts,
+    warnings: list[tuple[str, str]],
+    status: str | None = None,
+    deadline_ms: Count | None = None,
+) -> Done:
+    """Record received outcomes and warnings by the name of their entry, the run's status as JSON,
+    and a deadline for a run that was started without one."""
 
 
 @Request(

@@ -7,15 +7,20 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
-from cluster.features.workflows import journal, lifecycle, table, waits
+from cluster.features.workflows import deadlines, journal, lifecycle, matching, table
 from cluster.features.workflows.table import Entry, Task
 from pubsub.jobs.changes import cancel_one, load_job
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, SCHEDULED
 from tremula.limits.workflows import WORKFLOW_SLICE_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+from tremula.workflows import entries
 
-_STATE_WHEN_DUE: Final = {"step": table.READY, "sleep": table.COMPLETED, "wait": table.TIMED_OUT}
+_STATE_WHEN_DUE: Final = {
+    "step": entries.READY,
+    "sleep": entries.COMPLETED,
+    "wait": entries.TIMED_OUT,
+}
 _PURGED: Final = {
     "workflow_children": ("run, number, id", "coalesce(octet_length(result), 0)"),
     "workflow_entries": ("run, number", "coalesce(octet_length(result), length(event), 0)"),
@@ -29,7 +34,9 @@ def next_due(connection: apsw.Connection) -> int | None:
     """Return when `workflow.due` has work, on the steady clock."""
     due_ms: int | None = connection.execute(
         "SELECT iif(EXISTS(SELECT 1 FROM workflow_matches) OR EXISTS(SELECT 1 FROM workflow_tasks),"
-        " 0, (SELECT min(due_ms) FROM workflow_entries WHERE due_ms IS NOT NULL))"
+        " 0, (SELECT min(due_ms) FROM ("
+        "  SELECT min(due_ms) AS due_ms FROM workflow_entries WHERE due_ms IS NOT NULL"
+        f"  UNION ALL SELECT min(deadline_ms) FROM {deadlines.PENDING})))"
     ).get
     return due_ms
 
@@ -38,18 +45,23 @@ def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
     """Apply `workflow.due`, and return a measure of the work that it did."""
     if not is_count(steady_ms):
         return malformed("workflow.due: expected a non-negative integer")
+    steady_ms = min(steady_ms, apply.steady_ms)
     # Events come first, so that a wait whose event has arrived does not time out.
-    budget = max(0, waits.deliver_matches(apply, WORKFLOW_SLICE_MAX))
+    budget = max(0, matching.deliver_matches(apply, WORKFLOW_SLICE_MAX))
     rows = apply.execute(
         "SELECT * FROM workflow_entries WHERE due_ms <= ? ORDER BY due_ms, run, number LIMIT ?",
-        (min(steady_ms, apply.steady_ms), budget),
+        (steady_ms, budget),
     ).fetchall()
     for entry in (Entry(*row) for row in rows):
         entry.revision = apply.base_revision if entry.kind == "wait" else None
         journal.resolve(apply, entry, _STATE_WHEN_DUE[entry.kind])
-    spent = 0  # tasks have their own budget, so that timers cannot starve them
+    # Tasks have their own budget, so that timers cannot starve them.
+    spent = deadlines.cancel_overdue(apply, steady_ms, WORKFLOW_SLICE_MAX // 2)
     query = "SELECT * FROM workflow_tasks ORDER BY task, run, number LIMIT 1"
-    while spent < WORKFLOW_SLICE_MAX and (task := apply.execute(query).get):
+    while spent < WORKFLOW_SLICE_MAX:
+        task = apply.execute(query).get
+        if task is None:
+            break
         apply.execute("DELETE FROM workflow_tasks WHERE (task, run, number) = (?, ?, ?)", task[:3])
         spent += 1 + _advance(apply, *task)
     return WORKFLOW_SLICE_MAX - budget + len(rows) + spent
@@ -66,11 +78,13 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
         return journal.deliver_cancellation(apply, run_id) if is_idle else 0
     if task == Task.LOSE_CHILD:
         lifecycle.end_child(apply, number, CANCELLED)
-    elif child := apply.execute(
+        return 0
+    child = apply.execute(
         "SELECT id, state FROM workflow_children WHERE run = ? AND number = ? AND id > ?"
         " ORDER BY id LIMIT 1",
         (run_id, number, after),
-    ).get:
+    ).get
+    if child is not None:
         job_id, state = child
         row = (task, run_id, number, job_id)
         apply.execute("INSERT INTO workflow_tasks VALUES(?, ?, ?, ?)", row)
@@ -82,16 +96,18 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
 
 
 def _cancel_child(apply: ApplyContext, job_id: int) -> None:
-    if found := load_job(apply, job_id):
+    found = load_job(apply, job_id)
+    if found is not None:
         cancel_one(apply, *found)
 
 
 def _retry_child(apply: ApplyContext, entry: Entry, job_id: int) -> None:
     """Make the join wait for a failed child again. An operator may have retried it already."""
-    if entry.state != table.WAITING:
+    if entry.state != entries.WAITING:
         return
     apply.execute("UPDATE workflow_children SET state = NULL, error = NULL WHERE id = ?", (job_id,))
-    if (found := load_job(apply, job_id)) is None:
+    found = load_job(apply, job_id)
+    if found is None:
         lifecycle.end_child(apply, job_id, CANCELLED)
         return
     queue, job = found
@@ -104,10 +120,10 @@ def _retry_child(apply: ApplyContext, entry: Entry, job_id: int) -> None:
 def _purge(apply: ApplyContext, run_id: int, below: int) -> int:
     """Delete a few rows of a deleted run, or of the journal before a restart."""
     is_deleted = below == table.EVERYTHING
-    if is_deleted and (cost := journal.cancel_waiting(apply, run_id)):
+    cost = journal.cancel_waiting(apply, run_id) if is_deleted else 0
+    if cost:
         table.add_task(apply.connection, Task.PURGE, run_id, below)  # after its children's tasks
         return cost
-    cost = 0
     for name, (order, size) in _PURGED.items():
         if name == "workflow_signals" and not is_deleted:
             return cost
@@ -117,7 +133,7 @@ def _purge(apply: ApplyContext, run_id: int, below: int) -> int:
             (run_id, below),
         ).fetchall()
         apply.connection.executemany(f"DELETE FROM {name} WHERE rowid = ?", [r[:1] for r in rows])
-        cost += sum(row[1] for row in rows) // waits.BYTES_PER_ITEM
+        cost += sum(row[1] for row in rows) // matching.BYTES_PER_ITEM
         if len(rows) == _PURGED_ROWS:
             table.add_task(apply.connection, Task.PURGE, run_id, below)
             return cost

@@ -9,8 +9,9 @@ import msgpack
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from cluster.features.workflows import table
-from cluster.features.workflows.table import CANCELLED, READY, WAITING, Entry, Run, Task
+from cluster.features.workflows import details, table
+from cluster.features.workflows.details import CallDetails
+from cluster.features.workflows.table import Entry, Run, Task
 from cluster.features.workflows.wait_index import WaitIndex
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.jobs.changes import load_job
@@ -24,6 +25,7 @@ from tremula.limits.workflows import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+from tremula.workflows.entries import CANCELLED, READY, WAITING
 
 
 def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
@@ -32,7 +34,8 @@ def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
     def checked(apply: ApplyContext, group: Any, run_id: Any, token: Any, *args: Any) -> Any:
         if not (is_text(group, NAME_BYTES_MAX) and is_count(run_id) and is_count(token)):
             return malformed("expected the group of a queue, a job id and a token")
-        if (run := leased_run(apply, group, run_id, token)) is None:
+        run = leased_run(apply, group, run_id, token)
+        if run is None:
             return Rejection("fenced", f"the lease with token {token} has expired or was cancelled")
         return operation(apply, run, *args)
 
@@ -51,8 +54,9 @@ def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> Run 
     ).fetchall()
     for jobs, handler, *row in leases:
         if run_id in [job[0] for job in msgpack.unpackb(jobs)]:
-            row[-1] = handler
-            return Run(run_id, handler=handler) if row[0] is None else Run(*row)
+            run = Run(run_id) if row[0] is None else Run(*row)
+            run.handler = handler
+            return run
     return None
 
 
@@ -77,10 +81,24 @@ def open_entry(
     return entry or Entry(run.id, run.next_number, run.restarts, name, kind, apply.wall_ms)
 
 
-def save(apply: ApplyContext, entry: Entry, state: str, size_bytes: int = 0) -> list[Any]:
+def is_cancelled(run: Run, call: CallDetails) -> bool:
+    """Check whether a run's cancellation interrupts a call.
+
+    It interrupts the first call, and those of the branches that have not received it yet.
+    """
+    if run.cancellation == table.DELIVERED:
+        return call.is_cancellable
+    return run.cancellation == table.REQUESTED
+
+
+def save(
+    apply: ApplyContext, run: Run, entry: Entry, state: str, call: CallDetails, size_bytes: int = 0
+) -> list[Any]:
     """Store what a worker has recorded, and return the response to it. Hot path."""
-    entry.state, entry.ended_ms = state, None if state == WAITING else apply.wall_ms
+    entry.state = state
+    entry.ended_ms = None if state == WAITING else apply.wall_ms
     table.store(apply.connection, entry)
+    details.store(apply, run, entry, call)
     # The effects of a step may have signalled or cancelled its own run, so the row is not replaced.
     apply.execute(
         "INSERT INTO workflow_runs VALUES(?1, 0, 1, ?2, ?3, 0, 0, 0, NULL) ON CONFLICT DO UPDATE"
@@ -91,14 +109,15 @@ def save(apply: ApplyContext, entry: Entry, state: str, size_bytes: int = 0) -> 
     apply.execute(
         "UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ? AND attempt > 1", (entry.run,)
     )
-    if state == CANCELLED:
+    if state == CANCELLED and run.cancellation == table.REQUESTED:
         deliver_cancellation(apply, entry.run)
     return [entry.number, state]
 
 
 def add_failure(apply: ApplyContext, entry: Entry, error: str) -> int:
     """Add an error to an entry that the caller stores. Return how much the entry has grown."""
-    failures, size = table.unpack_list(entry.failures), len(entry.failures or b"")
+    size = len(entry.failures or b"")
+    failures = table.unpack_list(entry.failures)
     failures.append((entry.attempts, apply.wall_ms, truncate_error(error)))
     entry.failures = packed = msgpack.packb(failures[-STEP_FAILURES_MAX:])
     return len(packed) - size
@@ -106,15 +125,21 @@ def add_failure(apply: ApplyContext, entry: Entry, error: str) -> int:
 
 def resolve(apply: ApplyContext, entry: Entry, state: str) -> None:
     """End the wait of an entry, and wake its run."""
-    entry.state, entry.due_ms = state, None
+    stop_waiting(apply, entry)
+    entry.state = state
     entry.ended_ms = None if state == READY else apply.wall_ms
     table.store(apply.connection, entry)
+    wake(apply, entry.run, len(entry.event or b""))
+
+
+def stop_waiting(apply: ApplyContext, entry: Entry) -> None:
+    """Remove the timer and the wake conditions of an entry that the caller stores."""
+    entry.due_ms = None
     if entry.kind == "wait":
         apply.states[WaitIndex].withdrawn += apply.execute(
             "DELETE FROM workflow_waits WHERE run = ? AND number = ? RETURNING pattern, key",
             (entry.run, entry.number),
         ).fetchall()
-    wake(apply, entry.run, len(entry.event or b""))
 
 
 def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
@@ -124,7 +149,9 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
         (added_bytes, run_id),
     )
     query = "SELECT state = ? AND due_ms IS NULL FROM jobs WHERE id = ?"
-    if apply.execute(query, (SCHEDULED, run_id)).get and (found := load_job(apply, run_id)):
+    is_suspended = apply.execute(query, (SCHEDULED, run_id)).get
+    found = load_job(apply, run_id) if is_suspended else None
+    if found is not None:
         queue, job = found
         queue.make_ready(job)
 

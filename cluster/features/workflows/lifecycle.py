@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext
-from cluster.features.workflows import journal, operations, table
+from cluster.features.workflows import deadlines, details, journal, operations, retries, table
 from cluster.features.workflows.table import Task
 from pubsub.job_extension import JobExtension
-from tremula.jobs.states import COMPLETED, DEAD
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.limits.workflows import JOURNAL_BYTES_MAX
+from tremula.workflows import entries
 
 
 class Runs(JobExtension):
@@ -29,8 +30,9 @@ class Runs(JobExtension):
 
     def delay_ms(self, job_id: int, requested_ms: int) -> int | None:
         connection = self._apply.connection
-        run = requested_ms == REDELIVERY_DELAY_MS_MAX and table.find_run(connection, job_id)
-        if not run:
+        is_suspension = requested_ms == REDELIVERY_DELAY_MS_MAX
+        run = table.find_run(connection, job_id) if is_suspension else None
+        if run is None:
             return requested_ms
         if run.is_woken:
             return 0
@@ -40,7 +42,8 @@ class Runs(JobExtension):
 
     def request_cancel(self, job_id: int) -> bool | None:
         connection = self._apply.connection
-        if (run := table.find_run(connection, job_id)) is None:
+        run = table.find_run(connection, job_id)
+        if run is None:
             return None
         if run.cancellation:
             return False
@@ -51,6 +54,26 @@ class Runs(JobExtension):
 
     def keeps_unique_key(self, job_id: int) -> bool:
         return table.find_run(self._apply.connection, job_id) is not None
+
+    def keeps_slot(self, job_id: int, limit_key: str) -> bool:
+        """The `concurrency` of a `run.map` counts each child from its start to its end."""
+        if self._apply.version < details.SINCE or not limit_key[0].isdigit():
+            return False
+        parent = self._apply.connection.execute(
+            "SELECT run, e.name FROM workflow_children JOIN workflow_entries AS e"
+            " USING(run, number) WHERE id = ?",
+            (job_id,),
+        ).get
+        if parent is None:
+            return False
+        run_id, name = parent
+        return limit_key == entries.map_key(run_id, name.partition("#")[0])
+
+    def set_deadline(self, job_id: int, duration_ms: int) -> None:
+        deadlines.set_deadline(self._apply, job_id, duration_ms)
+
+    def on_forced_retry(self, job_id: int) -> None:
+        retries.force(self._apply, job_id)
 
     def on_ended(self, queue: str, job_ids: list[int], state: int) -> None:
         connection = self._apply.connection
@@ -72,16 +95,18 @@ def end_child(apply: ApplyContext, job_id: int, state: int, queue: str | None = 
     """Copy a child's outcome into the journal, and fire the join if it is the last. Hot path."""
     run_id, number, recorded, size_bytes, result, error = apply.execute(
         "SELECT run, number, state, size_bytes, (SELECT result FROM job_notes WHERE id = ?1),"
-        " iif(?2, (SELECT error FROM job_failures WHERE id = ?1 ORDER BY number DESC), NULL)"
+        " iif(?2 OR (?3 AND (SELECT is_overdue FROM workflow_run_details WHERE id = ?1)),"
+        "  (SELECT error FROM job_failures WHERE id = ?1 ORDER BY number DESC), NULL)"
         " FROM workflow_children AS c JOIN workflow_runs AS r ON r.id = run WHERE c.id = ?1",
-        (job_id, state == DEAD),
+        (job_id, state == DEAD, state == CANCELLED),
     ).get
     if recorded is not None:  # a dead child was retried, but the parent may have seen its failure
         return
     outcome = result or error or b""
     size = len(outcome.encode() if isinstance(outcome, str) else outcome)
     if size and size_bytes + size > JOURNAL_BYTES_MAX:
-        state, result = DEAD, None
+        state = DEAD
+        result = None
         error = f"its outcome does not fit into the journal's {JOURNAL_BYTES_MAX} bytes"
     elif size:
         statement = "UPDATE workflow_runs SET size_bytes = ? WHERE id = ?"
@@ -95,9 +120,10 @@ def end_child(apply: ApplyContext, job_id: int, state: int, queue: str | None = 
 
 
 def _count_child(apply: ApplyContext, run_id: int, number: int, column: str) -> None:
-    where, key = "WHERE run = ? AND number = ?", (run_id, number)
+    where = "WHERE run = ? AND number = ?"
+    key = (run_id, number)
     apply.execute(f"UPDATE workflow_entries SET {column} = {column} + 1 {where}", key)
     is_last = "state = 'waiting' AND completed + failed = total"
     if apply.execute(f"SELECT {is_last} FROM workflow_entries {where}", key).get:
         entry = table.entry_at(apply.connection, *key)
-        journal.resolve(apply, entry, table.FAILED if entry.failed else table.COMPLETED)
+        journal.resolve(apply, entry, entries.FAILED if entry.failed else entries.COMPLETED)

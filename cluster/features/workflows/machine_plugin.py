@@ -7,7 +7,7 @@ from typing import Final
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import MachinePlugin
 from cluster.core.raft.proposals import ROWS_WEIGHT
-from cluster.features.workflows import lifecycle, table, waits
+from cluster.features.workflows import details, lifecycle, matching, signals, table
 
 
 def _extend_jobs(apply: ApplyContext) -> None:
@@ -15,12 +15,12 @@ def _extend_jobs(apply: ApplyContext) -> None:
 
 
 PLUGIN: Final = MachinePlugin(
-    schemas=(table.SCHEMA,),
+    schemas=(table.SCHEMA, details.SCHEMA),
     owner_columns=(("workflow_waits", "payer"),),
     payer_columns=(("workflow_waits", "payer"),),
-    on_open=(_extend_jobs, waits.load_index),
-    on_events=(waits.match_events,),
+    on_open=(_extend_jobs, matching.load_index),
+    on_events=(matching.match_events,),
     data_operations=("workflow.step",),
     weights={"workflow.spawn": lambda payload: ROWS_WEIGHT},
-    txn_items={"workflow.signal": waits.signal},
+    txn_items={"workflow.signal": signals.signal},
 )

@@ -10,55 +10,50 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
-from cluster.features.workflows import journal, table
-from cluster.features.workflows.table import CANCELLED, COMPLETED, FAILED, READY, WAITING, Task
+from cluster.features.workflows import deadlines, details, journal, retries, table
+from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
 from pubsub.group_state import job_tables
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
 from pubsub.group_state.queue import Queue
 from pubsub.jobs.changes import load_job
 from tremula.jobs.options import PARENT_HEADER
-from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX, RESULT_BYTES_MAX
+from tremula.jobs.validation import REFUSE
+from tremula.limits.events import DELAY_MS_MAX, RESULT_BYTES_MAX
 from tremula.limits.workflows import (
     CHILDREN_MAX,
     CHILDREN_STARTED_MAX,
-    ENTRIES_WAITING_MAX,
+    RECEIPTS_MAX,
     RESTART_SOURCES_MAX,
+    WARNING_BYTES_MAX,
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+from tremula.workflows.entries import CANCELLED, COMPLETED, FAILED, READY, RESTART_ENTRY, WAITING
 
 CHILD_BYTES: Final = 64  # what a child adds to the journal before it has a result
+# Positions in the arguments of `job.submit`
+_HEADERS: Final = 4
+_OPTIONS: Final = 5
 
 
 def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
     """Apply `workflow.begin`."""
     if run.has_died:
-        _reopen_fatal_entries(apply, run)
+        retries.reopen_fatal_entries(apply, run)
     run.is_woken = run.has_died = False
     table.store(apply.connection, run)
     query = "SELECT unique_key, submitted_ms FROM jobs WHERE id = ?"
     unique_key, submitted_ms = apply.execute(query, (run.id,)).get
-    entries, is_cancelled = run.next_number - run.first_number, run.cancellation == table.REQUESTED
-    return [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
+    entries = run.next_number - run.first_number
+    is_cancelled = run.cancellation == table.REQUESTED
+    begun = [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
+    if apply.version >= details.SINCE:
+        begun.append(None)
+    return begun
 
 
 begin: Final = journal.under_lease(begin_attempt)
-
-
-def _reopen_fatal_entries(apply: ApplyContext, run: table.Run) -> None:
-    """Repeat what ended the run. Failures that the function handled stay as they are."""
-    rows = apply.execute(
-        "SELECT * FROM workflow_entries WHERE run = ? AND number >= ? AND is_fatal"
-        " ORDER BY number LIMIT ?",
-        (run.id, run.first_number, ENTRIES_WAITING_MAX),
-    ).fetchall()
-    for entry in (table.Entry(*row) for row in rows):
-        entry.state, entry.ended_ms = WAITING if entry.total else READY, None
-        entry.is_fatal, entry.attempts, entry.failed = False, 0, 0
-        table.store(apply.connection, entry)
-        if entry.total:
-            table.add_task(apply.connection, Task.RETRY_CHILDREN, run.id, entry.number)
 
 
 @journal.under_lease
@@ -72,6 +67,7 @@ def step(
     result: Any = None,
     error: Any = None,
     retry_ms: Any = None,
+    call: Any = None,
 ) -> list[Any] | Rejection:
     """Apply `workflow.step`. Hot path."""
     durations = (took_ms, 0 if retry_ms is None else retry_ms)
@@ -81,31 +77,54 @@ def step(
         isinstance(error, str | None) and (result is None or is_text(result, RESULT_BYTES_MAX))
     ):
         return malformed(f"workflow.step: expected an error, or {RESULT_BYTES_MAX} bytes of JSON")
+    call = details.parse(call)
+    if isinstance(call, Rejection):
+        return call
     entry = journal.open_entry(apply, run, name, "step", will_wait=retry_ms is not None)
     if isinstance(entry, Rejection):
         return entry
     if entry.state != READY:
         return [entry.number, entry.state]
     entry.attempts += 1
-    entry.started_ms, entry.result = min(entry.started_ms, apply.wall_ms - took_ms), result
+    entry.started_ms = min(entry.started_ms, apply.wall_ms - took_ms)
+    entry.result = result
+    if apply.version >= details.SINCE:
+        entry.revision = apply.revision
     size = len((result or "").encode())
-    size += 0 if error is None else journal.add_failure(apply, entry, error)
-    if run.cancellation == table.REQUESTED and not is_cleanup:
-        return journal.save(apply, entry, CANCELLED, size)
     if error is not None:
-        entry.due_ms = None if retry_ms is None else apply.steady_ms + retry_ms
-        return journal.save(apply, entry, FAILED if retry_ms is None else WAITING, size)
-    refusal = _validate_unit(apply, effects) or _apply_effects(apply, run.id, effects)
-    return refusal or journal.save(apply, entry, COMPLETED, size)
+        size += journal.add_failure(apply, entry, error)
+
+    if not is_cleanup and journal.is_cancelled(run, call):
+        state = CANCELLED
+    elif error is None:
+        refusal = _validate_unit(apply, effects) or _apply_effects(apply, run.id, effects)
+        if refusal:
+            return refusal
+        state = COMPLETED
+    elif retry_ms is None:
+        state = FAILED
+    else:
+        state = WAITING
+        entry.due_ms = apply.steady_ms + retry_ms
+    return journal.save(apply, run, entry, state, call, size)
 
 
 @journal.under_lease
 def spawn(
-    apply: ApplyContext, run: table.Run, effects: Any, name: Any, first: Any, total: Any
+    apply: ApplyContext,
+    run: table.Run,
+    effects: Any,
+    name: Any,
+    first: Any,
+    total: Any,
+    call: Any = None,
 ) -> list[Any] | Rejection:
     """Apply `workflow.spawn`."""
     if not (is_count(total, 1) and total <= CHILDREN_MAX):
         return malformed(f"one map or gather has at most {CHILDREN_MAX} children: split it")
+    call = details.parse(call)
+    if isinstance(call, Rejection):
+        return call
     entry = journal.open_entry(apply, run, name, "children")
     if isinstance(entry, Rejection):
         return entry
@@ -116,22 +135,30 @@ def spawn(
         return jobs
     if first != entry.started or entry.total not in (0, total) or first + len(jobs) > total:
         return malformed(f'"{name}" has started {entry.started} of {entry.total} children')
-    entry.total = total
-    if run.cancellation == table.REQUESTED:
+    if journal.is_cancelled(run, call):
+        entry.total = total
         table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
-        return journal.save(apply, entry, CANCELLED)
+        return journal.save(apply, run, entry, CANCELLED, call)
     for job in jobs:
-        if isinstance(job[4], dict | None):
-            job[4] = {**(job[4] or {}), PARENT_HEADER: str(run.id)}
+        if isinstance(job[_HEADERS], dict | None):
+            job[_HEADERS] = {**(job[_HEADERS] or {}), PARENT_HEADER: str(run.id)}
     before = apply.revision
-    if refusal := _apply_effects(apply, run.id, effects):
+    refusal = _apply_effects(apply, run.id, effects)
+    if refusal is not None and refusal.code == "job_exists" and not entry.started:
+        # Recorded, so that the function can handle it.
+        size = journal.add_failure(apply, entry, f"DuplicateId: {refusal.detail}")
+        return journal.save(apply, run, entry, FAILED, call, size)
+    if refusal is not None:
         return refusal
     apply.connection.executemany(  # a job's id is the revision of its only event
         "INSERT INTO workflow_children VALUES(?, ?, ?, ?, ?, NULL, NULL, NULL)",
         [(job_id, run.id, entry.number, *job[:2]) for job_id, job in enumerate(jobs, before + 1)],
     )
+    entry.total = total
     entry.started += len(jobs)
-    return journal.save(apply, entry, WAITING, CHILD_BYTES * len(jobs))
+    if apply.version >= details.SINCE:
+        entry.revision = before
+    return journal.save(apply, run, entry, WAITING, call, CHILD_BYTES * len(jobs))
 
 
 @journal.under_lease
@@ -151,31 +178,46 @@ def restart(
     job_tables.edit(apply.connection, found[0].id, run.id, payload, content_type, headers)
     journal.cancel_waiting(apply, run.id)
     table.add_task(apply.connection, Task.PURGE, run.id, run.next_number)
-    run.restarts, run.first_number, run.size_bytes = run.restarts + 1, run.next_number, 0
-    run.cancellation = min(
-        run.cancellation, table.REQUESTED
-    )  # the new journal does not have it yet
+    run.restarts += 1
+    run.first_number = run.next_number
+    run.size_bytes = 0
+    if run.cancellation:
+        run.cancellation = table.REQUESTED  # the new journal does not have it yet
     table.store(apply.connection, run)
-    entry = table.Entry(run.id, run.next_number, run.restarts, "#restart", "restart", apply.wall_ms)
-    entry.sources, entry.revision = msgpack.packb(sources), apply.revision
-    return journal.save(apply, entry, COMPLETED)
+    entry = table.Entry(
+        run.id, run.next_number, run.restarts, RESTART_ENTRY, "restart", apply.wall_ms
+    )
+    entry.sources = msgpack.packb(sources)
+    entry.revision = apply.revision
+    return journal.save(apply, run, entry, COMPLETED, details.CallDetails())
 
 
 @journal.under_lease
-def abort(apply: ApplyContext, run: table.Run, names: Any) -> bool | Rejection:
-    """Apply `workflow.abort`."""
-    is_list = isinstance(names, list) and len(names) <= ENTRIES_WAITING_MAX
-    if not (is_list and all(is_text(name, NAME_BYTES_MAX) for name in names)):
-        return malformed(f"workflow.abort: expected at most {ENTRIES_WAITING_MAX} names")
-    if not (names or run.cancellation):
-        return malformed("the run was not cancelled: raise GiveUp to end it")
-    if not names:
-        apply.execute("UPDATE jobs SET is_cancelling = 1 WHERE id = ?", (run.id,))
-    apply.connection.executemany(
-        "UPDATE workflow_entries SET is_fatal = 1"
-        " WHERE run = ? AND restarts = ? AND name = ? AND state = ?",
-        [(run.id, run.restarts, name, FAILED) for name in names],
-    )
+def note(
+    apply: ApplyContext,
+    run: table.Run,
+    receipts: Any,
+    warnings: Any,
+    status: Any = None,
+    deadline_ms: Any = None,
+) -> bool | Rejection:
+    """Apply `workflow.note`."""
+    if not details.is_list_by_name(receipts, is_count):
+        return malformed(f"receipts: expected at most {RECEIPTS_MAX} of [name, position]")
+    if not details.is_list_by_name(warnings, lambda text: is_text(text, WARNING_BYTES_MAX)):
+        return malformed(f"warnings: expected at most {RECEIPTS_MAX} of [name, a short string]")
+    if status is not None and not is_text(status, RESULT_BYTES_MAX):
+        return malformed(f"status: expected at most {RESULT_BYTES_MAX} bytes of JSON")
+    if deadline_ms is not None and not (is_count(deadline_ms) and deadline_ms <= DELAY_MS_MAX):
+        return malformed(f"deadline_ms: expected at most {DELAY_MS_MAX}")
+    for name, position in receipts:
+        details.set_detail(apply, run, name, "position", position)
+    for name, text in warnings:
+        details.set_detail(apply, run, name, "warning", text)
+    if status is not None:
+        details.set_status(apply, run.id, status)
+    if deadline_ms is not None:
+        deadlines.set_deadline(apply, run.id, deadline_ms)
     return True
 
 
@@ -189,7 +231,10 @@ def _validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:
 
 
 def _apply_effects(apply: ApplyContext, run_id: int, units: Any) -> Rejection | None:
-    result = units and apply_unit(apply, run_id, units[0][1], Queue.HOP, *units[0][2:])
+    if not units:
+        return None
+    _, operations, *traceparent = units[0]
+    result = apply_unit(apply, run_id, operations, Queue.HOP, *traceparent)
     return result if isinstance(result, Rejection) else None
 
 
@@ -201,12 +246,17 @@ def _submissions(apply: ApplyContext, run_id: int, units: Any) -> list[Any] | Re
     if not 0 < len(operations) <= CHILDREN_STARTED_MAX:
         return malformed(f"expected 1 to {CHILDREN_STARTED_MAX} jobs")
     is_veto = len(operations) == 1 and operations[0][0] in plugins().internal_effects
-    if is_veto and (veto := _apply_effects(apply, run_id, units)):
+    veto = _apply_effects(apply, run_id, units) if is_veto else None
+    if veto is not None:
         return veto
     for name, args in operations:
         if name != "job.submit" or len(args) != 6:
             return malformed("children must be submit(...) or start_workflow(...) effects")
-        # Otherwise a run could adopt, and then cancel, a job that it did not submit.
-        if isinstance(args[5], dict) and args[5].get("unique_key") is not None:
-            return malformed("a child starts exactly once, so it takes no id or unique key")
+        options = args[_OPTIONS]
+        if isinstance(options, dict) and options.get("unique_key") is not None:
+            if apply.version < details.SINCE:
+                return malformed("a child starts exactly once, so it takes no id or unique key")
+            # Otherwise a run could adopt, and then cancel, a job that it did not submit.
+            if options.setdefault("if_exists", REFUSE) != REFUSE:
+                return malformed("a child needs an unused id, so it takes no if_exists")
     return [args for _, args in operations]

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
-from cluster.features.workflows import table
+from cluster.features.workflows import retries, table
 from cluster.features.workflows.table import Entry
 from pubsub.group_state.job_tables import Job
 from tremula.errors import Rejected
 from tremula.jobs.states import CANCELLED, NAMES, SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import READ_BYTES_MAX
+from tremula.values.error_types import error_type_of
 from tremula.values.rejection import Rejection
+from tremula.workflows.entries import COMPLETED, FAILED, INTERRUPTED_ERROR, run_id_of
+
+_DETAILS: Final = ("fingerprint", "is_in_branch", "position", "interrupted_after_ms", "warning")
 
 
 def timeline(
@@ -25,10 +29,19 @@ def timeline(
     queue, job = _job(context, queue, run_id)
     run = table.find_run(connection, job.id) or table.Run(job.id)
     rows = connection.execute(
-        "SELECT * FROM workflow_entries WHERE run = ? AND number > ? ORDER BY number LIMIT ?",
+        f"SELECT {', '.join(_DETAILS)}, e.* FROM workflow_entries AS e"
+        " LEFT JOIN workflow_entry_details USING(run, number)"
+        " WHERE run = ? AND number > ? ORDER BY number LIMIT ?",
         (job.id, max(after or 0, run.first_number - 1), page_size(limit)),
     )
-    entries = [_describe(Entry(*row), context.machine.offset_ms) for row in _page(rows)]
+    offset_ms = context.machine.offset_ms
+    entries = [_describe(row, offset_ms) for row in _page(rows)]
+    status, deadline_ms = connection.execute(
+        "SELECT status, deadline_ms + ? FROM workflow_run_details WHERE id = ?", (offset_ms, job.id)
+    ).get or (None, None)
+    waiting = connection.execute(
+        f"SELECT number FROM {table.WAITING_ENTRIES} ORDER BY number", (job.id,)
+    ).fetchall()
     parent, parent_queue = connection.execute(
         "SELECT run, substr(g.name, ?) FROM workflow_children AS c JOIN jobs AS j ON j.id = run"
         " JOIN consumer_groups AS g ON g.id = group_id WHERE c.id = ?",
@@ -47,6 +60,11 @@ def timeline(
         "parent_queue": parent_queue,
         "restarts": run.restarts,
         "signals": dict(connection.execute(query, (job.id,))),
+        "run_id": run_id_of(job.name, job.id, job.unique_key),
+        "status": status,
+        "deadline_ms": deadline_ms,
+        "is_compensated": bool(run.has_died) and retries.is_compensated(connection, run),
+        "waiting": [number for (number,) in waiting],
         "entries": entries,
         "more": bool(entries) and entries[-1]["number"] + 1 < run.next_number,
     }
@@ -88,11 +106,14 @@ def _page(rows: Iterable[Any]) -> Iterator[Any]:
             return
 
 
-def _describe(entry: Entry, offset_ms: int) -> dict[str, Any]:
+def _describe(row: Any, offset_ms: int) -> dict[str, Any]:
+    details = dict(zip(_DETAILS, row, strict=False))
+    entry = Entry(*row[len(_DETAILS) :])
     failures = [
         {"attempt": attempt, "ended_ms": ended_ms, "error": error}
         for attempt, ended_ms, error in table.unpack_list(entry.failures)
     ]
+    error = failures[-1]["error"] if failures and entry.state != COMPLETED else None
     counts = ("total", "started", "completed", "failed")
     return {
         "number": entry.number,
@@ -104,11 +125,15 @@ def _describe(entry: Entry, offset_ms: int) -> dict[str, Any]:
         "ended_ms": entry.ended_ms,
         "due_ms": None if entry.due_ms is None else entry.due_ms + offset_ms,
         "result": entry.result,
-        "error": failures[-1]["error"] if failures and entry.state != table.COMPLETED else None,
+        "error": error,
+        "error_type": error_type_of(error),
+        "is_interrupted": entry.state == FAILED and error == INTERRUPTED_ERROR,
         "failures": failures,
         "sources": table.unpack_list(entry.sources),
         "source": entry.source,
         "event": table.unpack_list(entry.event) or None,
         "revision": entry.revision,
         "children": {name: getattr(entry, name) for name in counts} if entry.total else None,
+        **details,
+        "is_in_branch": bool(details["is_in_branch"]),
     }

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, fields
 from enum import IntEnum
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 import msgpack
@@ -14,11 +15,20 @@ from pubsub.group_state import job_tables
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
+from tremula.workflows.entries import GENERATED_ID_PREFIX, READY
 
-WAITING, READY, COMPLETED = "waiting", "ready", "completed"
-FAILED, TIMED_OUT, CANCELLED = "failed", "timed_out", "cancelled"
+# The stages of a run's cancellation
+REQUESTED: Final = 1
+DELIVERED: Final = 2
 
-REQUESTED, DELIVERED = 1, 2  # the stages of a run's cancellation
+
+class Fatal(IntEnum):
+    """Whether the failure of an entry has ended its run."""
+
+    NO = 0
+    UNSPECIFIED = 1  # a worker of release 0.4 does not say whether it was compensated
+    REPEATABLE = 2
+    COMPENSATED = 3
 
 
 class Task(IntEnum):
@@ -161,7 +171,7 @@ class Entry:
     ended_ms: int | None = None
     due_ms: int | None = None
     attempts: int = 0
-    is_fatal: bool = False
+    fatal: int = Fatal.NO
     total: int = 0
     started: int = 0
     completed: int = 0
@@ -174,6 +184,16 @@ class Entry:
     event: bytes | None = None
 
 
+class Waiter(NamedTuple):
+    """A row of `workflow_waits`, without what it waits for."""
+
+    run: int
+    number: int
+    source: int
+    payer: str | None
+
+
+_GENERATED_KEY: Final = re.compile(f"(.+)/{GENERATED_ID_PREFIX}([1-9][0-9]{{0,17}})")
 _WRITERS: Final = {
     kind: (
         f"REPLACE INTO {name} VALUES({', '.join('?' * len(fields(kind)))})",
@@ -208,6 +228,18 @@ def count_waiting(connection: apsw.Connection, run_id: int) -> int:
     return int(connection.execute(f"SELECT count(*) FROM {WAITING_ENTRIES}", (run_id,)).get)
 
 
+def next_waiter(
+    connection: apsw.Connection, pattern: str, key: str, revision: int
+) -> Waiter | None:
+    """Return the oldest wait for a pattern and key that began before a revision."""
+    row = connection.execute(
+        "SELECT run, number, source, payer FROM workflow_waits WHERE pattern = ? AND key = ?"
+        " AND after < ? ORDER BY after, run, number, source LIMIT 1",
+        (pattern, key, revision),
+    ).get
+    return None if row is None else Waiter(*row)
+
+
 def add_task(connection: apsw.Connection, task: Task, run_id: int, number: int = 0) -> None:
     connection.execute("REPLACE INTO workflow_tasks VALUES(?, ?, ?, 0)", (task, run_id, number))
 
@@ -217,17 +249,37 @@ def unpack_list(packed: bytes | None) -> list[Any]:
 
 
 def find_job(
-    connection: apsw.Connection, queue: str, run: object
+    connection: apsw.Connection, queue: str, run: object, *, by_generated_id: bool = True
 ) -> tuple[str, job_tables.Job] | Rejection:
-    """Return the current queue and the job of a run that is named by its id or its unique key."""
+    """Return the current queue and the job of a run that is named by its job's id or as NAME/ID."""
     job_id: Any = run
     if isinstance(run, str):
-        job_id = connection.execute(
-            "SELECT max(jobs.id) FROM consumer_groups AS g CROSS JOIN jobs ON group_id = g.id"
-            " WHERE g.name = ? AND unique_key = ?",
-            (QUEUE_PREFIX + queue, run),
-        ).get
+        # A generated id comes first, so that no caller can take it for another run.
+        job_id = _find_generated(connection, queue, run) if by_generated_id else None
+        job_id = job_id or _find_unique(connection, queue, run)
     location = job_tables.locate(connection, queue, job_id) if is_count(job_id) else None
-    if location is None or (job := job_tables.find(connection, location[0], job_id)) is None:
+    if location is None:
         return Rejection("unknown_job", f'queue "{queue}" has no run {run}')
-    return location[1], job
+    group_id, current_queue = location
+    job = job_tables.find(connection, group_id, job_id)
+    assert job is not None, "`locate` found the job"
+    return current_queue, job
+
+
+def _find_generated(connection: apsw.Connection, queue: str, key: str) -> Any:
+    parts = _GENERATED_KEY.fullmatch(key)
+    if parts is None:
+        return None
+    return connection.execute(
+        "SELECT j.id FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = group_id"
+        " WHERE g.name = ? AND j.name = ? AND j.id = ? AND unique_key IS NULL",
+        (QUEUE_PREFIX + queue, parts[1], int(parts[2])),
+    ).get
+
+
+def _find_unique(connection: apsw.Connection, queue: str, key: str) -> Any:
+    return connection.execute(
+        "SELECT max(jobs.id) FROM consumer_groups AS g CROSS JOIN jobs ON group_id = g.id"
+        " WHERE g.name = ? AND unique_key = ?",
+        (QUEUE_PREFIX + queue, key),
+    ).get

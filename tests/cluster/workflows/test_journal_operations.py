@@ -10,7 +10,7 @@ import pytest
 from cluster.core.machine import operations
 from cluster.core.machine.weights import weigh
 from cluster.core.raft.proposals import Proposals
-from cluster.features.workflows import background, journal, lifecycle, node_plugin, waits
+from cluster.features.workflows import background, journal, lifecycle, node_plugin, signals
 from cluster.features.workflows.wait_index import WaitIndex
 from tests.cluster.entries import Driver
 from tests.cluster.erasure.test_erasure_operations import SECRET, VALUE, erase, tables_with_secret
@@ -216,7 +216,7 @@ def test_limits_are_refused_and_a_restart_lifts_them(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(journal, "JOURNAL_ENTRIES_MAX", 3)
     monkeypatch.setattr(journal, "JOURNAL_BYTES_MAX", 500)
     monkeypatch.setattr(lifecycle, "JOURNAL_BYTES_MAX", 500)
-    monkeypatch.setattr(waits, "SIGNALS_MAX", 1)
+    monkeypatch.setattr(signals, "SIGNALS_MAX", 1)
     run = Worker(driver := Driver())
     assert run.signal() == run.id
     assert "1 buffered signals" in run.signal().detail

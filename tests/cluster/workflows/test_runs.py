@@ -446,7 +446,7 @@ MISTAKES = {
     "cannot use the run": lambda run: run.step("s", run.sleep, "t", "1s"),
     "two tasks": _share_a_name,
     "put await": _forget_await,
-    "no id or unique key": lambda run: run.child("c", "q/n", unique=True),
+    "no if_exists": lambda run: run.child("c", "q/n", unique=True, if_exists="cancel"),
     "was refused": lambda run: run.wait_for("a..b"),
     "expected a duration": lambda run: run.sleep("s", "soon"),
     "with @workflow or @job": lambda run: run.map("m", print, [1]),

@@ -34,6 +34,7 @@ class UntaggedJobOptions(JobChanges, JobPolicy, total=False):
     """The options of a job that are the same in the native protocol and over HTTP."""
 
     at_ms: Annotated[Count | None, Doc("When the job may start, in milliseconds since 1970.")]
+    deadline_ms: Annotated[Count | None, Doc("Cancel it this long after its submission.")]
     key: Annotated[str | None, Doc("Jobs with the same key run one at a time.")]
     concurrency_key: str | None
     concurrency: Annotated[Count | None, Doc("The maximum of running jobs per `concurrency_key`.")]

@@ -7,7 +7,7 @@ from typing_extensions import TypedDict
 from tremula.requests.types.base import Count, Doc, Effects, EventRecord, Time
 from tremula.requests.types.jobs import Result, State
 
-RunId = Annotated[Count | str, Doc("The id of a run's job, or its unique key: `NAME/ID`.")]
+RunId = Annotated[Count | str, Doc("The id of a run's job, or `NAME/ID`.")]
 Units = Annotated[
     list[tuple[int, Effects] | tuple[int, Effects, str]],
     Doc("At most one item: the run's id, its effects, and optionally a traceparent."),
@@ -16,6 +16,21 @@ EntryState = Annotated[
     Literal["waiting", "ready", "completed", "failed", "timed_out", "cancelled"],
     Doc("A step is `waiting` during its backoff, and then `ready` for its next attempt."),
 ]
+
+
+Receipts = Annotated[
+    list[tuple[str, Count]],
+    Doc("The name and the `position` of entries whose outcome the function has received."),
+]
+
+
+class CallDetails(NamedTuple):
+    """What a worker reports with an entry."""
+
+    fingerprint: Count
+    is_in_branch: bool
+    is_cancellable: Annotated[bool, Doc("Its branch has not received the run's cancellation.")]
+    receipts: Receipts
 
 
 class Source(NamedTuple):
@@ -43,6 +58,7 @@ class Begun(NamedTuple):
     restarts: int
     is_cancelled: Annotated[bool, Doc("Whether the next entry will be cancelled.")]
     submitted_ms: Time
+    origin: Annotated[int | None, Doc("The event that started it. Since entry version 12.")] = None
 
 
 class StepFailure(TypedDict):
@@ -75,12 +91,19 @@ class JournalEntry(TypedDict):
     due_ms: Annotated[Time | None, Doc("The end of a sleep, a timeout or a backoff.")]
     result: Annotated[str | None, Doc("A step's result, as JSON.")]
     error: Annotated[str | None, Doc("The last error, unless the entry has completed.")]
+    error_type: Annotated[str | None, Doc("The class name of that error's exception.")]
+    is_interrupted: Annotated[bool, Doc("Whether it has failed because its task was cancelled.")]
     failures: list[StepFailure]
     sources: list[Source]
     source: Annotated[int | None, Doc("The position of the source that ended the wait.")]
     event: Annotated[EventRecord | None, Doc("What arrived. A signal has its name as the topic.")]
-    revision: Annotated[int | None, Doc("The wait has consumed its sources' events up to here.")]
+    revision: Annotated[int | None, Doc("Of the log at a step, or up to which a wait has read it.")]
     children: ChildCounts | None
+    fingerprint: Annotated[int | None, Doc("A checksum of the arguments. Null from release 0.4.")]
+    is_in_branch: Annotated[bool, Doc("Whether a task that the function started has awaited it.")]
+    position: Annotated[int | None, Doc("The order in which the function received the outcomes.")]
+    interrupted_after_ms: Annotated[int | None, Doc("Counted from the start of the job's attempt.")]
+    warning: str | None
 
 
 class Timeline(TypedDict):
@@ -97,6 +120,11 @@ class Timeline(TypedDict):
     parent_queue: str | None
     restarts: int
     signals: Annotated[dict[str, int], Doc("The number of buffered signals of each name.")]
+    run_id: Annotated[str, Doc("The id that it was started with, or `run-` and its job's id.")]
+    status: Annotated[str | None, Doc("What the run has last published, as JSON.")]
+    deadline_ms: Time | None
+    is_compensated: Annotated[bool, Doc("Whether a retry of this dead run needs `force`.")]
+    waiting: Annotated[list[int], Doc("The numbers of all entries that are waiting.")]
     entries: list[JournalEntry]
     more: bool
 

@@ -1,0 +1,111 @@
+"""What a worker records besides outcomes, so that a replay can repeat what the function saw.
+
+These are tables of their own, because the tables of entry version 11 cannot be altered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.operations import is_text
+from cluster.features.workflows.table import Entry, Run
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.limits.workflows import RECEIPTS_MAX
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
+
+SINCE: Final = 12  # entry version
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS workflow_entry_details(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    fingerprint INTEGER,             -- this and the rest: see JournalEntry
+    is_in_branch INTEGER,
+    position INTEGER,
+    interrupted_after_ms INTEGER,
+    warning TEXT,
+    PRIMARY KEY(run, number)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS workflow_run_details(
+    id INTEGER PRIMARY KEY,          -- of its job
+    deadline_ms INTEGER,             -- on the steady clock
+    is_overdue INTEGER NOT NULL DEFAULT 0,
+    status TEXT                      -- JSON
+) STRICT;
+CREATE INDEX IF NOT EXISTS workflow_deadlines ON workflow_run_details(deadline_ms, id)
+    WHERE deadline_ms IS NOT NULL AND NOT is_overdue;
+CREATE TRIGGER IF NOT EXISTS workflow_details_deleted AFTER DELETE ON jobs BEGIN
+    DELETE FROM workflow_run_details WHERE id = old.id;
+END;
+CREATE TRIGGER IF NOT EXISTS workflow_entry_deleted AFTER DELETE ON workflow_entries BEGIN
+    DELETE FROM workflow_entry_details WHERE run = old.run AND number = old.number;
+END;
+"""
+
+
+class CallDetails(NamedTuple):
+    """The `call` argument of a worker's requests. Workers of release 0.4 send none."""
+
+    fingerprint: int | None = None
+    is_in_branch: bool = False
+    is_cancellable: bool = False
+    receipts: Sequence[Any] = ()
+
+
+def parse(given: Any) -> CallDetails | Rejection:
+    """Validate a `call` argument. Hot path."""
+    match given:
+        case None:
+            return CallDetails()
+        case [fingerprint, bool(), bool(), receipts]:
+            if is_count(fingerprint) and is_list_by_name(receipts, is_count):
+                return CallDetails(*given)
+    return malformed("call: expected [fingerprint, is_in_branch, is_cancellable, receipts]")
+
+
+def is_list_by_name(pairs: Any, is_valid: Callable[[Any], bool]) -> bool:
+    """Check a list of `[name of an entry, value]`."""
+    if not isinstance(pairs, list) or len(pairs) > RECEIPTS_MAX:
+        return False
+    for pair in pairs:
+        if not (isinstance(pair, list) and len(pair) == 2):
+            return False
+        if not (is_text(pair[0], NAME_BYTES_MAX) and is_valid(pair[1])):
+            return False
+    return True
+
+
+def store(apply: ApplyContext, run: Run, entry: Entry, call: CallDetails) -> None:
+    """Store the details of a call whose entry was just saved. Hot path."""
+    is_new = entry.number == run.next_number
+    if is_new and call.fingerprint is not None:
+        apply.execute(
+            "INSERT INTO workflow_entry_details(run, number, fingerprint, is_in_branch)"
+            " VALUES(?, ?, ?, ?)",
+            (run.id, entry.number, call.fingerprint, call.is_in_branch),
+        )
+    for name, position in call.receipts:
+        set_detail(apply, run, name, "position", position)
+
+
+def set_detail(
+    apply: ApplyContext, run: Run, name: str, column: str, value: int | str | None
+) -> None:
+    """Set one detail of the entry with this name, if there is such an entry. Hot path."""
+    apply.execute(
+        f"INSERT INTO workflow_entry_details(run, number, {column})"
+        " SELECT run, number, ?1 FROM workflow_entries WHERE run = ?2 AND restarts = ?3"
+        f" AND name = ?4 ON CONFLICT DO UPDATE SET {column} = ?1",
+        (value, run.id, run.restarts, name),
+    )
+
+
+def set_status(apply: ApplyContext, run_id: int, status: str) -> None:
+    apply.execute(
+        "INSERT INTO workflow_run_details(id, status) VALUES(?1, ?2)"
+        " ON CONFLICT DO UPDATE SET status = ?2",
+        (run_id, status),
+    )
