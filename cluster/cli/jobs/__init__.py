@@ -11,6 +11,7 @@ import typer
 
 from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.jobs import worker as job_worker
+from cluster.cli.jobs.exact_values import ExactJobHandle
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output
 from cluster.cli.own_grants import has_grant
@@ -180,7 +181,8 @@ async def submit_job(
         if wait:
             if not cli.out.as_json:
                 cli.out.note(f"waiting for job {job.id}")
-            result = await _wait_for_result(cli, context, job, was_submitted=True)
+            handle = ExactJobHandle(client, queue, job.id)
+            result = await _wait_for_result(cli, context, handle, was_submitted=True)
             _print_result(cli.out, result, fields)
             return
     cli.out.print_result(
@@ -233,7 +235,7 @@ async def _list(
 async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
     """Show a job's payload, attempts, logs and result."""
     async with cli.client() as client:
-        job = await client.job(queue, identity).info()
+        job = await ExactJobHandle(client, queue, identity).info()
 
     def print_text() -> None:
         details = {name: value for name, value in job.items() if value not in (None, [], {}, "")}
@@ -266,7 +268,7 @@ async def wait_command(
     """Wait until a job ends, or up to --timeout, and print its result."""
     async with cli.client() as client:
         await client.request("ping")  # Fail if there is no cluster, instead of waiting for one.
-        result = await _wait_for_result(cli, context, client.job(queue, identity))
+        result = await _wait_for_result(cli, context, ExactJobHandle(client, queue, identity))
     _print_result(cli.out, result, {"queue": queue, "id": identity})
 
 

@@ -8,6 +8,7 @@ import pytest
 from cluster.cli import json_output
 from tests.cluster.cli_node import run, running_node
 from tremula import open_client
+from tremula.values import exact_json
 
 
 @pytest.fixture(scope="module")
@@ -35,3 +36,14 @@ def test_nested_bytes_and_lone_surrogates_are_kept() -> None:
     printed = json_output.dumps([("put", b"a\n", b"\xff"), "\ud800"]).encode()
     binary = {"value": "/w==", "value_encoding": "base64"}
     assert json.loads(printed) == [["put", "a\n", binary], "\ud800"]
+
+
+def test_a_result_keeps_its_digits(endpoint: str) -> None:
+    """Workers in other languages store numbers that a float cannot hold."""
+    text = "[10.00, 1e400, 0.12345678901234567890]"
+    with open_client(endpoint) as client, client.jobs("results") as jobs:
+        job = client.submit("results", "any")
+        next(iter(jobs)).complete(exact_json.loads(text))
+    for verb in ("show", "wait"):
+        printed = run("job", verb, "results", str(job.id), "--json", "--endpoints", endpoint).out
+        assert f'"result": {text}' in printed
