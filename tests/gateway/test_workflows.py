@@ -148,7 +148,10 @@ def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
     page, dashboard = browser, Dashboard(browser, live.api.port)
     handle = live.client.start_workflow("orders/fulfil", MARKUP, id="d")
     wait_for_decision(live, handle.id)
-    dashboard.open_screen(f"jobs?queue=orders&job={handle.id}", "signal approve or event paid")
+    dashboard.open_screen("runs", "fulfil/d")
+    assert "labels" not in page.text()  # the queue of its children, which are plain jobs
+    page.click(str(handle.id))
+    page.wait_for("signal approve or event paid")
     assert "in 3 d" in page.text()
     assert json.dumps(MARKUP) in page.text()
     page.click("51 of 52 completed, 1 failed")

@@ -120,10 +120,10 @@ export const getIfExists = (url, options) =>
  * builds the query for the page after a row.
  */
 export async function getAll(url, next, query = {}, { maxRows = Infinity, keep, signal } = {}) {
-  const rows = [];
+  let rows = [];
   for (let cursor = {}; ;) {
     const page = await get(url, { ...query, ...cursor }, { signal });
-    rows.push(...(keep ? page.filter(keep) : page));
+    rows = rows.concat(keep ? page.filter(keep) : page); // too many for the arguments of `push`
     if (!page.length || rows.length >= maxRows) return rows;
     cursor = next(page.at(-1));
   }

@@ -228,9 +228,8 @@ export function errorAlert(problem) {
   return h("p", { class: "problem", role: "alert" }, problem.message);
 }
 
-/** The error of an attempt. One with several lines, such as a traceback, is not wrapped. */
-export const errorText = (text) =>
-  h("pre", { class: `problem ${text.includes("\n") ? "columns" : ""}`, tabindex: 0 }, text);
+/** The error of an attempt, which may be a traceback. */
+export const errorText = (text) => h("pre", { class: "problem", tabindex: 0 }, text);
 
 /** The message for a missing grant. */
 export function missingGrant(grants) {
@@ -254,6 +253,6 @@ export const failedAttempts = (failures) =>
       { key: `attempt ${item.number}`, class: "entry" },
       h("h3", {}, `Attempt ${item.number} failed, ${formatTime(item.ended_ms)}`),
       errorText(item.error),
-      item.log && h("pre", { class: "columns", tabindex: 0 }, item.log),
+      item.log && h("pre", { tabindex: 0 }, item.log),
     ),
   );

@@ -17,6 +17,7 @@ import { jobs } from "./screens/jobs.js";
 import { keys } from "./screens/keys.js";
 import { leases } from "./screens/leases.js";
 import { overview } from "./screens/overview.js";
+import { findJobs, runs } from "./screens/search.js";
 import { tokens } from "./screens/tokens.js";
 import { vetoes } from "./screens/vetoes.js";
 import { webhooks } from "./screens/webhooks.js";
@@ -28,6 +29,8 @@ const SCREENS = [
   ["events", "Events", events, ["topics.read"]],
   ["groups", "Groups", groups, ["observe", "groups.read"]],
   ["jobs", "Jobs", jobs, ["observe", "jobs.read", "schedules.read"]],
+  ["search", "Find jobs", findJobs, ["jobs.read"]],
+  ["runs", "Runs", runs, ["jobs.read"]],
   ["handlers", "Handlers", handlers, ["observe"]],
   ["webhooks", "Webhooks", webhooks, ["observe", "webhooks.read"]],
   ["vetoes", "Veto rules", vetoes, ["observe"]],

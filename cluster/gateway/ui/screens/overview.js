@@ -1,13 +1,13 @@
 // The overview screen: the health of the cluster, and what to do about problems.
 
-import { get } from "../api.js";
+import { get, getAll } from "../api.js";
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
 import { card, remark, spacer, titleBar } from "../layout.js";
 import { commandLine, badge, table } from "../components.js";
 import { SPAN_MS, fetchPastRevisions, rates } from "../rates.js";
 import { command, count, duration, number } from "../text.js";
-import { canReadLog } from "../identity.js";
+import { can, canReadLog } from "../identity.js";
 
 const POLL_MS = 3_000;
 const SHOWN_MAX = 3; // findings shown before the list is expanded
@@ -18,6 +18,7 @@ const samples = { revisions: [], lag: [], jobs: [], failures: [], nodes: new Map
 export function overview(view) {
   let health = null;
   let totals = null;
+  let dead = { total: 0, jobs: 0 }; // the dead letters, and how many of them are jobs
 
   const poll = async () => {
     const options = { signal: view.signal };
@@ -26,6 +27,8 @@ export function overview(view) {
       get("/health", {}, options),
       get("/totals", { level: "local" }, options).catch(() => null),
     ]);
+    if (totals && totals.dead_letters !== dead.total)
+      dead = await countDead(totals.dead_letters, options).catch(() => dead);
     const now = Date.now();
     const newest = Math.max(0, ...health.nodes.map((node) => node.revision ?? 0));
     if (!samples.revisions.length && canReadLog()) loadHistory(now, newest);
@@ -50,7 +53,7 @@ export function overview(view) {
   const draw = (now) => {
     view.show(
       healthSummary(health),
-      tiles(health, totals, now),
+      tiles(health, totals, dead, now),
       nodeTable(health, now),
       passedChecks(health),
     );
@@ -110,8 +113,25 @@ function finding({ check, level, detail, remedy, runbook }) {
   );
 }
 
-function tiles({ nodes }, totals, now) {
-  const letters = totals?.dead_letters > 0 && count(totals.dead_letters, "dead letter");
+async function countDead(total, options) {
+  const next = (last) => ({ after: last.queue });
+  const queues = await getAll("/queues", next, { level: "local" }, options);
+  return { total, jobs: queues.reduce((sum, queue) => sum + queue.dead, 0) };
+}
+
+/** Dead jobs and the dead letters of groups are on different screens. */
+function deadLinks({ total, jobs }) {
+  const links = [];
+  const jobsUrl = can("jobs.read:*") ? "#/search?state=dead" : "#/jobs";
+  if (jobs > 0) links.push({ text: count(jobs, "dead job"), url: jobsUrl });
+  if (total > jobs) links.push({ text: count(total - jobs, "dead letter"), url: "#/groups" });
+  return links;
+}
+
+function tiles({ nodes }, totals, dead, now) {
+  const links = deadLinks(dead);
+  // The totals have the failures of jobs, and the nodes those of handlers.
+  const retriesUrl = totals?.recent_failures > 0 ? "#/jobs" : "#/handlers";
   return h(
     "div",
     { class: "tiles" },
@@ -123,15 +143,15 @@ function tiles({ nodes }, totals, now) {
         title: "Failures",
         unit: countFailures(nodes, totals).unit,
         points: samples.failures,
-        url: "#/groups",
+        url: links[0]?.url ?? retriesUrl,
         isBad: true,
-        note: letters,
+        links,
       },
     ].map((item) => tile(item, now)),
   );
 }
 
-function tile({ title, unit, points, url, isBad, note }, now) {
+function tile({ title, unit, points, url, isBad, links = [] }, now) {
   const span = Math.min(SPAN_MS, Math.max(SPAN_MS_MIN, now - (points[0]?.[0] ?? now)));
   const value = number(points.length ? round(points.at(-1)[1]) : null);
   const peak = Math.max(
@@ -139,13 +159,14 @@ function tile({ title, unit, points, url, isBad, note }, now) {
     ...points.filter(([time]) => time >= now - span).map(([, item]) => item),
   );
   return h(
-    "a",
-    {
-      class: `card tile ${isBad && peak ? "bad" : ""}`,
-      href: url,
-      "aria-label": `${title}: ${value} ${unit}`,
-    },
-    h("p", { class: "row quiet" }, title, note && badge(note, "bad")),
+    "div",
+    { class: `card tile ${isBad && peak ? "bad" : ""}` },
+    h(
+      "p",
+      { class: "row quiet" },
+      h("a", { class: "whole", href: url, "aria-label": `${title}: ${value} ${unit}` }, title),
+      links.map((link) => h("a", { class: "pill bad", href: link.url }, link.text)),
+    ),
     h("p", { class: "value" }, value, " ", h("span", { class: "unit" }, unit)),
     chart(points, now, span),
     h(

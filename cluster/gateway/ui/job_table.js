@@ -1,0 +1,46 @@
+// A page of jobs.
+
+import { table } from "./components.js";
+import { h } from "./dom.js";
+import { WAITING_STATES } from "./job_changes.js";
+import { runTime, stateBadge } from "./job_detail.js";
+import { ago, count, duration } from "./text.js";
+import { jobLink } from "./timeline.js";
+
+export function jobTable(view, rows, { label, showsQueue }) {
+  const time = (job) =>
+    (job.state === "scheduled" && job.due_ms) || (job.ended_ms ?? job.started_ms ?? job.submitted_ms);
+  return table(
+    [
+      ["job", (job) => job.id, "tight"],
+      ...(showsQueue ? [["queue", (job) => job.queue, "clipped"]] : []),
+      [
+        "name and payload",
+        ({ name, payload_preview: preview, unique_key: key }) => [
+          key?.startsWith(`${name}/`) ? key : name, // a run with an id
+          h("span", { class: "subtitle mono", title: preview }, preview ?? "(not shown)"),
+        ],
+        "line",
+      ],
+      [
+        "state",
+        ({ state, attempt, due_ms: due }) => [
+          stateBadge(state, due),
+          WAITING_STATES.includes(state) &&
+            attempt > 0 &&
+            h("span", { class: "subtitle" }, `after ${count(attempt, "attempt")}`),
+        ],
+        "tight",
+      ],
+      ["run time", (job) => duration(runTime(job)), `number tight ${showsQueue ? "wide secondary" : ""}`],
+      ["when", (job) => ago(time(job)), "tight quiet wide"],
+    ],
+    rows,
+    {
+      key: (job) => job.id,
+      selected: Number(view.parameters.get("job")),
+      href: (job) => jobLink(view, job.queue, job.id),
+      label,
+    },
+  );
+}
