@@ -79,6 +79,8 @@ IO_FOLDERS = (
 )  # fmt: skip
 PURE_IN_IO_FOLDERS = (
     "tremula/client/call.py",
+    "tremula/client/dispatcher.py",
+    "tremula/client/link.py",
     "tremula/client/window.py",
     "cluster/cli/deployment/",
     "cluster/cli/import_export/",
@@ -104,6 +106,7 @@ RAFT_DEPENDENCIES = (
     "cluster.core.net",
     "tremula.net.dialer",
     "tremula.net.byte_session",
+    "tremula.net.channel",
     "tremula.net.tls",
     "tremula.net.keepalive",
     "cluster.core.system.private_files",

@@ -30,7 +30,7 @@ from hooks.control.stage import merge
 from tremula.client import ClientOptions, Endpoint, open_client
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.lifetime import Lifetime
-from tremula.client.portal import Host, Portal, own_thread
+from tremula.client.portal import Host, Portal
 from tremula.errors import Rejected, TremulaError
 from tremula.net.address import Address, parse_address
 from tremula.net.dialer import Dialer, Session
@@ -69,7 +69,7 @@ class _NamedDialer:
 
 
 class _GuestDialer(_NamedDialer):
-    """The dialer of clients that live on the gateway's event loop. See `Connector`."""
+    """The dialer of clients that live on the gateway's event loop. See `TrioDriver`."""
 
     receive_all = staticmethod(receive_on_loop)
 
@@ -83,7 +83,7 @@ class Nodes:
         # Called when the list of nodes changes.
         self.on_changed: Callable[[], object] = lambda: None
         self._tls = tls
-        self.host: Host = own_thread  # until the event loop runs and can host the clients
+        self.host: Host | None = None  # until the event loop runs and can host the clients
 
     def update(self, names: Names) -> None:
         """Replace the list of nodes for new clients."""
@@ -101,7 +101,7 @@ class Nodes:
             names = self.names
 
             def network(nursery: trio.Nursery) -> Dialer:
-                dialer = _NamedDialer if self.host is own_thread else _GuestDialer
+                dialer = _NamedDialer if self.host is None else _GuestDialer
                 return dialer(TcpNetwork(nursery), names)
 
             return Portal([*names], tls=self._tls, options=options, network=network, host=self.host)

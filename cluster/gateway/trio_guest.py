@@ -70,7 +70,7 @@ class SameThreadClient(AsyncioClient):
 
 
 async def receive_on_loop(session: Session, feed: Callable[[bytes], None]) -> None:
-    """Like `link.receive_all`, but let the host's loop watch the socket. Hot path.
+    """Like `drivers.trio.receive_all`, but let the host's loop watch the socket. Hot path.
 
     As a guest, trio waits for sockets in a thread, so each response would need the GIL twice.
     """

@@ -19,7 +19,7 @@ plugins:
             preload_modules: [cluster, hooks, pubsub, simulation]  # `tremula` re-exports their names.
             filters:  # Private names, and those that only the parts of the client use.
               - "!^(_|link_|take_)"
-              - "!^(dispatcher|nursery|random|consumers|renewer|open_leases|open_another)$"
+              - "!^(dispatcher|driver|nursery|random|consumers|renewer|open_leases|open_another)$"
               - "!^(client_closed|tell_news|lose_session|stand_for|verdict_name|start_span)$"
               - "!^(end_nowait|lose|detach|finish|again|holder|exchange|clients|to_wire)$"
               - "!^(of|listing|traces_outcomes)$"

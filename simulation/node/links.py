@@ -21,8 +21,9 @@ from cluster.core.net import descriptors
 from cluster.core.net.network import CONNECTIONS_MAX, Handler, Listener
 from simulation.node.determinism import Scheduler
 from tremula.net.byte_session import PeerIdentity
+from tremula.net.channel import CONNECT_TIMEOUT_S
 from tremula.net.connecting import ATTEMPT_EVERY_S
-from tremula.net.dialer import CONNECT_TIMEOUT_S, Session
+from tremula.net.dialer import Session
 from tremula.net.identity import Kind
 from tremula.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT_POLLS
 from tremula.net.tls import Subject

@@ -18,7 +18,8 @@ MODULES = (
     "cluster.client", "cluster.errors", "hooks.effects",
 )  # fmt: skip
 PACKAGES = ("tremula", "cluster", "hooks", "pubsub", "simulation")
-INTERNAL = ("Clients", "Dispatcher", "JobLine")  # reachable through attributes, but undocumented
+# Reachable through attributes, but undocumented.
+INTERNAL = ("Clients", "Dispatcher", "Driver", "JobLine")
 PROTOCOLS = (
     "__enter__", "__aenter__", "__iter__", "__aiter__", "__next__", "__anext__", "__call__",
     "__getitem__", "__len__",

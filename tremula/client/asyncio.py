@@ -9,8 +9,8 @@
 `client = open_client(...)` stays open until `await client.aclose()`.
 
 The methods are those of `tremula.client.Client`, with the same arguments, results and errors. The
-client runs under trio in its own thread (portal.py). Cancelling a coroutine stops the wait, but
-does not undo a request that was sent.
+client makes requests on the caller's event loop (drivers/asyncio.py). Cancelling a coroutine stops
+the wait, but does not undo a request that was sent.
 """
 
 from __future__ import annotations
@@ -64,7 +64,6 @@ from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.client.tuples import Key, Subspace
 from tremula.effects import Effect
 from tremula.lazy_imports import trio
-from tremula.tasks.callables import await_future
 from tremula.values.units import Duration
 
 P = ParamSpec("P")
@@ -218,11 +217,12 @@ class AsyncioQueue(QueueFacade, AsyncioForm):
 def _submit_method(
     method: Callable[Concatenate[Client, P], Awaitable[JobHandle]],
 ) -> Callable[Concatenate[AsyncioClient, P], Coroutine[Any, Any, AsyncioJobHandle]]:
-    """Wrap a trio method that returns a job handle."""
+    """Wrap a method that returns a job handle."""
+    submit = async_method(method)
 
     @wraps(method)
     async def call(self: AsyncioClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncioJobHandle:
-        return self._submitted(await asyncio.wrap_future(self._begin(method, *args, **kwargs)))
+        return self._submitted(await submit(self, *args, **kwargs))
 
     return call
 
@@ -282,6 +282,7 @@ class AsyncioClient(
         Async functions run in this event loop, and others in threads.
         """
         from tremula.client.jobs import worker as job_worker
+        from tremula.tasks.callables import await_future
 
         portal, client = self._resolve()
         stop, loop = trio.Event(), asyncio.get_running_loop()
@@ -302,7 +303,7 @@ class AsyncioClient(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[AsyncioJobHandle]:
         """Submit many jobs; see `tremula.client.Client.submit_many`."""
-        submitted = await asyncio.wrap_future(self._begin(Client.submit_many, jobs, **wait))
+        submitted = await async_method(Client.submit_many)(self, jobs, **wait)
         return [self._submitted(each) for each in submitted]
 
     async def __aexit__(
@@ -311,11 +312,18 @@ class AsyncioClient(
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await asyncio.to_thread(self._lifetime.close, error)
+        await self._close(error)
 
     async def aclose(self) -> None:
         """Close all consumers, and then the client."""
-        await asyncio.to_thread(self._lifetime.close)
+        await self._close(None)
+
+    async def _close(self, error: BaseException | None) -> None:
+        if self._lifetime.has_portal:
+            await asyncio.to_thread(self._lifetime.close, error)
+        else:
+            self._lifetime.close(error)
+        await asyncio.sleep(0)  # the driver closes its connection in a callback
 
 
 open_client = AsyncioClient.open

@@ -1,4 +1,4 @@
-"""Wrap methods of the trio client for asyncio."""
+"""Offer the methods of the client's classes to asyncio, as proxy.py does to blocking code."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
-from tremula.client.proxy import Form, Proxy, SharedIterator, SharedMethod
+from tremula.client.drivers.asyncio import AsyncioDriver
+from tremula.client.proxy import Form, Proxy, SharedIterator, SharedMethod, SharedStream
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -17,19 +18,22 @@ T = TypeVar("T")
 def async_method(
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[Proxy[S], P], Coroutine[Any, Any, T]]:
-    """Wrap a trio method as an asyncio coroutine."""
+    """Wrap a method as an asyncio coroutine."""
 
     @wraps(method)
     async def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await asyncio.wrap_future(self._begin(method, *args, **kwargs))
+        target = self._direct(AsyncioDriver)
+        if target is None:
+            return await asyncio.wrap_future(self._begin(method, *args, **kwargs))
+        return await method(target, *args, **kwargs)
 
     return call
 
 
-def async_iterator_method(
+def async_stream_method(
     method: Callable[Concatenate[S, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Proxy[S], P], AsyncIterator[T]]:
-    """Wrap a trio iterator method as an asyncio iterator."""
+    """Wrap an iterator method that needs the portal as an asyncio iterator."""
 
     @wraps(method)
     async def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
@@ -45,7 +49,29 @@ def async_iterator_method(
     return call
 
 
+def async_iterator_method(
+    method: Callable[Concatenate[S, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Proxy[S], P], AsyncIterator[T]]:
+    """Wrap an iterator method that only makes requests as an asyncio iterator."""
+
+    @wraps(method)
+    async def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+        target = self._direct(AsyncioDriver)
+        if target is None:
+            iterator = async_stream_method(method)(self, *args, **kwargs)
+        else:
+            iterator = method(target, *args, **kwargs)
+        async for item in iterator:
+            yield item
+
+    return call
+
+
 class AsyncioForm(Form):
     """A proxy whose shared methods are asyncio coroutines."""
 
-    _wrappers: ClassVar = {SharedMethod: async_method, SharedIterator: async_iterator_method}
+    _wrappers: ClassVar = {
+        SharedMethod: async_method,
+        SharedIterator: async_iterator_method,
+        SharedStream: async_stream_method,
+    }

@@ -9,8 +9,9 @@
 `client = open_client(...)` stays open until `client.close()`.
 
 The methods are those of `tremula.client.Client`, with the same arguments, results and errors. The
-client is thread-safe and runs in its own thread (portal.py). Use a consumer as a context manager:
-on exit its acks are committed, and unacknowledged events go to other members at once.
+client is thread-safe, and makes requests in the calling thread (drivers/blocking.py). Use a
+consumer as a context manager: on exit its acks are committed, and unacknowledged events go to other
+members at once.
 """
 
 from __future__ import annotations
@@ -197,11 +198,12 @@ class BlockingQueue(QueueFacade, BlockingForm):
 def _submit_method(
     method: Callable[Concatenate[Client, P], Awaitable[JobHandle]],
 ) -> Callable[Concatenate[BlockingClient, P], BlockingJobHandle]:
-    """Wrap a trio method that returns a job handle."""
+    """Wrap a method that returns a job handle."""
+    submit = blocking(method)
 
     @wraps(method)
     def call(self: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJobHandle:
-        return self._submitted(wait_for_result(self._begin(method, *args, **kwargs)))
+        return self._submitted(submit(self, *args, **kwargs))
 
     return call
 
@@ -292,7 +294,7 @@ class BlockingClient(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[BlockingJobHandle]:
         """Submit many jobs; see `tremula.client.Client.submit_many`."""
-        submitted = wait_for_result(self._begin(Client.submit_many, jobs, **wait))
+        submitted = blocking(Client.submit_many)(self, jobs, **wait)
         return [self._submitted(each) for each in submitted]
 
     def __exit__(

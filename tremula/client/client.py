@@ -1,4 +1,4 @@
-"""The trio client.
+"""The trio client, whose requests the other clients also run, on their own drivers.
 
     async with open_client([("127.0.0.1", 7470)]) as client:
         revision = await client.put("greeting", b"hello")
@@ -19,17 +19,16 @@ import socket
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
+from copy import copy
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Unpack
-
-import outcome
 
 from tremula.client import effects
 from tremula.client.call import Done
 from tremula.client.connector import Connector, Endpoint, Endpoints
 from tremula.client.consumer import CLOSE_TIMEOUT_S, Consumer
-from tremula.client.dispatcher import Dispatcher
+from tremula.client.drivers import Driver
 from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
 from tremula.client.event_store import EventStore
 from tremula.client.group import Group
@@ -62,29 +61,31 @@ from tremula.client.webhooks import Webhooks
 from tremula.effects import Effect, items
 from tremula.errors import TremulaError, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.net.dialer import Dialer, TcpDialer
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
 from tremula.requests import PROPOSED, TRACED
 from tremula.tasks import tracing
 from tremula.values.units import Duration
-from tremula.version import VERSION
 
 if TYPE_CHECKING:  # most programs never need them
     from tremula.client.collection import Collection
     from tremula.client.erasure import Erasures
     from tremula.client.indexes import Codec, Index
     from tremula.client.tuples import Key, Subspace
+    from tremula.net.dialer import Dialer
 
 
 class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     """A cluster client for trio. Every method may raise a `TremulaError`."""
 
-    def __init__(self, dispatcher: Dispatcher, nursery: trio.Nursery, random: Random) -> None:
-        self.dispatcher = dispatcher
-        self.nursery = nursery
+    def __init__(self, driver: Driver, random: Random, nursery: trio.Nursery | None = None) -> None:
+        """Without a nursery, the client can only make requests."""
+        self.driver = driver
+        self.dispatcher = driver.dispatcher
         self.random = random
+        if nursery is not None:
+            self.nursery = nursery
+            self.renewer = Renewer(self.dispatcher, nursery, random)
         self.consumers: dict[Consumer, None] = {}
-        self.renewer = Renewer(dispatcher, nursery, random)
         self.open_leases: dict[Lease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata
         self._override: str | None = None  # the reason for bypassing veto rules
@@ -92,12 +93,9 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
 
     def with_meta(self, **meta: Unpack[Meta]) -> Client:
         """Return a view of this client that adds default trace metadata to its requests."""
-        client = Client(self.dispatcher, self.nursery, self.random)
-        client.consumers = self.consumers
-        client.renewer, client.open_leases = self.renewer, self.open_leases
-        trace = trace_of(**meta)
-        client._trace = with_defaults(trace, self._trace)
-        client._override = self._override
+        client = copy(self)
+        client._trace = with_defaults(trace_of(**meta), self._trace)
+        client._key = None
         return client
 
     def breaking_glass(self, reason: str) -> Client:
@@ -142,29 +140,10 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         `trace` is [correlation ID, causation ID, hops, traceparent]. For `identity`, see
         `Dispatcher.start`.
         """
-        task: trio.lowlevel.Task | None = None
-        results: list[Any] = []
-
-        def done(result: Any) -> None:
-            if task is not None:
-                trio.lowlevel.reschedule(task, outcome.Value(result))
-            else:
-                results.append(result)
-
-        def abandon(_: object) -> trio.lowlevel.Abort:
-            nonlocal task
-            task = None  # Cancelled: discard the response.
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        timeout_ms = in_ms("timeout", timeout, timeout_ms)
-        self.request_nowait(
-            name, list(args), done, timeout_ms=timeout_ms, trace=trace, identity=identity
-        )
-        if results:
-            result = results[0]
-        else:
-            task = trio.lowlevel.current_task()
-            result = await trio.lowlevel.wait_task_rescheduled(abandon)
+        if timeout is not None or timeout_ms is not None:
+            timeout_ms = in_ms("timeout", timeout, timeout_ms)
+        name, args, trace = self._apply_view(name, list(args), trace)
+        (result,) = await self.driver.exchange([(name, args, timeout_ms, trace, identity)])
         if isinstance(result, TremulaError):
             raise result
         return result
@@ -180,6 +159,13 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         identity: tuple[int, int] | None = None,
     ) -> None:
         """Start a request, and call `done(result or TremulaError)` exactly once. Hot path."""
+        name, args, trace = self._apply_view(name, args, trace)
+        self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
+
+    def _apply_view(
+        self, name: str, args: list[Any], trace: list[Any] | None
+    ) -> tuple[str, list[Any], list[Any] | None]:
+        """Add the trace, the veto override and the idempotency key to a request."""
         if self._trace is not None:
             trace = with_defaults(trace, self._trace)
         if (traceparent := tracing.current()) is not None and name in TRACED:
@@ -188,7 +174,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
             name, args = with_veto_override(self._override, name, args)
         if self._key is not None and name in PROPOSED:
             name, args = IDEMPOTENT, [*self._key, name, args]
-        self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
+        return name, args, trace
 
     async def put(
         self,
@@ -449,22 +435,16 @@ def make_client(
     random: Random | None = None,
 ) -> Client:
     """Create a client that lives as long as `nursery`. Its session is left to expire."""
+    from tremula.client.drivers.trio import TrioDriver
+
     options = options or ClientOptions()
     is_seeded, random = random is not None, random or Random()
-    info: dict[str, object] = {
-        "client": f"tremula-python/{VERSION}",
-        "splits_outcomes": True,
-        "reads_leases": True,
-    }
-    if options.for_others:
-        info["for_others"] = True
-        if options.caller_certificate:
-            info["caller_certificate"] = options.caller_certificate
-    dispatcher = Dispatcher(Connector(network, endpoints, tls, options, random, info), options)
+    driver = TrioDriver(Connector(endpoints, options, random), options, network, tls)
     if not is_seeded:  # a simulation must not depend on its machine
-        dispatcher.member_suffix = "@" + re.sub(r"[^\w.-]", "_", socket.gethostname())[:128]
-    nursery.start_soon(dispatcher.run)
-    return Client(dispatcher, nursery, random)
+        host = re.sub(r"[^\w.-]", "_", socket.gethostname())[:128]
+        driver.dispatcher.member_suffix = f"@{host}"
+    nursery.start_soon(driver.run)
+    return Client(driver, random, nursery)
 
 
 @asynccontextmanager
@@ -482,6 +462,8 @@ async def open_client(
     connection until their timeout. Without `endpoints`, the TREMULA_* variables apply, as in the
     CLI.
     """
+    from tremula.net.dialer import TcpDialer
+
     addresses, tls, options = resolve_settings(endpoints, tls, options)
     problem: BaseException | None = None
     try:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from tremula.client import effects
 from tremula.client.backfill import Backfill, drop
+from tremula.client.drivers import CALLING_BACK
 from tremula.client.indexes import READY, Index, Layout, Record, Schema, UniqueViolation, Violation
 from tremula.client.optimistic import Transaction, read_keys, read_page, transact
 from tremula.client.requesting import Requesting, raises_malformed
@@ -62,7 +63,11 @@ class Collection:
         """
 
         def change(old: Entry | None) -> bytes | None:
-            value = function(None if old is None else self._layout.record(old).value)
+            previous = CALLING_BACK.set(self._client.driver)
+            try:
+                value = function(None if old is None else self._layout.record(old).value)
+            finally:
+                CALLING_BACK.reset(previous)
             if value is None and old is not None:
                 raise TypeError("the function of update must return the new value, got None")
             return None if value is None else self._encode(value)

@@ -1,29 +1,24 @@
-"""Keep a client connected to whichever of its endpoints responds.
+"""Decide which endpoint a client connects to, when, and with which greeting. This does no I/O.
 
-A *link* is a connection that has completed the protocol's handshake. This module knows nothing
-about requests. It notifies its owner when a link comes up or is lost.
+A *link* is a connection that has completed the protocol's handshake. An *attempt* lasts from
+dialling an endpoint until that fails or the link is lost. This module knows nothing about requests.
 """
 
 from __future__ import annotations
 
 import logging
-import ssl
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Final
 
-import trio
-
-from tremula.client.link import Link, greet, receive_all
-from tremula.client.link import Owner as LinkOwner
 from tremula.client.options import ClientOptions
 from tremula.client.token_source import TokenSource
 from tremula.errors import Overloaded, TremulaError, Unauthorized
 from tremula.net.address import Address, parse_address
-from tremula.net.dialer import Dialer, Session
 from tremula.net.tls import SPEAKS_TLS
-from tremula.protocol import ProtocolViolation
+from tremula.protocol import ProtocolViolation, client_greeting
+from tremula.version import VERSION
 
 Endpoint = tuple[str, int]
 Endpoints = str | Iterable[str | Endpoint]
@@ -36,47 +31,49 @@ OUTAGE_WARNING_S: Final = 15.0
 RENEWAL_GRACE_S: Final = 3.0
 """For this long after a disconnect, the refusal of a renewable token is not reported to the owner,
 because the new token may arrive a little late."""
+ATTEMPT_ERRORS: Final = (OSError, ProtocolViolation, TremulaError)
+"""The errors that end an attempt, and not the client."""
 
 log: Final = logging.getLogger("tremula.client")
 
 
-class Owner(LinkOwner, Protocol):
-    """The user of the connector's links."""
+class Affinity:
+    """The endpoint of a client's newest link.
 
-    def link_up(self, link: Link) -> None:
-        """Handle a link that is ready for requests."""
+    The connections of one client follow each other to it, because a local read or a subscription
+    from "latest" reflects the client's earlier writes only on the same node.
+    """
 
-    def link_lost(self, link: Link) -> None:
-        """Handle a closed link. Its requests in flight got no response."""
-
-    def on_unauthorized(self, error: Unauthorized) -> None:
-        """Handle that no node accepts the client's credentials."""
+    def __init__(self) -> None:
+        self.endpoint: Endpoint | None = None
 
 
 class Connector:
-    """Connects to the endpoints in turn, and reconnects after a failure."""
+    """Chooses the endpoints in turn, and backs off after failures."""
 
     def __init__(
-        self,
-        network: Dialer,
-        endpoints: Sequence[Endpoint],
-        tls: ssl.SSLContext | None,
-        options: ClientOptions,
-        random: Random,
-        info: dict[str, object],
+        self, endpoints: Sequence[Endpoint], options: ClientOptions, random: Random
     ) -> None:
         self.endpoints = list(endpoints)
+        self.endpoint = self.endpoints[0]  # of the current attempt
         self.problem = "not connected yet"  # why there is no link, for error messages
+        self.tokens = TokenSource(options)
+        self.affinity = Affinity()
+        self.attempt_started_at = inf
+        self._followed: Endpoint | None = None  # the last value of `affinity` that was acted on
+        self._position = 0  # of the next endpoint
+        self._failures = 0  # consecutive ones
+        self._refusal: Unauthorized | None = None  # since the last link
         self._overloaded: dict[Endpoint, Overloaded] = {}  # nodes at their connection limit
         self._link_lost_at = -inf
-        self._attempt = trio.CancelScope()  # of the latest attempt to establish a link
-        self._attempt_started_at = inf
-        self._network = network
-        self._tls = tls
+        self._warn_at: float | None = None
         self._options = options
         self._random = random
-        self._info = info
-        self._tokens = TokenSource(options)
+
+    @property
+    def should_follow(self) -> bool:
+        """Whether another connection of this client has moved to another endpoint."""
+        return self.affinity.endpoint != self._followed
 
     @property
     def names(self) -> list[str]:
@@ -88,93 +85,86 @@ class Connector:
         """The error of a reachable node that is at its connection limit, if any."""
         return next(iter(self._overloaded.values()), None)
 
-    async def run(self, owner: Owner) -> None:
-        """Maintain a link until cancelled."""
-        failures = 0
-        position = 0
-        refusal: Unauthorized | None = None  # since the last link
-        warn_at = trio.current_time() + OUTAGE_WARNING_S
-        while True:
-            endpoint = self.endpoints[position % len(self.endpoints)]
-            token = await self._tokens.current()  # may be slow, so it precedes `started_at`
-            started_at = trio.current_time()
-            problem = await self._run_link(endpoint, token, owner)
-            # For display: most errors of the network already start with the address.
-            name = f"{endpoint[0]}:{endpoint[1]}: "
-            self.problem = name + str(problem).removeprefix(name)
-            self._overloaded.pop(endpoint, None)
-            if isinstance(problem, Overloaded):
-                self._overloaded[endpoint] = problem
-            # Replace a long-lived link at once, but back off after an early failure. Otherwise a
-            # port that accepts and closes would be dialled in a tight loop.
-            was_long_lived = trio.current_time() - started_at > self._options.backoff_s_max
-            failures = 0 if was_long_lived else failures + 1
-            position += 1
-            if isinstance(problem, Unauthorized) and problem.detail != SPEAKS_TLS:
-                refusal = problem
-            elif was_long_lived:
-                refusal = None
-            if self._link_lost_at >= started_at:
-                warn_at = self._link_lost_at + OUTAGE_WARNING_S
-            elif trio.current_time() >= warn_at:
-                warn_at = inf
-                log.warning("cannot connect to the cluster, still trying: %s", self.problem)
-            if failures >= len(self.endpoints):
-                if refusal is not None and not self._is_awaiting_renewal():
-                    owner.on_unauthorized(refusal)
-                    refusal = None
-                await trio.sleep(self.backoff_s(failures))
+    def begin_attempt(self, now: float) -> Endpoint:
+        """Return the endpoint to dial. Renew the token first. Raises Unauthorized without one."""
+        if self.should_follow and self.affinity.endpoint is not None:
+            self._followed = self.affinity.endpoint
+            self._position = self.endpoints.index(self._followed)
+        self.endpoint = self.endpoints[self._position % len(self.endpoints)]
+        self.attempt_started_at = now
+        if self.tokens.token is None and self.tokens.problem:
+            raise Unauthorized(self.tokens.problem)
+        return self.endpoint
+
+    def greet(self) -> bytes:
+        """Return the first bytes to send on a new connection."""
+        self.problem = "the port is open, but no node has sent a greeting"
+        info: dict[str, object] = {
+            "client": f"tremula-python/{VERSION}",
+            "splits_outcomes": True,
+            "reads_leases": True,
+        }
+        if self._options.for_others:
+            info["for_others"] = True
+            if self._options.caller_certificate:
+                info["caller_certificate"] = self._options.caller_certificate
+        if self.tokens.token is not None:
+            info["token"] = self.tokens.token
+        return client_greeting(info)
+
+    def link_up(self) -> None:
+        """Record that the attempt has established a link."""
+        self.affinity.endpoint = self._followed = self.endpoint
+
+    def link_lost(self, now: float) -> None:
+        """Record that this link has closed."""
+        self._link_lost_at = now
+        self._warn_at = now + OUTAGE_WARNING_S
+
+    def end_attempt(
+        self, problem: object, now: float, on_unauthorized: Callable[[Unauthorized], None]
+    ) -> float:
+        """Record why the attempt ended, and return the seconds to wait before the next one.
+
+        Call `on_unauthorized` if no node accepts the client's credentials.
+        """
+        self._record(problem, now)
+        # Replace a long-lived link at once, but back off after an early failure. Otherwise a
+        # port that accepts and closes would be dialled in a tight loop.
+        was_long_lived = now - self.attempt_started_at > self._options.backoff_s_max
+        self._failures = 0 if was_long_lived else self._failures + 1
+        self._position += 1
+        if isinstance(problem, Unauthorized) and problem.detail != SPEAKS_TLS:
+            self._refusal = problem
+        elif was_long_lived:
+            self._refusal = None
+        if self._failures < len(self.endpoints):
+            return 0.0
+        awaits_renewal = self.tokens.is_renewable and now < self._link_lost_at + RENEWAL_GRACE_S
+        if self._refusal is not None and not awaits_renewal:
+            on_unauthorized(self._refusal)
+            self._refusal = None
+        return self.backoff_s(self._failures)
 
     def backoff_s(self, failures: int) -> float:
         """Return the exponential backoff, with jitter, after a number of consecutive failures."""
         longest = self._options.backoff_s * 2.0 ** min(failures - 1, 16)
         return min(longest, self._options.backoff_s_max) * (0.5 + 0.5 * self._random.random())
 
-    def abandon_attempt(self, *, started_before: float) -> None:
-        """Go on to the next endpoint if the current one has been connecting since then."""
-        if self._attempt_started_at < started_before:
-            self._attempt.cancel()
-
-    def _is_awaiting_renewal(self) -> bool:
-        deadline = self._link_lost_at + RENEWAL_GRACE_S
-        return self._tokens.is_renewable and trio.current_time() < deadline
-
-    async def _run_link(self, endpoint: Endpoint, token: str | None, owner: Owner) -> Any:
-        """Connect and run the link until it closes. Return the reason."""
-        if token is None and self._tokens.problem:
-            return Unauthorized(self._tokens.problem)
-        self._attempt_started_at = trio.current_time()
-        try:
-            with trio.CancelScope() as self._attempt:
-                session = await self._network.connect(*endpoint, self._tls)
-        except OSError as error:
-            return error.strerror or error
-        if self._attempt.cancelled_caught:
-            return "no response"
-        self.problem = "the port is open, but no node has sent a greeting"
-        try:
-            link = await self._greet(session, token, owner)
-            owner.link_up(link)
-            try:
-                # A dialer whose sockets another event loop watches has its own way to receive.
-                await link.run(getattr(self._network, "receive_all", receive_all))
-            finally:
-                self._link_lost_at = trio.current_time()
-                owner.link_lost(link)
-        except (OSError, ProtocolViolation, TremulaError) as error:
-            return error
-        finally:
-            session.close()
-        return session.close_reason
-
-    async def _greet(self, session: Session, token: str | None, owner: Owner) -> Link:
-        info = self._info if token is None else {**self._info, "token": token}
-        with trio.move_on_after(self._options.silence_s_max) as self._attempt:
-            node_info = await greet(session, info)
-            return Link(session, node_info, owner, trio.current_time())
-        raise TimeoutError(
-            f"no greeting within {trio.current_time() - self._attempt_started_at:.1f} s"
-        )
+    def _record(self, problem: object, now: float) -> None:
+        """Keep the problem for error messages, and log a long outage."""
+        text = getattr(problem, "strerror", None) or str(problem)
+        # Most errors of the network already start with the address.
+        name = f"{self.endpoint[0]}:{self.endpoint[1]}: "
+        self.problem = name + text.removeprefix(name)
+        self._overloaded.pop(self.endpoint, None)
+        if isinstance(problem, Overloaded):
+            self._overloaded[self.endpoint] = problem
+        if self._warn_at is None:
+            self._warn_at = self.attempt_started_at + OUTAGE_WARNING_S
+        if now >= self._warn_at:
+            self._warn_at = inf
+            log.warning("cannot connect to the cluster, still trying: %s", self.problem)
 
 
 def parse_endpoints(endpoints: Endpoints) -> list[Endpoint]:

@@ -1,7 +1,7 @@
 """Drive each call of a client to its result: queues, retries and deadlines.
 
-All decisions are synchronous. A call is queued, in flight on the link, or backing off. There is no
-task per call: one task maintains the link, and one timer sleeps until the next deadline.
+A call is queued, in flight on the link, or backing off. This code does no I/O and never waits. A
+driver (drivers/) opens the links, feeds them what it receives, and calls `on_timer` at `wake_at`.
 
 A mutation keeps its (client_id, seq) across attempts, so it is applied once however often it is
 sent. Its error is definite if no attempt can have been applied, and OutcomeUnknown otherwise.
@@ -11,16 +11,15 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from math import inf
-from typing import Any, Protocol
-
-import trio
+from typing import Any, Final, Protocol
 
 from tremula.client import forks
 from tremula.client.call import (
     MUTATION,
     OTHER,
+    READ,
     SESSION_CLOSE,
     SESSION_OPEN,
     Call,
@@ -46,9 +45,15 @@ from tremula.errors import (
     TremulaError,
     Unauthorized,
     Unreachable,
-    explain,
     from_wire,
 )
+
+IDLE_S: Final = 30.0
+"""A link that was unused for this long must answer a ping before it carries a request.
+
+A firewall may have dropped it. A request that is lost there has an unknown outcome, which even a
+mutation cannot resolve if its session has expired in the meantime.
+"""
 
 
 class Resumable(Protocol):
@@ -68,15 +73,24 @@ class Resumable(Protocol):
 
 
 class Dispatcher:
-    """The core of a client. `run` drives it."""
+    """The core of a client."""
 
-    def __init__(self, connector: Connector, options: ClientOptions) -> None:
+    def __init__(
+        self,
+        connector: Connector,
+        options: ClientOptions,
+        now: Callable[[], float],
+        wake_earlier: Callable[[float], None] = lambda at: None,
+        abandon_attempt: Callable[[], None] = lambda: None,
+    ) -> None:
+        """The functions are the driver's. `wake_earlier` reports a new value of `wake_at`."""
         self.options = options
+        self.now = now
         self.link: Link | None = None
         self.problem = ""  # the error that closed the client
         self.member_suffix = ""  # of generated member names
-        self._connector = connector
-        self._closed = False
+        self.connector = connector
+        self.is_closed = False
         self._depth = forks.depth()
         self._attempt_timeout_ms = int(options.attempt_timeout_ms)
         self._in_flight_max = options.requests_in_flight_max
@@ -97,8 +111,10 @@ class Dispatcher:
         self._refused_at = -inf
         self._subscriptions: dict[Resumable, None] = {}
         self._next_deadline = inf  # no call times out before this
-        self._wake_at = inf
-        self._timer: trio.CancelScope | None = None
+        self.wake_at = inf
+        self._wake_earlier = wake_earlier
+        self._abandon_attempt = abandon_attempt
+        self._is_checking_link = False
 
     def start(
         self,
@@ -108,7 +124,7 @@ class Dispatcher:
         timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
-    ) -> None:
+    ) -> Call:
         """Start a request. `done(result or TremulaError)` is called exactly once, possibly at once.
 
         A mutation with its own `identity`, (client_id, seq), takes no slot in the window, so it may
@@ -118,33 +134,67 @@ class Dispatcher:
         """
         if timeout_ms is None:
             timeout_ms = self.options.timeout_ms
+        link = self.link
+        call = Call(name, args, done, timeout_ms, inf, trace)
         waiting = len(self._sequenced) + len(self._queued) + len(self._queued_mutations)
-        if self._closed or forks.depth() != self._depth:
-            done(Closed(self.problem if self._closed else forks.FORKED))
+        if self.is_closed or forks.depth() != self._depth:
+            done(Closed(self.problem if self.is_closed else forks.FORKED))
         elif waiting >= self.options.requests_waiting_max:
             done(Overloaded("queue of the client", self.options.requests_waiting_max))
         else:
-            link = self.link
             # While a chunk is processed, its arrival time is accurate enough and costs nothing.
-            now = link.received_at if link is not None and link.corked else trio.current_time()
-            deadline = now + timeout_ms * 0.001
+            now = link.received_at if link is not None and link.corked else self.now()
+            call.deadline = deadline = now + timeout_ms * 0.001
             if deadline < self._next_deadline:
                 self._next_deadline = deadline
                 self._wake(deadline)
-            call = Call(name, args, done, timeout_ms, deadline, trace)
             if identity is not None:
                 call.kind = OTHER
                 call.client_id, call.seq = identity
+            if link is not None and now - link.received_at > IDLE_S:
+                self.check_link()
             if waiting or link is None or not self._send(link, call):
                 self._queue_of(call).append(call)
                 self._send_queued()
+        return call
+
+    def abandon(self, calls: list[Call]) -> None:
+        """End calls whose caller has left, so that they are not sent later."""
+        for call in calls:
+            call.deadline = -inf
+        self._expire_calls(self.now())
+        self._send_queued()
+
+    def send_oneway(self, name: str, args: list[Any]) -> None:
+        """Send a request if there is a link, and ignore its response."""
+        if self.link is not None:
+            self.link.send_oneway(name, args)
+
+    def check_link(self) -> None:
+        """Hold back further requests until a node has answered a ping. See `IDLE_S`."""
+        if not self._is_checking_link and self.link is not None and not self.link.pending:
+            self._is_checking_link = True
+            self._in_flight_max = 1
+            ping = Call("ping", [], self._end_check, self._attempt_timeout_ms, inf, None)
+            self._requeue([ping])
+            self._send_queued()
+
+    def _end_check(self, result: object = None) -> None:
+        self._is_checking_link = False
+        self._in_flight_max = self.options.requests_in_flight_max
+
+    def follow(self) -> None:
+        """Move to the node of the client's other connections, unless calls are in flight."""
+        if self.connector.should_follow and self.link is not None and not self.link.pending:
+            self.link.session.close("the client has moved to another endpoint")
 
     def subscribe(self, subscription: Resumable) -> None:
         """Keep a subscription open across links."""
         self._subscriptions[subscription] = None
-        if self._closed:
+        if self.is_closed:
             subscription.client_closed()
         elif self.link is not None:
+            self.follow()
             self._start_silence_timer(self.link)
             subscription.link_up(self.link)
 
@@ -152,41 +202,32 @@ class Dispatcher:
         """Forget a subscription."""
         self._subscriptions.pop(subscription, None)
 
-    async def run(self) -> None:
-        """Run until cancelled, and then fail all unfinished calls."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._run_timer)
-                nursery.start_soon(self._connector.run, self)
-        except BaseExceptionGroup as group:  # a bug here or in a callback
-            self.problem = explain(group)
-            raise
-        finally:
-            self._close()
-
     def probe(self, previous_probe_at: float) -> None:
         """Ping the node, or leave it if it has been silent since the previous probe.
 
         This is for a caller that cannot wait for `silence_s_max`.
         """
         link = self.link
-        if len(self._connector.endpoints) == 1:
+        if len(self.connector.endpoints) == 1:
             return
         if link is None:
-            self._connector.abandon_attempt(started_before=previous_probe_at)
+            if self.connector.attempt_started_at < previous_probe_at:
+                self._abandon_attempt()
         elif not link.pinged:
+            self._start_silence_timer(link)
             link.ping()
         elif link.received_at < previous_probe_at and not link.large_bytes:
             link.session.close("trying another endpoint: the node is silent")
 
     def close_session_nowait(self) -> None:
         """Close the session without waiting. Otherwise it expires."""
-        if self.link is not None and self._window.client_id:
-            self.link.send_oneway(SESSION_CLOSE, [self._window.client_id])
+        if self._window.client_id:
+            self.send_oneway(SESSION_CLOSE, [self._window.client_id])
 
     def link_up(self, link: Link) -> None:
         """Resume subscriptions and queued calls on a new link."""
         self.link = link
+        self.connector.link_up()
         for subscription in list(self._subscriptions):
             self._start_silence_timer(link)
             subscription.link_up(link)
@@ -195,10 +236,29 @@ class Dispatcher:
     def link_lost(self, link: Link) -> None:
         """Requeue in order the calls that are safe to repeat, and fail the others."""
         self.link = None
+        self.connector.link_lost(self.now())
         calls = list(link.pending.values())
         link.pending.clear()
         for subscription in list(self._subscriptions):
             subscription.link_lost()
+        self._repeat(calls, link.session.close_reason or "")
+
+    def restart(self, calls: list[Call]) -> None:
+        """Drop the link and the queues, and continue with these unfinished calls.
+
+        This repairs the state after an exception at an arbitrary line, such as KeyboardInterrupt.
+        """
+        self.link = None
+        self._clear_queues()
+        self._session_open_call = None
+        self._end_check()
+        self._next_deadline = self.wake_at = -inf
+        self._window.restore([call for call in calls if call.kind is MUTATION and call.seq])
+        self._requeue([call for call in calls if call.kind is MUTATION and not call.seq])
+        maybe_sent = [call for call in calls if call.kind is not MUTATION or call.seq]
+        self._repeat(maybe_sent, "another call was interrupted")
+
+    def _repeat(self, calls: list[Call], reason: str) -> None:
         again = [call for call in calls if call.kind is not OTHER]
         for call in again:
             call.attempts += 1
@@ -206,9 +266,13 @@ class Dispatcher:
         self._requeue(again)
         for call in calls:
             if call.kind is OTHER:
-                self._finish(call, ConnectionLost(link.session.close_reason or ""))
+                self._finish(call, ConnectionLost(reason))
 
-    def on_unauthorized(self, error: Unauthorized) -> None:
+    def end_attempt(self, problem: object) -> float:
+        """Handle a failed or lost connection. Return the seconds to wait before the next one."""
+        return self.connector.end_attempt(problem, self.now(), self._on_unauthorized)
+
+    def _on_unauthorized(self, error: Unauthorized) -> None:
         """Fail all waiting calls and subscriptions, because no link will be granted."""
         waiting = [call for queue in self._queues for call in queue]
         for queue in self._queues:
@@ -258,7 +322,7 @@ class Dispatcher:
 
     def _schedule_retry(self, call: Call) -> None:
         call.attempts += 1
-        at = trio.current_time() + self._connector.backoff_s(call.attempts)
+        at = self.now() + self.connector.backoff_s(call.attempts)
         self._backoff_count += 1
         heapq.heappush(self._backoff_heap, (at, self._backoff_count, call))
         self._wake(at)
@@ -272,7 +336,7 @@ class Dispatcher:
         if link.refusing_since is None or now > self._refused_at + self.options.silence_s_max:
             link.refusing_since = now
         self._refused_at, self._refusal = now, error
-        if len(self._connector.endpoints) > 1:
+        if len(self.connector.endpoints) > 1:
             refused_s = now - link.refusing_since
             if isinstance(error, Stopping) or refused_s > self.options.refusals_s_max:
                 link.session.close(f"trying another endpoint: {error}")
@@ -318,7 +382,7 @@ class Dispatcher:
         timeout_ms = self._attempt_timeout_ms
         left_ms: float = call.timeout_ms
         if call.attempts:
-            left_ms = max(1, (call.deadline - trio.current_time()) * 1000)
+            left_ms = max(1, (call.deadline - self.now()) * 1000)
         if left_ms < timeout_ms or call.kind is OTHER:
             timeout_ms = int(left_ms)
         try:
@@ -347,38 +411,33 @@ class Dispatcher:
             self._queued_mutations.clear()
             for call in waiting:
                 self._finish(call, result)
-        if not self._closed:
+        if not self.is_closed:
             self._send_queued()
 
     def _start_silence_timer(self, link: Link) -> None:
         """Start measuring the node's silence, if the link was idle."""
         if not link.is_active:
-            link.received_at = trio.current_time()
+            link.received_at = self.now()
             self._wake(link.received_at + self.options.ping_after_s)
 
     def _wake(self, at: float) -> None:
-        if at < self._wake_at:
-            self._wake_at = at
-            if self._timer is not None:
-                self._timer.deadline = at
+        if at < self.wake_at:
+            self.wake_at = at
+            self._wake_earlier(at)
 
-    async def _run_timer(self) -> None:
-        """Run the single timer for deadlines, backoffs and pings."""
-        while True:
-            with trio.CancelScope(deadline=self._wake_at) as self._timer:
-                await trio.sleep_forever()
-            self._timer = None
-            self._wake_at = inf
-            now = trio.current_time()
-            if now >= self._next_deadline:
-                self._expire_calls(now)
-            due_calls: list[Call] = []
-            while self._backoff_heap and self._backoff_heap[0][0] <= now:
-                due_calls.append(heapq.heappop(self._backoff_heap)[2])
-            self._requeue(due_calls)
-            self._check_silence(now)
-            self._send_queued()
-            self._wake(self._next_time())
+    def on_timer(self) -> None:
+        """Handle the deadlines, backoffs and pings that are due."""
+        self.wake_at = inf
+        now = self.now()
+        if now >= self._next_deadline:
+            self._expire_calls(now)
+        due_calls: list[Call] = []
+        while self._backoff_heap and self._backoff_heap[0][0] <= now:
+            due_calls.append(heapq.heappop(self._backoff_heap)[2])
+        self._requeue(due_calls)
+        self._check_silence(now)
+        self._send_queued()
+        self._wake(self._next_time())
 
     def _expire_calls(self, now: float) -> None:
         """Fail every call whose deadline has passed."""
@@ -389,6 +448,9 @@ class Dispatcher:
                 call = pending.pop(request_id)
                 self.link.forget(request_id)
                 ended.append((call, Timeout(call.timeout_ms)))
+            if ended and not self.link.is_active:
+                # Otherwise calls with short timeouts would never find out that the link is dead.
+                self.link.ping()
         for queue in self._queues:
             ended += [
                 (call, self._deadline_error(call, now)) for call in queue if call.deadline <= now
@@ -422,8 +484,10 @@ class Dispatcher:
         if isinstance(self._refusal, DefiniteError) and self._refused_at > recently:
             return self._refusal
         if link is None:
-            connector = self._connector
+            connector = self.connector
             return connector.overload_error or Unreachable(connector.names, connector.problem)
+        if self._is_checking_link:
+            return Unreachable(self.connector.names, "no response on a connection that was idle")
         nothing_written = written_at < call.deadline - call.timeout_ms * 0.001
         if call.kind is MUTATION and (nothing_written or not self._window.client_id):
             return NoMajority(call.timeout_ms)
@@ -437,7 +501,11 @@ class Dispatcher:
         if link is not None and link.is_active:
             heard_at = link.received_at
             # Add, as `_next_time` does. A difference could round down and never reach the limit.
-            if now >= heard_at + self._silence_s_max(link):
+            is_overdue = now >= heard_at + self._silence_s_max(link)
+            if is_overdue and not link.pinged:  # This process was stalled, not the node.
+                link.received_at = now
+                link.ping()
+            elif is_overdue:
                 link.session.close(f"the node was silent for {now - heard_at:.1f} s")
             elif now >= heard_at + self.options.ping_after_s and not link.pinged:
                 link.ping()
@@ -464,18 +532,21 @@ class Dispatcher:
             yield from queue
         yield from (call for _, _, call in self._backoff_heap)
 
-    def _close(self) -> None:
-        """Fail all calls after the link is gone.
-
-        Only those that were sent have an unknown outcome.
-        """
-        self._closed = True
-        calls = list(self._calls())
+    def _clear_queues(self) -> None:
         for queue in self._queues:
             queue.clear()
         self._backoff_heap.clear()
+
+    def close(self) -> None:
+        """Fail all calls after the link is gone.
+
+        Only those that were sent and may change something have an unknown outcome.
+        """
+        self.is_closed = True
+        calls = list(self._calls())
+        self._clear_queues()
         for call in calls:
-            lost = call.maybe_happened
+            lost = call.maybe_happened and call.kind is not READ
             self._finish(
                 call, ConnectionLost("the client was closed") if lost else Closed(self.problem)
             )

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final, Unpack
 
-import trio
-
 from tremula.client.requesting import Requesting, TimeoutOptions
 
 POLL_INTERVAL_S: Final = 0.2
@@ -44,8 +42,8 @@ class Erasures:
     async def wait(self, erasure_id: int, **wait: Unpack[TimeoutOptions]) -> Erasure:
         """Return an erasure once it is done, or only waits for nodes that are unreachable or
         blocked. Check its `state`. The timeout applies to each request."""
-        while is_advancing(erasure := await self.get(erasure_id, **wait)):  # noqa: ASYNC110
-            await trio.sleep(POLL_INTERVAL_S)
+        while is_advancing(erasure := await self.get(erasure_id, **wait)):
+            await self._requesting.driver.sleep(POLL_INTERVAL_S)
         return erasure
 
 

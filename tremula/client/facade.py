@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
@@ -15,7 +17,8 @@ from tremula.client.client import Client
 from tremula.client.connector import Endpoints
 from tremula.client.consumer import Consumer, Consuming
 from tremula.client.delivery import Delivery, Effect
-from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
+from tremula.client.drivers import CallerDriver
+from tremula.client.environment import DEFAULT_ENDPOINTS, ConnectionSettings, resolve_settings
 from tremula.client.group import Group
 from tremula.client.jobs import JobHandle, Queue
 from tremula.client.leases.lease import Lease
@@ -31,12 +34,16 @@ S_co = TypeVar("S_co", covariant=True)
 
 
 class Facade(Proxy[S_co]):
-    """A proxy for an object of the trio client, which runs in the portal's thread."""
+    """A proxy for a handle that any of the client's connections can serve."""
 
     def __init__(self, lifetime: Lifetime, find: Callable[[Client], S_co]) -> None:
         """`find` returns the object from the client of the current process."""
         self._lifetime = lifetime
         self._find = find
+
+    def _direct(self, driver: type[CallerDriver]) -> S_co | None:
+        client = self._lifetime.direct(driver)
+        return None if client is None else self._find(client)
 
     def _resolve(self) -> tuple[Portal, S_co]:
         portal = self._lifetime.portal
@@ -65,12 +72,15 @@ class ClientPart(property, Generic[F]):
 
 
 class ProcessBoundFacade(Facade[S_co]):
-    """A proxy bound to one process. A forked child does not inherit it."""
+    """A proxy for an object in the portal's thread. A forked child does not inherit it."""
 
     def __init__(self, lifetime: Lifetime, portal: Portal, target: S_co) -> None:
         super().__init__(lifetime, lambda _: target)
         self._portal = portal
         self._target = target
+
+    def _direct(self, driver: type[CallerDriver]) -> None:
+        return None
 
     def _resolve(self) -> tuple[Portal, S_co]:
         return self._portal, self._target
@@ -109,6 +119,7 @@ class SubscriptionFacade:
         self._arrivals: CrossThreadBuffer[Event] = CrossThreadBuffer(
             self._portal, lambda: self._keep(make(client))
         )
+        self._portal.add_barrier()
 
     def close(self) -> None:
         """End the subscription."""
@@ -313,10 +324,18 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     queues = SharedMethod(Client.queues)
     locks = SharedMethod(Client.locks)
     contenders = SharedMethod(Client.contenders)
-    node = SharedAttribute[str | None]()
-    """The name of the connected node, if any."""
-    cluster_id = SharedAttribute[str | None]()
-    """The cluster ID of the connected node, if any."""
+
+    @property
+    def node(self) -> str | None:
+        """The name of the connected node, if any."""
+        link = self._lifetime.link
+        return None if link is None else link.node_info.get("node")
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The cluster ID of the connected node, if any."""
+        link = self._lifetime.link
+        return None if link is None else link.cluster_id
 
     @classmethod
     def open(
@@ -328,13 +347,15 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     ) -> Self:
         """Open a client. Close it explicitly, or use it as a context manager.
 
-        It connects in the background to the first endpoint that responds. Requests wait for the
+        It connects on first use, to the first endpoint that responds. Requests wait for the
         connection until their timeout. Without `endpoints`, the TREMULA_* variables apply, as in
         the CLI.
         """
         addresses, tls, options = resolve_settings(endpoints, tls, options)
-        lifetime = Lifetime(partial(Portal, addresses, tls=tls, options=options))
-        _ = lifetime.portal  # raise startup errors here
+        if options.token_file is not None:  # the program may change its directory before then
+            options = replace(options, token_file=Path(options.token_file).absolute())
+        portal = partial(Portal, addresses, tls=tls, options=options)
+        lifetime = Lifetime(portal, ConnectionSettings(addresses, tls, options))
         return cls(lifetime, lambda client: client)
 
     def with_meta(self, **meta: Unpack[Meta]) -> Self:

@@ -14,6 +14,7 @@ FORKED: Final = (
 )
 
 _forks = [0]  # forks between the program's first process and this one
+_depths = {os.getpid(): 0}  # of this process and its ancestors
 
 
 def depth() -> int:
@@ -24,8 +25,15 @@ def depth() -> int:
     return _forks[0]
 
 
+def checked_depth() -> int:
+    """Like `depth`, but also notice a fork by C code that runs no Python hooks, as in uWSGI."""
+    _forks[0] = _depths.setdefault(os.getpid(), _forks[0] + 1)
+    return _forks[0]
+
+
 def _count() -> None:
     _forks[0] += 1
+    _depths[os.getpid()] = _forks[0]
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

@@ -1,47 +1,134 @@
-"""The lifetime of a blocking or asyncio client.
+"""The connections of a blocking or asyncio client, each of which is opened on first use.
 
-A fork does not copy the client's thread, so the first call in a child reopens the client. A client
-opened before gunicorn starts its workers therefore works in each of them.
+Requests use a driver in the caller's thread or event loop, and all else uses the portal. A forked
+child opens its own, so a client opened before gunicorn starts its workers works in each of them.
 """
 
 from __future__ import annotations
 
+import atexit
 import threading
 import warnings
 from collections.abc import Callable
+from functools import partial
+from random import Random
 
+from tremula.client import forks
+from tremula.client.client import Client
+from tremula.client.connector import Affinity
+from tremula.client.drivers import CallerDriver
+from tremula.client.drivers.engine import Engine
+from tremula.client.environment import ConnectionSettings
+from tremula.client.link import Link
 from tremula.client.portal import Portal
+from tremula.errors import Closed
+
+DROPPED = "a client of Tremula was dropped and not closed: use `with`, or its `close()`"
+
+
+class _Connections:
+    """What a client has opened in one process. A forked child never touches it."""
+
+    def __init__(self) -> None:
+        self.portal: Portal | None = None
+        self.drivers: list[CallerDriver] = []
+        self.clients: dict[type[CallerDriver], Client] = {}
+        self.affinity = Affinity()
+        self.lock = threading.RLock()  # a signal handler may use the client too
+        self.is_closed = False
+        self._depth = forks.depth()
+        atexit.register(self.close)  # end the session even if the client is never closed
+
+    def close(self, error: BaseException | None = None, *, wait: bool = True) -> None:
+        if self._depth != forks.checked_depth():
+            return
+        with self.lock:
+            self.is_closed = True
+        for driver in self.drivers:
+            driver.close()
+        atexit.unregister(self.close)
+        if self.portal is not None and wait:
+            self.portal.stop(error)
+        elif self.portal is not None:
+            self.portal.stop_soon()
 
 
 class Lifetime:
     """Shared by all parts of a client. The client closes when this is garbage collected."""
 
-    def __init__(self, make: Callable[[], Portal]) -> None:
-        """`make` creates a portal, once per process that uses the client."""
-        self._make = make
-        self._lock = threading.Lock()
-        self._portal: Portal | None = None
+    def __init__(
+        self,
+        make_portal: Callable[[], Portal],
+        settings: ConnectionSettings | None = None,
+        server_name: str | None = None,
+    ) -> None:
+        """Without `settings`, requests use the portal too. `server_name` is verified by TLS."""
+        self._make_portal = make_portal
+        self._settings = settings
+        self._server_name = server_name
+        self._by_process = {forks.checked_depth(): _Connections()}
+
+    def direct(self, kind: type[CallerDriver]) -> Client | None:
+        """Return the client on this kind of driver, or None to use the portal. Hot path."""
+        connections = self._connections()
+        settings, portal = self._settings, connections.portal
+        if settings is None or not kind.is_usable() or (portal and portal.takes_requests):
+            return None
+        if kind not in connections.clients:
+            make_engine = partial(Engine, settings, connections.affinity, self._server_name)
+            with connections.lock:
+                if connections.is_closed:
+                    raise Closed
+                if kind not in connections.clients:
+                    driver = kind(make_engine)
+                    connections.drivers.append(driver)
+                    connections.clients[kind] = Client(driver, Random())
+        return connections.clients[kind]
 
     @property
     def portal(self) -> Portal:
         """The portal of this process, started on first use."""
-        portal = self._portal
-        if portal is None or portal.is_inherited:
-            with self._lock:
-                if self._portal is portal:
-                    portal = self._make()
-                    portal.start().result()
-                    self._portal = portal
-                portal = self._portal
-        assert portal is not None, "made above"
-        return portal
+        connections = self._connections()
+        if connections.portal is not None:
+            return connections.portal
+        with connections.lock:
+            if connections.is_closed:
+                raise Closed
+            if connections.portal is None:
+                portal = self._make_portal()
+                portal.start(connections.affinity)
+                connections.portal = portal
+            return connections.portal
+
+    @property
+    def has_portal(self) -> bool:
+        """Whether `close` has a portal to wait for."""
+        return self._connections().portal is not None
+
+    @property
+    def link(self) -> Link | None:
+        """One of the client's links, if any. The portal's comes first, as it is never stale."""
+        connections = self._connections()
+        dispatchers = [driver.dispatcher for driver in connections.drivers]
+        if connections.portal is not None:
+            dispatchers.insert(0, connections.portal.client.dispatcher)
+        return next(filter(None, (dispatcher.link for dispatcher in dispatchers)), None)
 
     def close(self, error: BaseException | None = None) -> None:
         """Close the client and wait for it. `error` is the cause, if any."""
-        self.portal.stop(error)
+        self._connections().close(error)
+
+    def _connections(self) -> _Connections:
+        depth = forks.checked_depth()
+        if depth not in self._by_process:
+            connections = _Connections()
+            connections.is_closed = self._by_process[max(self._by_process)].is_closed
+            self._by_process.setdefault(depth, connections)  # another thread may have been faster
+        return self._by_process[depth]
 
     def __del__(self) -> None:
-        if self._portal is not None and self._portal.is_open:
-            self._portal.stop_soon()  # first, because the warning may be raised as an error
-            message = "a client of Tremula was dropped and not closed: use `with`, or its `close()`"
-            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+        connections = self._by_process.get(forks.checked_depth())
+        if connections is not None and not connections.is_closed:
+            connections.close(wait=False)  # first, because the warning may be raised as an error
+            if connections.drivers or connections.portal:
+                warnings.warn(DROPPED, ResourceWarning, stacklevel=2, source=self)

@@ -1,19 +1,18 @@
 """One client connection, which multiplexes requests and subscriptions. Hot path.
 
 A single request is sent at once. Requests made in one scheduler pass share one write: those made
-while a received chunk is processed go out after it, and others when the sender task runs.
+while a received chunk is processed go out after it, and others when the driver calls `flush`.
 
-This module does not retry and knows nothing about endpoints.
+This module does no I/O, does not retry, and knows nothing about endpoints.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from math import inf
 from typing import Any, Protocol
 
 import msgpack
-import trio
 
 from tremula import protocol
 from tremula.client.call import Call
@@ -21,7 +20,6 @@ from tremula.client.series import Series
 from tremula.errors import LimitExceeded, Malformed
 from tremula.events.ancestry import ClusterId
 from tremula.limits.keys import SERIES_BYTES_MAX
-from tremula.net.dialer import Session
 from tremula.protocol import (
     BOOKMARK,
     CHANGE,
@@ -76,32 +74,28 @@ class Owner(Protocol):
         """Handle an error response."""
 
 
-async def greet(session: Session, info: dict[str, object]) -> dict[str, Any]:
-    """Exchange greetings and return the node's details. Raises its error or ProtocolViolation."""
-    session.send_nowait(protocol.client_greeting(info))
-    reader = protocol.greeting_reader()
-    while chunk := await session.receive():
-        reader.feed(chunk)
-        for greeting in reader.take(1):
-            return protocol.accepted_greeting(greeting)
-    raise ConnectionError(session.close_reason)
+class Wire(Protocol):
+    """The sending side of a connection, which the driver provides."""
 
+    @property
+    def closed(self) -> bool:
+        """True once nothing can be sent or received any more."""
 
-ReceiveAll = Callable[[Session, Callable[[bytes], None]], Awaitable[None]]
+    @property
+    def close_reason(self) -> str | None:
+        """Why it was closed; None while it is open."""
 
+    def send_nowait(self, data: bytes) -> None:
+        """Send without waiting."""
 
-async def receive_all(session: Session, feed: Callable[[bytes], None]) -> None:
-    """Pass each received chunk to `feed`, until the session is closed."""
-    while chunk := await session.receive():
-        feed(chunk)
+    def close(self, reason: str = "closed") -> None:
+        """Close at once. The driver then reports that the link is lost."""
 
 
 class Link:
     """An established session with its calls in flight and its subscriptions."""
 
-    def __init__(
-        self, session: Session, node_info: dict[str, Any], owner: Owner, now: float
-    ) -> None:
+    def __init__(self, session: Wire, node_info: dict[str, Any], owner: Owner, now: float) -> None:
         self.session = session
         self.node_info = node_info
         cluster_id, ancestors = node_info.get("cluster_id"), node_info.get("ancestors") or ()
@@ -126,14 +120,13 @@ class Link:
         self._in_series = frozenset(node_info.get("series") or ())
         self.corked = False  # a received chunk is being processed, so sends wait
         self._is_sequential = False  # the last chunk ended one call, and nothing was sent since
-        self._sender = trio.lowlevel.ParkingLot()
-        self.flush_soon: Callable[[], object] = self._sender.unpark
-        """Schedules `flush` in this pass of the scheduler, or of the host event loop."""
+        self.flush_soon: Callable[[], object] = lambda: None
+        """Asks the driver to call `flush` when its other callers have had their turn."""
 
     @property
     def is_active(self) -> bool:
         """Whether any response is expected."""
-        return bool(self.pending or self.sinks)
+        return bool(self.pending or self.sinks or self.pinged)
 
     def send(self, call: Call, timeout_ms: int) -> None:
         """Send a call with the given timeout. Hot path.
@@ -235,27 +228,14 @@ class Link:
         if self.sinks.pop(request_id, None) is not None:
             self._queue(_pack((NO_REQUEST, "cancel", (request_id,), None)))
 
-    async def run(self, receive: ReceiveAll = receive_all) -> None:
-        """Receive and send until the session is closed."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._send_when_woken)
-                try:
-                    await receive(self.session, self._feed)
-                except ProtocolViolation as violation:
-                    self.session.close(f"protocol violation of the node: {violation.error}")
-                nursery.cancel_scope.cancel()
-        finally:
-            self.session.close()
-
-    def _feed(self, chunk: bytes) -> None:
-        """Dispatch the responses that a chunk completes."""
+    def feed(self, chunk: bytes, now: float) -> None:
+        """Dispatch the responses that a received chunk completes."""
         pending, large, on_result = self.pending, self._large, self._owner.on_result
-        self._reader.feed(chunk)
-        self.received_at = now = trio.current_time()
+        self.received_at = now
         self.pinged = False
         self.corked, waiting = True, len(pending)
         try:
+            self._reader.feed(chunk)
             # Every complete value ended in this chunk, so its length bounds their number.
             for response in self._reader.take(len(chunk)):
                 try:
@@ -276,6 +256,8 @@ class Link:
                     on_result(call, value)
                 else:
                     self._dispatch(request_id, status, value)
+        except ProtocolViolation as violation:
+            self.session.close(f"protocol violation of the node: {violation.error}")
         finally:
             self.corked = False
         self._is_sequential = len(pending) == waiting - 1
@@ -344,11 +326,6 @@ class Link:
         if unsent:
             self.session.send_nowait(b"".join(unsent))
             unsent.clear()
-
-    async def _send_when_woken(self) -> None:
-        while True:
-            self.flush()
-            await self._sender.park()
 
 
 def _malformed(error: Exception) -> Malformed:

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, TypeVar
 
-import trio
-
 from tremula.client import effects
 from tremula.client.requesting import Requesting
 from tremula.client.results import Entry, Page, entry_from_wire
@@ -48,7 +46,7 @@ async def transact(
     for conflicts in range(CONFLICT_ATTEMPTS):
         if conflicts:
             longest_s = min(options.backoff_s * 2 ** (conflicts - 1), options.backoff_s_max)
-            await trio.sleep(longest_s * client.random.random())
+            await client.driver.sleep(longest_s * client.random.random())
         txn = Transaction(client, conflicts)
         prepared = await prepare(txn)
         compares = [compare(key, "mod_revision", "=", seen) for key, seen in txn.reads.items()]
@@ -62,21 +60,14 @@ async def transact(
 
 
 async def request_all(client: Requesting, name: str, arguments: list[list[Any]]) -> list[Any]:
-    """Send one request per list of arguments, concurrently. Return the results in that order."""
-    results: list[Any] = [None] * len(arguments)
-
-    async def request(index: int) -> None:
-        results[index] = await client.request(name, arguments[index])
-
-    try:
-        async with trio.open_nursery() as nursery:
-            for index in range(len(arguments)):
-                nursery.start_soon(request, index)
-    except* TremulaError as group:
-        error = group.exceptions[0]  # callers expect a plain error
-    else:
-        return results
-    raise error  # inside `except*`, Python before 3.11.4 would wrap it in a group again
+    """Send one read per list of arguments, concurrently. Return the results in that order."""
+    if not arguments:
+        return []
+    results = await client.driver.exchange([(name, args, None, None, None) for args in arguments])
+    for result in results:
+        if isinstance(result, TremulaError):
+            raise result
+    return results
 
 
 async def read_keys(client: Requesting, keys: Iterable[str]) -> dict[str, Entry]:

@@ -1,4 +1,4 @@
-"""Run the trio client in its own thread, for programs that do not use trio.
+"""Run a trio client in its own thread, for the subscriptions, leases and workers of other clients.
 
 A portal accepts calls from any thread and returns a `concurrent.futures.Future` for each. Every
 call is a trio task, and cancelling its future cancels the task.
@@ -7,24 +7,28 @@ call is a trio task, and cancelling its future cancels the task.
 from __future__ import annotations
 
 import atexit
+import sys
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from functools import partial
 from ssl import SSLContext
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tremula.client import forks
+from tremula.client.call import is_permanent
 from tremula.client.client import Client, open_client, record_exit_error
-from tremula.client.connector import Endpoint
+from tremula.client.connector import Affinity, Endpoint
 from tremula.client.delivery import Delivery, Effect, verdict_of
+from tremula.client.drivers import REENTERED
 from tremula.client.options import ClientOptions
-from tremula.errors import Closed, TremulaError, unwrap_single
+from tremula.errors import Closed, TremulaError, explain, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.net.dialer import Dialer
 from tremula.tasks import tracing
+
+if TYPE_CHECKING:
+    from tremula.net.dialer import Dialer
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -36,11 +40,26 @@ BATCH_MAX: Final = 64
 """The maximum number of items that cross between threads at once."""
 
 
-def own_thread(function: Callable[[], Awaitable[None]]) -> Callable[[], object]:
-    """Run the function in a new thread. This is the default `Host`."""
-    thread = threading.Thread(target=trio.run, args=(function,), name="tremula-client", daemon=True)
-    thread.start()
-    return thread.join
+UNDER_GEVENT: Final = (
+    "subscriptions, consumers, leases, locks and workers need a real thread, which gevent or "
+    "eventlet has replaced; run them in a process without monkey-patching"
+)
+WITHOUT_THREADS: Final = (
+    "subscriptions, consumers, leases, locks and workers need a thread; start uWSGI with "
+    "--enable-threads"
+)
+
+
+def _require_threads() -> None:
+    """Raise RuntimeError if trio cannot run in a background thread of this process."""
+    gevent = sys.modules.get("gevent.monkey")
+    if gevent and any(map(gevent.is_module_patched, ("threading", "select", "socket"))):
+        raise RuntimeError(UNDER_GEVENT)
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select", "socket"))):
+        raise RuntimeError(UNDER_GEVENT)
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        raise RuntimeError(WITHOUT_THREADS)
 
 
 class Portal:
@@ -53,9 +72,9 @@ class Portal:
         tls: SSLContext | None = None,
         options: ClientOptions | None = None,
         network: Callable[[trio.Nursery], Dialer] | None = None,
-        host: Host = own_thread,
+        host: Host | None = None,
     ) -> None:
-        """`network` replaces the real network for the lifetime of a nursery."""
+        """`network` replaces the real network while its nursery runs, and `host` the thread."""
         self._open = partial(open_client, endpoints, tls=tls, options=options)
         self._network = network
         self._client: Client | None = None
@@ -63,8 +82,11 @@ class Portal:
         self._token: trio.lowlevel.TrioToken | None = None
         self._stop: trio.Event | None = None
         self._started: Future[None] = Future()
-        self._depth = forks.depth()
-        self._waiting: deque[tuple[Callable[[], object], Future[Any] | None]] = deque()
+        self._depth = forks.checked_depth()
+        self._waiting: deque[Callable[[], object]] = deque()
+        self._unfinished: set[Future[Any]] = set()  # they fail when the portal ends
+        self._barriers: set[Future[None]] = set()
+        self._problem = ""  # the error that ended the portal
         self._is_woken = False  # the thread has been woken for waiting calls
         self._is_closed = False
         self._host = host
@@ -81,53 +103,88 @@ class Portal:
     @property
     def is_open(self) -> bool:
         """Whether the portal accepts calls."""
-        return not self._is_closed and self._started.done() and self._depth == forks.depth()
+        return not self._is_closed and self._started.done() and not self.is_inherited
 
     @property
     def is_inherited(self) -> bool:
         """Whether the portal belongs to a parent of this forked process."""
-        return not self._is_closed and self._depth != forks.depth()
+        return not self._is_closed and self._depth != forks.checked_depth()
 
-    def start(self) -> Future[None]:
-        """Start the thread. The future completes when the client accepts calls."""
-        atexit.register(self.stop)  # commit acks even if the client is never closed
-        self._wait = self._host(self._run)
-        return self._started
+    @property
+    def takes_requests(self) -> bool:
+        """Whether a plain request must go through `call`, to be ordered or refused there."""
+        return bool(self._barriers) or self._thread_id == threading.get_ident()
+
+    def start(self, affinity: Affinity) -> None:
+        """Start the thread, and wait until the client accepts calls."""
+        if self._host is not None:
+            self._wait = self._host(partial(self._run, affinity))
+        else:
+            _require_threads()
+            run = partial(trio.run, self._run, affinity)  # imports trio in the calling thread
+            thread = threading.Thread(
+                target=self._run_thread, args=(run,), name="tremula-client", daemon=True
+            )
+            thread.start()
+            self._wait = thread.join
+        self._started.result()
 
     def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Run an async function in the portal's thread."""
-        if self._thread_id == threading.get_ident():  # waiting for the result would deadlock
-            raise RuntimeError("a function that the client calls must not call that client")
         future: Future[T] = Future()
+        if self.is_inherited:
+            future.set_exception(self._closed_error())
+            return future
+        if self._thread_id == threading.get_ident():  # waiting for the result would deadlock
+            raise RuntimeError(REENTERED)
         if (traceparent := tracing.current()) is not None:
             function = partial(_with_traceparent, traceparent, function)
-        self.call_soon(partial(self._begin, function, future), future)
+        self._unfinished.add(future)  # first, so that either `_end` or the next line fails it
+        if self._is_closed:
+            self._resolve(future, error=self._closed_error())
+        else:
+            self.call_soon(partial(self._begin, function, future))
         return future
 
-    def call_soon(self, function: Callable[[], object], future: Future[Any] | None = None) -> None:
-        """Schedule a function in the portal's thread. `future` fails if the portal is closed."""
-        try:
-            if self._token is None or self.is_inherited:
-                raise Closed
-            self._waiting.append((function, future))
-            if not self._is_woken:  # one wake-up for a whole burst of calls
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Schedule a function in the portal's thread, unless the portal is closed."""
+        if self._token is None or self._is_closed or self.is_inherited:
+            return
+        self._waiting.append(function)
+        if not self._is_woken:  # one wake-up for a whole burst of calls
+            try:
                 self._is_woken = True
                 self._token.run_sync_soon(self._run_waiting_calls)
-        except Closed:
-            if future is not None:
-                future.set_exception(self._closed_error())
-        except trio.RunFinishedError:
-            self._is_woken = False  # reset first, so that later callers see the error too
-            while self._waiting:
-                with suppress(IndexError):  # another thread may be draining too
-                    _, waiting = self._waiting.popleft()
-                    if waiting is not None:
-                        _resolve(waiting, error=self._closed_error())
+            except trio.RunFinishedError:
+                pass
+            except BaseException:  # interrupted, perhaps before the wake-up
+                self._is_woken = False
+                raise
+
+    def add_barrier(self) -> None:
+        """Take the client's plain requests until the node has seen all that was sent so far.
+
+        On another connection, a publish could overtake the subscription that expects its event.
+        """
+        if self._host is None:  # otherwise there is no other connection
+            barrier = self.call(self._round_trip)
+            self._barriers.add(barrier)
+            barrier.add_done_callback(self._barriers.discard)
+
+    async def _round_trip(self) -> None:
+        while True:
+            try:
+                await self.client.request("ping")
+                return
+            except TremulaError as error:
+                if is_permanent(error):
+                    return
+            await trio.sleep(self.client.dispatcher.options.backoff_s_max)
 
     def _run_waiting_calls(self) -> None:
         self._is_woken = False  # reset first, so that later calls wake the thread again
         while self._waiting:
-            self._waiting.popleft()[0]()
+            self._waiting.popleft()()
 
     def settle_soon(self, delivery: Delivery, effects: list[Effect]) -> None:
         """Schedule an ack in the portal's thread. Invalid effects raise here.
@@ -158,12 +215,13 @@ class Portal:
 
     def stop_soon(self) -> None:
         """Start to stop, without waiting."""
-        if self._stop is not None:
+        if self._stop is not None and self.is_open:
+            atexit.register(self._wait)  # until then, the thread may have acks to commit
             self.call_soon(self._stop.set)
 
     def _closed_error(self) -> Closed:
         problem = "" if self._client is None else self._client.dispatcher.problem
-        return Closed(forks.FORKED if self.is_inherited else problem)
+        return Closed(forks.FORKED if self.is_inherited else problem or self._problem)
 
     def _begin(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
         try:
@@ -172,7 +230,7 @@ class Portal:
             self._nursery.start_soon(self._work, function, future)
         # RuntimeError: the client failed and its nursery just closed.
         except (Closed, RuntimeError):
-            _resolve(future, error=self._closed_error())
+            self._resolve(future, error=self._closed_error())
 
     async def _work(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
         try:
@@ -181,39 +239,72 @@ class Portal:
                 try:
                     result = await function()
                 except Exception as error:
-                    _resolve(future, error=error)
+                    self._resolve(future, error=error)
                 else:
-                    _resolve(future, result=result)
+                    self._resolve(future, result=result)
+        except BaseException as error:
+            if not isinstance(unwrap_single(error), trio.Cancelled):
+                self._problem = explain(error)
+            raise
         finally:
-            if not future.done():
-                _resolve(future, error=self._closed_error())
+            if future in self._unfinished:
+                self._resolve(future, error=self._closed_error())
+
+    def _resolve(
+        self, future: Future[Any], *, result: Any = None, error: Exception | None = None
+    ) -> None:
+        """Complete a future, unless it was cancelled or another thread does."""
+        try:
+            self._unfinished.remove(future)
+        except KeyError:
+            return
+        if not future.set_running_or_notify_cancel():
+            return
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(result)
 
     def _abandon(self, scope: trio.CancelScope, future: Future[Any]) -> None:
         """Cancel the task if its future was cancelled."""
         if future.cancelled():
             self.call_soon(scope.cancel)
 
-    async def _run(self) -> None:
+    def _run_thread(self, run: Callable[[], None]) -> None:
+        self._thread_id = threading.get_ident()
+        try:
+            run()
+        except BaseException as error:  # trio could not start, or has crashed
+            self._end(error)
+
+    async def _run(self, affinity: Affinity) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._stop = trio.Event()
-        if self._host is own_thread:
-            self._thread_id = threading.get_ident()
         try:
             async with trio.open_nursery() as outer:
-                await self._serve(
-                    None if self._network is None else self._network(outer), self._stop
-                )
+                network = None if self._network is None else self._network(outer)
+                await self._serve(network, affinity, self._stop)
                 outer.cancel_scope.cancel()
         except BaseException as error:
-            if not self._started.done():
-                self._started.set_exception(unwrap_single(error))
-        finally:
-            self._is_closed = True
-            self._thread_id = None
-            atexit.unregister(self.stop)
+            self._end(error)
+        else:
+            self._end(None)
 
-    async def _serve(self, network: Dialer | None, stop: trio.Event) -> None:
+    def _end(self, error: BaseException | None) -> None:
+        """Fail all that waits for the portal, however it has ended."""
+        if error is not None and not isinstance(error, trio.Cancelled):
+            self._problem = explain(error)
+        self._is_closed = True
+        self._thread_id = None
+        atexit.unregister(self._wait)
+        if not self._started.done():
+            self._started.set_exception(self._closed_error())
+        for future in list(self._unfinished):
+            self._resolve(future, error=self._closed_error())
+
+    async def _serve(self, network: Dialer | None, affinity: Affinity, stop: trio.Event) -> None:
         async with self._open(network=network) as client:
+            client.dispatcher.connector.affinity = affinity
             try:
                 async with trio.open_nursery() as nursery:
                     self._client, self._nursery = client, nursery
@@ -229,16 +320,6 @@ async def _with_traceparent(traceparent: str, function: Callable[[], Awaitable[T
     """Call a function in the trace of the calling thread. The task has its own context."""
     tracing.CURRENT.set(traceparent)
     return await function()
-
-
-def _resolve(future: Future[Any], *, result: Any = None, error: Exception | None = None) -> None:
-    """Complete a future, unless it was cancelled."""
-    if future.cancelled() or not future.set_running_or_notify_cancel():
-        return
-    if error is not None:
-        future.set_exception(error)
-    else:
-        future.set_result(result)
 
 
 class Source(Protocol[T_co]):

@@ -1,9 +1,12 @@
-"""Calls from other threads into the trio client, independent of the client's classes."""
+"""Offer the async methods of the client's classes as blocking methods.
+
+A method that only makes requests runs in the caller's thread. Any other runs in the portal's.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future, wait
 from functools import wraps
 from typing import (
@@ -18,6 +21,9 @@ from typing import (
     TypeVar,
     overload,
 )
+
+from tremula.client.drivers import CallerDriver
+from tremula.client.drivers.blocking import BlockingDriver, complete
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,10 +42,19 @@ class Caller(Protocol):
 
 
 class Proxy(Generic[S_co]):
-    """A proxy for an object that lives in the client's thread."""
+    """A proxy for an object of the client."""
+
+    def _direct(self, driver: type[CallerDriver]) -> S_co | None:
+        """Return the object on this driver, or None if the call must go through the portal."""
+        return None
+
+    def _peek(self) -> S_co:
+        """Return the object to read an attribute, without starting the portal."""
+        target = self._direct(BlockingDriver)
+        return self._resolve()[1] if target is None else target
 
     def _resolve(self) -> tuple[Caller, S_co]:
-        """Return that thread's portal, and the object."""
+        """Return the portal, and the object in its thread."""
         raise NotImplementedError
 
     def _begin(
@@ -66,17 +81,20 @@ def wait_for_result(future: Future[T], poll_interval_s: float | None = _POLL_S) 
 def blocking(
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[Proxy[S], P], T]:
-    """Wrap a trio method as a blocking method."""
+    """Wrap an async method as a blocking method."""
 
     @wraps(method)
     def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return wait_for_result(self._begin(method, *args, **kwargs))
+        target = self._direct(BlockingDriver)
+        if target is None:
+            return wait_for_result(self._begin(method, *args, **kwargs))
+        return complete(method(target, *args, **kwargs))
 
     return call
 
 
-def blocking_iterator(method: Callable[..., AsyncIterator[T]]) -> Callable[..., Iterator[T]]:
-    """Wrap a trio iterator method as a blocking iterator."""
+def blocking_stream(method: Callable[..., AsyncIterator[T]]) -> Callable[..., Iterator[T]]:
+    """Wrap an async iterator method that needs the portal as a blocking iterator."""
 
     @wraps(method)
     def call(self: Proxy[Any], /, *args: Any, **kwargs: Any) -> Iterator[T]:
@@ -87,6 +105,27 @@ def blocking_iterator(method: Callable[..., AsyncIterator[T]]) -> Callable[..., 
                 yield wait_for_result(portal.call(lambda: anext(iterator)))
             except StopAsyncIteration:
                 return
+
+    return call
+
+
+def blocking_iterator(method: Callable[..., AsyncGenerator[T, None]]) -> Callable[..., Iterator[T]]:
+    """Wrap an async generator method that only makes requests as a blocking iterator."""
+
+    @wraps(method)
+    def call(self: Proxy[Any], /, *args: Any, **kwargs: Any) -> Iterator[T]:
+        target = self._direct(BlockingDriver)
+        if target is None:
+            yield from blocking_stream(method)(self, *args, **kwargs)
+            return
+        iterator = method(target, *args, **kwargs)
+        try:
+            while True:
+                yield complete(anext(iterator))
+        except StopAsyncIteration:
+            return
+        except GeneratorExit:
+            complete(iterator.aclose())
 
     return call
 
@@ -138,11 +177,15 @@ class SharedIterator(Generic[P, T]):
         def __get__(self, proxy: Form | None, owner: type) -> Any: ...
 
 
+class SharedStream(SharedIterator[P, T]):
+    """A `SharedIterator` that subscribes, and so runs in the portal's thread."""
+
+
 class SharedAttribute(property, Generic[T]):
     """Declares a read-only attribute that has the same name on the proxy's object."""
 
     def __set_name__(self, owner: type, name: str) -> None:
-        super().__init__(lambda proxy: getattr(proxy._resolve()[1], name))
+        super().__init__(lambda proxy: getattr(proxy._peek(), name))
 
     if TYPE_CHECKING:
 
@@ -152,4 +195,8 @@ class SharedAttribute(property, Generic[T]):
 class BlockingForm(Form):
     """A proxy whose shared methods block."""
 
-    _wrappers: ClassVar = {SharedMethod: blocking, SharedIterator: blocking_iterator}
+    _wrappers: ClassVar = {
+        SharedMethod: blocking,
+        SharedIterator: blocking_iterator,
+        SharedStream: blocking_stream,
+    }

@@ -16,8 +16,6 @@ from __future__ import annotations
 
 from typing import Final, Unpack
 
-import trio
-
 from tremula.client import effects
 from tremula.client.publishing import trace_of
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, wait_for
@@ -90,9 +88,8 @@ class RequestReply(Requesting):
         )
         if not found:
             return None
-        if (link := self.dispatcher.link) is not None:
-            # If this message is lost, the reply expires.
-            link.send_oneway("reply.forget", [identity, True] if keep else [identity])
+        # If this message is lost, the reply expires.
+        self.driver.send_oneway("reply.forget", [identity, True] if keep else [identity])
         return Reply(identity, *found)
 
     async def emit_and_wait(
@@ -108,9 +105,9 @@ class RequestReply(Requesting):
         if not 1 <= timeout_ms <= REPLY_MS_MAX:
             raise Malformed(f"timeout: a reply takes from 1 ms to 7 days, not {timeout_ms} ms")
         how["timeout_ms"] = timeout_ms
-        until = trio.current_time() + (timeout_ms + REPLY_MARGIN_MS) / 1000
+        until = self.dispatcher.now() + (timeout_ms + REPLY_MARGIN_MS) / 1000
         identity = await self.emit(topic, payload, reply_within_ms=timeout_ms, **how)
-        left_ms = int((until - trio.current_time()) * 1000)
+        left_ms = int((until - self.dispatcher.now()) * 1000)
         is_repeatable = how.get("message_id") is not None
         return await self.reply(identity, keep=is_repeatable, timeout_ms=left_ms)
 

@@ -11,6 +11,7 @@ from typing import Any, Final, ParamSpec, TypedDict, TypeVar
 
 from tremula.client.call import Done
 from tremula.client.dispatcher import Dispatcher
+from tremula.client.drivers import Driver
 from tremula.client.leases.renewer import Renewer
 from tremula.errors import Malformed, Timeout
 from tremula.lazy_imports import trio
@@ -64,6 +65,7 @@ def with_veto_override(reason: str, name: str, args: Sequence[Any]) -> tuple[str
 class Requesting(ABC):
     """The base class of a client's parts."""
 
+    driver: Driver
     dispatcher: Dispatcher
     random: Random
     nursery: trio.Nursery  # lives as long as the client, and runs the consumers' tasks
@@ -110,7 +112,7 @@ async def wait_for(
     """
     given = in_ms("timeout", wait.get("timeout"), wait.get("timeout_ms"))
     left_ms = timeout_ms = WAIT_MS if given is None else max(int(given), 0)
-    deadline = trio.current_time() + timeout_ms / 1000
+    deadline = requesting.dispatcher.now() + timeout_ms / 1000
     request_ms = max(left_ms, FIRST_POLL_MS_MIN) if left_ms else None
     while True:
         poll_args = [*args, min(left_ms, WAIT_ROUND_MS) or 1]  # 0 would mean the default
@@ -120,7 +122,7 @@ async def wait_for(
             raise Timeout(timeout_ms) from None  # report the whole wait, not its last request
         if is_finished(response):
             return response
-        request_ms = left_ms = int((deadline - trio.current_time()) * 1000)
+        request_ms = left_ms = int((deadline - requesting.dispatcher.now()) * 1000)
         if left_ms <= 0:
             raise Timeout(timeout_ms)
 

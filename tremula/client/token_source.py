@@ -36,36 +36,41 @@ class TokenSource:
 
     def __init__(self, options: ClientOptions) -> None:
         self.problem = ""  # why the last renewal failed
-        self._token: str | None = None
+        self.token: str | None = None
         self._renew: Callable[[], object] | None = None
         if options.token_file is not None:
             self._renew = partial(read_token, Path(options.token_file).absolute())
         elif callable(options.token):
             self._renew = options.token
         else:
-            self._token = options.token
+            self.token = options.token
 
     @property
     def is_renewable(self) -> bool:
         """Whether a later attempt may get another token."""
         return self._renew is not None
 
-    async def current(self) -> str | None:
-        """Return the newest token.
+    def renew(self) -> None:
+        """Update `token`. This blocks for as long as the file or the function does.
 
-        If renewal fails, set `problem` and return the previous token, which may still be valid.
+        On failure, set `problem` and keep the previous token, which may still be valid.
         """
         if self._renew is None:
-            return self._token
+            return
         try:
-            token = await trio.to_thread.run_sync(self._renew, abandon_on_cancel=True)
+            token = self._renew()
             if not (isinstance(token, str) and token.strip()):
                 raise TypeError("the token function must return a non-empty string")
         except Exception as error:
             problem = f"cannot get a token: {explain(error)}"
-            if self._token is not None and not self.problem:
+            if self.token is not None and not self.problem:
                 log.warning("%s; using the previous one", problem)
             self.problem = problem
         else:
-            self._token, self.problem = token.strip(), ""
-        return self._token
+            self.token, self.problem = token.strip(), ""
+
+    async def current(self) -> str | None:
+        """Renew the token without blocking trio, and return it."""
+        if self.is_renewable:
+            await trio.to_thread.run_sync(self.renew, abandon_on_cancel=True)
+        return self.token

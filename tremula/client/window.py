@@ -41,6 +41,11 @@ class SequenceWindow:
         """Free the seq of a call that will not be resent with it."""
         self._in_flight.pop(call.seq, None)
 
+    def restore(self, calls: list[Call]) -> None:
+        """Make these the only unanswered mutations."""
+        self._in_flight = {call.seq: call for call in sorted(calls, key=lambda call: call.seq)}
+        self._end = 0
+
     def forget_session(self, client_id: int) -> None:
         """Drop a session that the cluster no longer knows."""
         if self.client_id == client_id:

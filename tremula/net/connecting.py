@@ -13,6 +13,7 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain, cycle, zip_longest
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from tremula.lazy_imports import trio
@@ -21,6 +22,7 @@ ATTEMPT_EVERY_S: Final = 0.25
 """The connection attempt delay of RFC 8305, section 5."""
 ATTEMPTS_OPEN_MAX: Final = 8
 """Sockets that one connection may use. A further attempt replaces the oldest."""
+_IN_PROGRESS: Final = (errno.EINPROGRESS, errno.EWOULDBLOCK)  # the second on Windows
 
 
 class Address(NamedTuple):
@@ -93,12 +95,93 @@ async def connect(
     raise _combine_errors([problems[address] for address in addresses if address in problems])
 
 
+class Race:
+    """`connect` with `repeat`, for a caller that does the waiting.
+
+    Call `advance` when one of `attempts` is writable and at `next_attempt_at`, and `close` at last.
+    """
+
+    def __init__(self, addresses: Sequence[Address]) -> None:
+        self.attempts: dict[socket.socket, Address] = {}  # oldest first
+        self.next_attempt_at = -inf
+        self._addresses = addresses
+        self._upcoming = cycle(addresses)
+        self._problems: dict[Address, OSError] = {}
+
+    def advance(self, now: float) -> socket.socket | None:
+        """Return a connected socket, if any. Raise OSError once every address has failed."""
+        for sock, address in list(self.attempts.items()):
+            if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                self._problems[address] = _failure(code, address)
+                self._give_up(sock)
+                self.next_attempt_at = now
+            elif _is_connected(sock):
+                del self.attempts[sock]
+                return sock
+        while now >= self.next_attempt_at:
+            if len(self._problems) == len(self._addresses):
+                raise _combine_errors([self._problems[address] for address in self._addresses])
+            address = next(each for each in self._upcoming if each not in self._problems)
+            try:
+                self._start(address)
+                self.next_attempt_at = now + ATTEMPT_EVERY_S
+            except OSError as problem:
+                self._problems[address] = problem
+        return None
+
+    def close(self) -> None:
+        """Give up the remaining attempts."""
+        for sock in list(self.attempts):
+            self._give_up(sock)
+
+    def _start(self, address: Address) -> None:
+        if len(self.attempts) == ATTEMPTS_OPEN_MAX:
+            self._give_up(next(iter(self.attempts)))
+        sock = socket.socket(address.family)
+        self.attempts[sock] = address
+        sock.setblocking(False)
+        code = sock.connect_ex(address.sockaddr)
+        if code and code not in _IN_PROGRESS:
+            self._give_up(sock)
+            raise _failure(code, address)
+
+    def _give_up(self, sock: socket.socket) -> None:
+        del self.attempts[sock]
+        sock.close()
+
+
+def _is_connected(sock: socket.socket) -> bool:
+    try:
+        sock.getpeername()
+        sock.send(b"")  # Windows names the peer while it is still connecting
+    except OSError:
+        return False
+    return True
+
+
 async def resolve(host: str, port: int) -> list[Address]:
-    """Resolve `host` in the system's order, but interleave families, which tend to fail as a
-    whole."""
+    """Return the addresses of `host`. Raises OSError."""
+    found = await trio.socket.getaddrinfo(_encoded(host), port, type=socket.SOCK_STREAM)
+    return _interleave(found)
+
+
+def resolve_blocking(host: str, port: int) -> list[Address]:
+    """Like `resolve`, in the calling thread."""
+    return _interleave(socket.getaddrinfo(_encoded(host), port, type=socket.SOCK_STREAM))
+
+
+def needs_name_server(host: str) -> bool:
+    """Return whether resolving `host` may take long."""
+    return not (host == "localhost" or ":" in host or host.replace(".", "").isdecimal())
+
+
+def _encoded(host: str) -> bytes | str:
     # For a str, Python loads its IDNA tables, which is 5 % of a short command's run time.
-    name = host.encode() if host.isascii() else host
-    found = await trio.socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+    return host.encode() if host.isascii() else host
+
+
+def _interleave(found: Sequence[tuple[Any, ...]]) -> list[Address]:
+    """Keep the system's order, but alternate between families, which tend to fail as a whole."""
     families: dict[int, list[Address]] = {}
     for family, *_, sockaddr in found:
         families.setdefault(family, []).append(Address(family, sockaddr))
@@ -110,15 +193,19 @@ async def _connect_one(sock: socket.socket, address: Address) -> socket.socket:
     try:
         sock.setblocking(False)
         code = sock.connect_ex(address.sockaddr)
-        if code in (errno.EINPROGRESS, errno.EWOULDBLOCK):  # the second on Windows
+        if code in _IN_PROGRESS:
             await trio.lowlevel.wait_writable(sock)
             code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
-            raise OSError(code, f"{format_address(address.sockaddr)}: {_describe(code)}")
+            raise _failure(code, address)
     except BaseException:
         sock.close()
         raise
     return sock
+
+
+def _failure(code: int, address: Address) -> OSError:
+    return OSError(code, f"{format_address(address.sockaddr)}: {_describe(code)}")
 
 
 def _describe(code: int) -> str:

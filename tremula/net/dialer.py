@@ -11,12 +11,7 @@ import trio
 
 from tremula.net import connecting
 from tremula.net.byte_session import PeerIdentity, TcpSession, TlsSession
-
-CONNECT_TIMEOUT_S = 5.0
-SEND_BUFFER_BYTES_MAX = 64 * 1024 * 1024
-# A silent peer (power loss, a cut cable) is noticed by the kernel within half a minute.
-KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 15, 5, 3
-UNACKNOWLEDGED_MS = 30_000
+from tremula.net.channel import CONNECT_TIMEOUT_S, SEND_BUFFER_BYTES_MAX, configure
 
 
 class Session(Protocol):
@@ -111,7 +106,7 @@ class TcpDialer:
         server_side: bool,
         server_name: str | None,
     ) -> Session:
-        _configure(sock)
+        configure(sock)
         peer = PeerIdentity(connecting.format_address(sock.getpeername()))
         raw = TcpSession(sock, peer, self._nursery.start_soon, self._send_buffer_bytes_max)
         if tls is None:
@@ -119,17 +114,3 @@ class TcpDialer:
         session = TlsSession(raw, tls, server_side, server_name)
         await session.handshake()
         return session
-
-
-def _configure(sock: socket.socket) -> None:
-    sock.setblocking(False)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in (
-        ("TCP_KEEPIDLE", KEEPALIVE_IDLE_S),
-        ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
-        ("TCP_KEEPCNT", KEEPALIVE_PROBES),
-        ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MS),
-    ):
-        if hasattr(socket, name):  # Linux has all four, other systems some.
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

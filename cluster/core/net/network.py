@@ -20,13 +20,8 @@ import trio
 
 from cluster.core.net import descriptors
 from cluster.core.net.listener import TcpListener
-from tremula.net.dialer import (
-    CONNECT_TIMEOUT_S,
-    SEND_BUFFER_BYTES_MAX,
-    Dialer,
-    Session,
-    TcpDialer,
-)
+from tremula.net.channel import CONNECT_TIMEOUT_S, SEND_BUFFER_BYTES_MAX
+from tremula.net.dialer import Dialer, Session, TcpDialer
 
 HANDSHAKE_TIMEOUT_S = 5.0
 CONNECTIONS_MAX = 1024

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 import trio
 
 from cluster.core.raft.peers import Hello, Refusal
-from tremula.net.byte_session import TlsFailure
+from tremula.net.channel import TlsFailure
 from tremula.net.dialer import Session
 from tremula.net.tls import Subject
 

@@ -33,7 +33,7 @@ from cluster.gateway.etcd.http2 import Http2Connection
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import Heartbeat, run_server
-from tremula.net.dialer import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
+from tremula.net.channel import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
 from tremula.net.identity import key_id_of
 from tremula.net.reloading import Reloader
 from tremula.net.tls import server_context, subject_of

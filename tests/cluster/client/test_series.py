@@ -221,7 +221,7 @@ async def test_a_sequential_caller_does_not_wait_beside_a_long_poll() -> None:
     link.send(call_of("job.wait", ["q", 1], 0), 500)
     link.send(call_of("put", ["k", b""], 1), 500)
     link.flush()
-    link._feed(msgpack.packb([2, OK, 7]))
+    link.feed(msgpack.packb([2, OK, 7]), 0.0)
     for seq in (2, 3):
         link.send(call_of("put", ["k", b""], seq), 500)
     assert [request[0] for request in wire.requests()] == [1, 2, 3]

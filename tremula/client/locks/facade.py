@@ -15,8 +15,8 @@ from tremula.client.locks.held_lock import HeldLock
 from tremula.client.proxy import (
     BlockingForm,
     SharedAttribute,
-    SharedIterator,
     SharedMethod,
+    SharedStream,
     wait_for_result,
 )
 from tremula.errors import LockTimeout
@@ -65,7 +65,7 @@ class LockFacade(Facade[Lock], Generic[H]):
 
     def __init__(self, lifetime: Lifetime, find: Callable[[Client], Lock]) -> None:
         super().__init__(lifetime, find)
-        self.name = self._resolve()[1].name
+        self.name = self._peek().name
         self._blocks: OpenBlocks[H] = OpenBlocks()
 
     def _prepare(self, is_try: bool) -> H:
@@ -83,7 +83,7 @@ class ElectionFacade(Facade[Election], Generic[L]):
     _lock: type[L]
 
     leader = SharedMethod(Election.leader)
-    observe = SharedIterator(Election.observe)
+    observe = SharedStream(Election.observe)
 
     def campaign(self, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
         """Return a lock whose holder is the leader. Observers see its `value`."""

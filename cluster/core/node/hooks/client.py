@@ -23,6 +23,7 @@ from hooks.ports import ClientFactory
 from tremula.client.blocking import BlockingClient
 from tremula.client.client import Client, make_client
 from tremula.client.connector import Endpoint
+from tremula.client.environment import ConnectionSettings
 from tremula.client.lifetime import Lifetime
 from tremula.client.options import ClientOptions
 from tremula.client.portal import Portal
@@ -68,14 +69,18 @@ class HostClients:
         self._client = cache(
             lambda: make_client(nursery, own, tls=tls, options=options, network=dialer(nursery))
         )
-        self._lifetime = Lifetime(lambda: Portal(own, tls=tls, options=options, network=dialer))
+        self._lifetime = Lifetime(
+            lambda: Portal(own, tls=tls, options=options, network=dialer),
+            ConnectionSettings(own, tls, options),
+            server_name=arguments["node"],
+        )
 
     def of_async(self, origin: Origin) -> Client:
         """Return the client for an async handler, in the host's event loop."""
         return self._client().with_meta(**meta(origin))
 
     def of_asyncio(self, origin: Origin) -> Any:
-        """Return the client for an asyncio handler, which shares the connection of sync ones."""
+        """Return the client for an asyncio handler."""
         from tremula.client.asyncio import AsyncioClient  # slow to import
 
         return AsyncioClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
@@ -83,7 +88,7 @@ class HostClients:
     def of_sync(self, origin: Origin) -> BlockingClient:
         """Return the client for a sync handler.
 
-        It has its own event loop, because an async handler may block that of the host.
+        It has its own connection, because an async handler may block the host's event loop.
         """
         return BlockingClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
 

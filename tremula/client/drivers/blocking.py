@@ -1,0 +1,200 @@
+"""Drive an engine in the threads that call the client.
+
+One of the waiting threads is the *reader*: it waits for the socket, and wakes each of the others
+when its results have arrived. Once it has its own, another one takes over. No thread waits while it
+holds the lock, so a slow call delays no other. Greenlets work as threads do, because all waiting is
+done by functions that gevent patches.
+
+A signal handler can raise at any line. While a thread waits, that only ends its own call. Under the
+lock it may leave the engine in any state, so the next holder has the engine recover.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from math import inf
+from typing import Any, TypeVar
+
+from tremula.client import forks
+from tremula.client.drivers import CALLING_BACK, REENTERED
+from tremula.client.drivers.engine import Engine, Wait
+from tremula.client.drivers.exchange import Exchange, Request
+from tremula.client.drivers.poller import Poller, seconds_until
+from tremula.errors import Closed
+
+T = TypeVar("T")
+
+
+def complete(awaitable: Awaitable[T]) -> T:
+    """Run a client method on a `BlockingDriver`, which blocks and so never suspends it."""
+    try:
+        next(awaitable.__await__())
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError("this method needs an event loop, so it must use the portal")
+
+
+class _Exchange(Exchange):
+    __slots__ = ("_runnable", "_signal", "deadline")
+
+    def __init__(self, requests: Sequence[Request], runnable: set[_Exchange]) -> None:
+        super().__init__(requests)
+        self.deadline = inf
+        self._runnable = runnable
+        self._signal = threading.Lock()
+        self._signal.acquire()
+
+    def wake(self) -> None:
+        self._runnable.add(self)
+        if self._signal.locked():
+            self._signal.release()
+
+    def sleep(self) -> None:
+        self._signal.acquire(timeout=seconds_until(self.deadline))
+
+
+class BlockingDriver:
+    """A thread-safe `CallerDriver`."""
+
+    def __init__(self, make_engine: Callable[..., Engine]) -> None:
+        self._make_engine = make_engine
+        self._engine = make_engine(may_block=True)
+        self.dispatcher = self._engine.dispatcher
+        self._depth = forks.depth()
+        self._threads: set[int] = set()  # those that are inside this driver
+        self._is_closing = False
+        self._lock = threading.Lock()  # for the engine and for all below
+        self._needs_recovery = False
+        self._exchanges: dict[_Exchange, None] = {}
+        self._runnable: set[_Exchange] = set()  # woken, and about to take the lock
+        self._reader: _Exchange | None = None
+        self._reader_wait = Wait(inf)
+        self._poller = Poller()
+
+    @staticmethod
+    def is_usable() -> bool:
+        """See `CallerDriver`."""
+        return True
+
+    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
+        """See `Driver`. Hot path."""
+        if forks.depth() != self._depth:
+            raise Closed(forks.FORKED)
+        if self._is_closing:
+            raise Closed
+        if CALLING_BACK.get() is self:
+            raise RuntimeError(REENTERED)
+        thread = threading.get_ident()
+        if thread in self._threads:
+            # A signal handler or a finalizer. The call that it has interrupted may hold the lock.
+            with closing(BlockingDriver(self._make_engine)) as nested:
+                return await nested.exchange(requests)
+        exchange = _Exchange(requests, self._runnable)
+        try:
+            self._threads.add(thread)
+            self._locked(self._enter, exchange)
+            while exchange in self._exchanges:
+                if self._reader is exchange:
+                    self._poller.wait(self._reader_wait)
+                else:
+                    exchange.sleep()
+                self._locked(self._resume, exchange)
+            self._threads.discard(thread)
+        except BaseException:
+            self._run(self._abandon, exchange)
+            raise
+        return exchange.results
+
+    async def sleep(self, seconds: float) -> None:
+        """See `Driver`."""
+        time.sleep(seconds)  # noqa: ASYNC251 - see `complete`
+
+    def send_oneway(self, name: str, args: list[Any]) -> None:
+        """See `Driver`."""
+        if threading.get_ident() not in self._threads:
+            self._run(self.dispatcher.send_oneway, name, args)
+
+    def close(self) -> None:
+        """See `CallerDriver`."""
+        self._is_closing = True
+        if threading.get_ident() in self._threads:
+            self._poller.interrupt()  # the call that a signal handler has interrupted does the rest
+        else:
+            self._run(self._engine.close)
+
+    def _run(self, action: Callable[..., None], *args: object) -> None:
+        """Like `_locked`, as the last thing that this thread does inside the driver."""
+        thread = threading.get_ident()
+        try:
+            self._threads.add(thread)
+            self._locked(action, *args)
+        finally:
+            self._threads.discard(thread)
+
+    def _locked(self, action: Callable[..., None], *args: object) -> None:
+        """Call a function that uses the engine, and see to it that the other threads go on."""
+        with self._lock:
+            if self._needs_recovery:
+                self._engine.recover(self._exchanges)
+                self._runnable.clear()
+            self._needs_recovery = True
+            action(*args)
+            if self._is_closing:
+                self._engine.close()
+            # Threads that were woken together tend to make their next requests together. The last
+            # of them sends these in one write, so that they also share an fsync.
+            if not self._runnable or self._reader in self._runnable:
+                self._engine.flush()
+                self._direct_reader()
+            self._needs_recovery = False
+
+    def _direct_reader(self) -> None:
+        """Make sure that a thread waits for what the engine needs now."""
+        if self._reader is not None:
+            wait, before = self._engine.wait(), self._reader_wait
+            if not self._reader.missing or wait.until < before.until or wait[1:] != before[1:]:
+                self._poller.interrupt()
+        elif self._exchanges:
+            next(iter(self._exchanges)).wake()
+        elif self._is_closing:
+            self._poller.close()
+
+    def _enter(self, exchange: _Exchange) -> None:
+        if not self._exchanges:
+            self._engine.catch_up()
+        self._exchanges[exchange] = None
+        exchange.start(self.dispatcher)
+        self._take_role(exchange)
+
+    def _resume(self, exchange: _Exchange) -> None:
+        if self._reader is exchange:
+            self._reader = None
+            self._engine.step()
+            self._engine.flush()
+        elif exchange not in self._runnable:  # The reader may be stuck, as in a DNS lookup.
+            self._engine.step()
+            self._engine.flush()
+            self._poller.interrupt()
+        self._take_role(exchange)
+
+    def _take_role(self, exchange: _Exchange) -> None:
+        self._runnable.discard(exchange)
+        if not exchange.missing:
+            del self._exchanges[exchange]
+        elif self._reader is None:
+            self._poller.open()
+            self._reader = exchange
+            self._reader_wait = self._engine.wait()
+        else:
+            exchange.deadline = exchange.unfinished()[0].deadline
+
+    def _abandon(self, exchange: _Exchange) -> None:
+        self.dispatcher.abandon(exchange.unfinished())
+        self._exchanges.pop(exchange, None)
+        self._runnable.discard(exchange)
+        if self._reader is exchange:
+            self._reader = None

@@ -1,0 +1,159 @@
+"""Drive a dispatcher under trio, on the real network or on the simulator's.
+
+There is no task per call: one task maintains the link, and one sleeps until the next deadline.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import trio
+
+from tremula import protocol
+from tremula.client.connector import ATTEMPT_ERRORS, Connector
+from tremula.client.dispatcher import Dispatcher
+from tremula.client.drivers.exchange import Exchange, Request
+from tremula.client.link import Link
+from tremula.client.options import ClientOptions
+from tremula.errors import explain
+from tremula.net.dialer import Dialer, Session
+
+
+class _Exchange(Exchange):
+    task: trio.lowlevel.Task | None = None  # while it waits
+
+    def wake(self) -> None:
+        if self.task is not None:
+            trio.lowlevel.reschedule(self.task)
+
+    def abort(self, _: object) -> trio.lowlevel.Abort:
+        self.task = None  # Cancelled: discard the responses.
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
+class TrioDriver:
+    """A `Driver` that works while `run` does."""
+
+    def __init__(
+        self,
+        connector: Connector,
+        options: ClientOptions,
+        network: Dialer,
+        tls: ssl.SSLContext | None,
+    ) -> None:
+        self._connector = connector
+        self._network = network
+        self._tls = tls
+        self._timer = trio.CancelScope()
+        self._attempt = trio.CancelScope()  # of the latest attempt to establish a link
+        self._now = trio.lowlevel.current_clock().current_time
+        self.dispatcher = Dispatcher(
+            connector, options, self._now, self._wake_earlier, self._abandon_attempt
+        )
+
+    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
+        """See `Driver`. Hot path."""
+        task = trio.lowlevel.current_task()  # outside trio, this raises before anything is sent
+        exchange = _Exchange(requests)
+        exchange.start(self.dispatcher)
+        if exchange.missing:
+            exchange.task = task
+            await trio.lowlevel.wait_task_rescheduled(exchange.abort)
+        return exchange.results
+
+    async def sleep(self, seconds: float) -> None:
+        """See `Driver`."""
+        await trio.sleep(seconds)
+
+    def send_oneway(self, name: str, args: list[Any]) -> None:
+        """See `Driver`."""
+        self.dispatcher.send_oneway(name, args)
+
+    async def run(self) -> None:
+        """Run until cancelled, and then fail all unfinished calls."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._run_timer)
+                nursery.start_soon(self._stay_connected)
+        except BaseExceptionGroup as group:  # a bug here or in a callback
+            self.dispatcher.problem = explain(group)
+            raise
+        finally:
+            self.dispatcher.close()
+
+    def _wake_earlier(self, at: float) -> None:
+        self._timer.deadline = at
+
+    def _abandon_attempt(self) -> None:
+        self._attempt.cancel()
+
+    async def _run_timer(self) -> None:
+        while True:
+            with trio.CancelScope(deadline=self.dispatcher.wake_at) as self._timer:
+                await trio.sleep_forever()
+            self.dispatcher.on_timer()
+
+    async def _stay_connected(self) -> None:
+        while True:
+            await self._connector.tokens.current()
+            try:
+                problem: object = await self._run_attempt()
+            except ATTEMPT_ERRORS as error:
+                problem = error
+            if backoff_s := self.dispatcher.end_attempt(problem):
+                await trio.sleep(backoff_s)
+
+    async def _run_attempt(self) -> str | None:
+        """Connect, and run the link until it closes. Return the reason."""
+        host, port = self._connector.begin_attempt(self._now())
+        with trio.CancelScope() as self._attempt:
+            session = await self._network.connect(host, port, self._tls)
+        if self._attempt.cancelled_caught:
+            return "no response"
+        try:
+            node_info = await self._greet(session)
+            await self._run_link(session, Link(session, node_info, self.dispatcher, self._now()))
+        finally:
+            session.close()
+        return session.close_reason
+
+    async def _greet(self, session: Session) -> dict[str, Any]:
+        with trio.move_on_after(self.dispatcher.options.silence_s_max) as self._attempt:
+            session.send_nowait(self._connector.greet())
+            reader = protocol.greeting_reader()
+            while chunk := await session.receive():
+                reader.feed(chunk)
+                for greeting in reader.take(1):
+                    return protocol.accepted_greeting(greeting)
+            raise ConnectionError(session.close_reason)
+        waited_s = self._now() - self._connector.attempt_started_at
+        raise TimeoutError(f"no greeting within {waited_s:.1f} s")
+
+    async def _run_link(self, session: Session, link: Link) -> None:
+        sender = trio.lowlevel.ParkingLot()
+        link.flush_soon = sender.unpark
+
+        async def send_when_woken() -> None:
+            while True:
+                link.flush()
+                await sender.park()
+
+        # A dialer whose sockets another event loop watches has its own way to receive.
+        receive = getattr(self._network, "receive_all", receive_all)
+        self.dispatcher.link_up(link)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(send_when_woken)
+                await receive(session, lambda chunk: link.feed(chunk, self._now()))
+                nursery.cancel_scope.cancel()
+        finally:
+            session.close()
+            self.dispatcher.link_lost(link)
+
+
+async def receive_all(session: Session, feed: Callable[[bytes], None]) -> None:
+    """Pass each received chunk to `feed`, until the session is closed."""
+    while chunk := await session.receive():
+        feed(chunk)
