@@ -68,7 +68,7 @@ IO_MODULES = {
     "tremula": "lazy_imports pytest_plugin",
     "tremula/handlers": "context",
     "tremula/outbox": "metrics relay table term",
-    "tremula/values": "typed_json",  # parses UUIDs
+    "tremula/values/typed_json": "decoding encoding",  # convert UUIDs
     "tremula/workflows": "runtimes steps",
     "tremula/tasks": "asyncio_thread callables callback_result",
 }

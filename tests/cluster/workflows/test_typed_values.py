@@ -53,7 +53,7 @@ class GiftOrder(Order):
 
 
 class Receipt(pydantic.BaseModel):
-    paid: Decimal
+    paid: Decimal = pydantic.Field(Decimal(0), serialization_alias="amountPaid")
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,209 @@
+"""Compare a value with the one that a reader would get.
+
+`==` is not enough: it ignores time zones and fields with `compare=False`, and classes may override
+it or lack it. Errors name the part and its class but never its content, which may be secret.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Mapping, Set
+from datetime import datetime, time
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+
+from tremula.values.typed_json import hints, records, times
+from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS
+from tremula.values.typed_json.places import KEYS, Part, Place, Root
+
+_JSON_TYPES: Final = SCALARS | {list, dict}
+_ADVICE: Final = (
+    "store it in a field that is not private or excluded, and that serializers and validators"
+    " leave as it is"
+)
+
+
+class ValueChanged(TypeError):
+    """A reader would get another value, without an error."""
+
+    def __init__(self, place: Place, problem: str) -> None:
+        super().__init__(problem if isinstance(place, Root) else f"{place.path()}: {problem}")
+
+
+def check_restored(value: Any, restored: Any, hint: Any = Any) -> None:
+    """Raise TypeError if decoding with `hint` has not restored a value.
+
+    Parts without an annotation may become JSON data.
+    """
+    _compare(value, restored, Root(hint))
+
+
+def _compare(value: Any, restored: Any, place: Place) -> None:
+    records.refuse_effect(value)
+    if hasattr(type(value), "get_secret_value") and value != restored:
+        problem = f"pydantic masks a {_name(type(value))}: read the secret in the step that uses it"
+        raise ValueChanged(place, problem)
+    if type(value) is type(restored):
+        _compare_content(value, restored, place)
+    else:
+        _compare_converted(value, restored, place)
+
+
+def _compare_part(value: Any, restored: Any, parent: Place, container: Any, step: Any) -> None:
+    kind = type(value)
+    if kind in SCALARS and kind is type(restored) and value == restored:
+        return  # by far the most common case
+    _compare(value, restored, Part(parent, container, step))
+
+
+def _compare_converted(value: Any, restored: Any, place: Place) -> None:
+    """Allow another class only where the annotation asks for it, or is missing."""
+    allowed = [dict if hints.is_typed_dict(kind) else kind for kind, _ in place.alternatives()]
+    was_json = type(value) in _JSON_TYPES
+    is_json = type(restored) in _JSON_TYPES
+    if type(value) in allowed and type(restored) in allowed:  # the wrong member of a union
+        raise _other_class(value, restored, place)
+    if _can_stand_for(value, restored):
+        _compare_content(value, restored, place)
+    elif Any in allowed and is_json:
+        _check_json_form(value, restored, place)
+    elif was_json and not is_json and {Any, type(value)}.isdisjoint(allowed):
+        return  # the writer gave JSON data for the annotation to parse
+    else:
+        raise _other_class(value, restored, place)
+
+
+def _can_stand_for(value: Any, restored: Any) -> bool:
+    """Whether the classes are so alike that only the content matters."""
+    if _is_named(value) and _is_named(restored):
+        # By name, because each simulated node has its own copy of a class.
+        return _name(type(value)) in map(_name, type(restored).__mro__)
+    if isinstance(value, Mapping):
+        return isinstance(restored, Mapping)
+    if isinstance(value, COLLECTIONS):
+        return isinstance(restored, COLLECTIONS)
+    return _name(type(value)) == _name(type(restored)) or (value == restored) is True
+
+
+def _check_json_form(value: Any, data: Any, place: Place) -> None:
+    """Check a part without an annotation for what must not get lost even there."""
+    is_key = isinstance(place, Part) and place.step is KEYS
+    if isinstance(value, bytes) or (type(value) in _JSON_TYPES and not is_key):
+        raise _other_class(value, data, place)
+    if records.is_record(value) and isinstance(data, dict):
+        for name, item in records.fields_of(value).items():
+            may_be_secret = records.is_record(item) or hasattr(type(item), "get_secret_value")
+            if may_be_secret and name in data:
+                _compare_part(item, data[name], place, data, name)
+
+
+def _compare_content(value: Any, restored: Any, place: Place) -> None:
+    if isinstance(value, Enum) and isinstance(restored, Enum):
+        _compare(value.value, restored.value, place)
+    elif records.is_record(value) and records.is_record(restored):
+        _compare_records(value, restored, place)
+    elif isinstance(value, COLLECTIONS):
+        _compare_collections(value, restored, place)
+    elif isinstance(value, Mapping):
+        _compare_mappings(value, restored, place)
+    elif isinstance(value, datetime | time):
+        _compare_times(value, restored, place)
+    elif not records.has_equality(value):  # a custom type in a model
+        _compare(getattr(value, "__dict__", None), getattr(restored, "__dict__", None), place)
+    elif not _is_equal(value, restored):
+        raise ValueChanged(place, f"it would be read with another value: {_ADVICE}")
+
+
+def _compare_records(value: Any, restored: Any, place: Place) -> None:
+    fields = records.fields_of(value) | records.private_data_of(value)
+    found = records.fields_of(restored) | records.private_data_of(restored)
+    for name, item in fields.items():
+        if item is not None and found.get(name) is None:
+            raise ValueChanged(Part(place, restored, name), f"it would be lost: {_ADVICE}")
+        _compare_part(item, found.get(name), place, restored, name)
+
+
+def _compare_collections(value: Any, restored: Any, place: Place) -> None:
+    _compare_lengths(value, restored, place)
+    if isinstance(restored, deque) and getattr(value, "maxlen", None) not in (
+        None,
+        restored.maxlen,
+    ):
+        raise ValueChanged(place, "a deque would lose its maxlen: use a list")
+    if isinstance(restored, Set):
+        _compare_sets(value, restored, place)
+        return
+    for index, (item, found) in enumerate(zip(value, restored, strict=True)):
+        _compare_part(item, found, place, restored, index)
+
+
+def _compare_sets(value: Any, restored: Set[Any], place: Place) -> None:
+    members = {each: each for each in restored}
+    for index, item in enumerate(value):
+        part = Part(place, restored, index)
+        if item.__hash__ is not None and item in members:
+            _compare(item, members[item], part)
+        elif not any(_matches(item, each, part) for each in restored):
+            raise ValueChanged(part, "it would be missing from its set: annotate its exact type")
+
+
+def _matches(value: Any, restored: Any, place: Place) -> bool:
+    try:
+        _compare(value, restored, place)
+    except ValueChanged:
+        return False
+    return True
+
+
+def _compare_mappings(value: Any, restored: Any, place: Place) -> None:
+    _compare_lengths(value, restored, place)
+    if (
+        _has_default(value)
+        and _has_default(restored)
+        and value.default_factory() != restored.default_factory()
+    ):
+        raise ValueChanged(place, "a defaultdict would get another default: annotate it as a dict")
+    keys = {key: key for key in restored}
+    for (key, item), key_at_position in zip(value.items(), restored, strict=True):
+        found = keys.get(key, key_at_position)  # pydantic may reorder keys, and JSON converts them
+        _compare_part(key, found, place, restored, KEYS)
+        _compare_part(item, restored[found], place, restored, found)
+
+
+def _has_default(mapping: Any) -> bool:
+    return isinstance(mapping, defaultdict) and mapping.default_factory is not None
+
+
+def _compare_lengths(value: Any, restored: Any, place: Place) -> None:
+    if len(value) != len(restored):
+        raise ValueChanged(place, f"{len(value)} items would be read as {len(restored)}: {_ADVICE}")
+
+
+def _compare_times(value: datetime | time, restored: datetime | time, place: Place) -> None:
+    if times.zone_rules(value) != times.zone_rules(restored) or value.fold != restored.fold:
+        raise ValueChanged(place, "it would lose its time zone or fold: convert it to UTC")
+    if value.isoformat() != restored.isoformat():
+        raise ValueChanged(place, f"it would be read as another time or offset: {_ADVICE}")
+
+
+def _is_equal(value: Any, restored: Any) -> bool:
+    if isinstance(value, float | Decimal) and str(value) == str(restored):  # NaN too
+        return True
+    if hasattr(value, "tolist") and hasattr(restored, "tolist"):  # arrays compare item by item
+        return bool(value.tolist() == restored.tolist())
+    return bool(value == restored)
+
+
+def _is_named(value: Any) -> bool:
+    return records.is_record(value) or isinstance(value, Enum) or hasattr(value, "_fields")
+
+
+def _name(kind: type) -> str:
+    return kind.__name__.partition("[")[0]  # without the arguments of a generic model
+
+
+def _other_class(value: Any, restored: Any, place: Place) -> ValueChanged:
+    return ValueChanged(
+        place,
+        f"{_name(type(value))} would be read as {_name(type(restored))}: annotate its exact type,"
+        " and give similar classes of a union a Literal field",
+    )

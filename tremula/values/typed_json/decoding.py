@@ -1,0 +1,153 @@
+"""Construct a value from JSON data and an annotation."""
+
+import base64
+import dataclasses
+import json
+from collections import abc, defaultdict
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from typing import Any, Final, Literal
+from uuid import UUID
+
+from tremula.values.typed_json import hints, models, times
+from tremula.values.typed_json.encoding import COLLECTIONS, encode
+from tremula.values.typed_json.records import is_model
+
+_MISMATCH: Final = (TypeError, ValueError, ArithmeticError)
+_PARSERS: Final[dict[type, abc.Callable[[Any], Any]]] = {
+    bytes: partial(base64.b64decode, validate=True),
+    datetime: partial(times.parse_moment, datetime),
+    date: date.fromisoformat,
+    time: partial(times.parse_moment, time),
+    timedelta: times.parse_timedelta,
+    Decimal: lambda number: Decimal(str(number)),
+    UUID: lambda text: UUID(str(text)),
+}
+_CONCRETE: Final[dict[Any, type]] = {
+    abc.Iterable: list,
+    abc.Collection: list,
+    abc.Sequence: list,
+    abc.MutableSequence: list,
+    abc.Set: set,
+    abc.MutableSet: set,
+    abc.Mapping: dict,
+    abc.MutableMapping: dict,
+}
+_DEFAULT_FACTORIES: Final = (*COLLECTIONS, dict, bool, int, float, str, Decimal)
+
+
+def decode(data: Any, hint: Any) -> Any:
+    """Return JSON data as a value of a type. Raises TypeError, ValueError or ArithmeticError."""
+    if type(data) is hint or hint is Any:
+        return data
+    kind, arguments = hints.resolve(hint)
+    if kind in hints.UNIONS:
+        for member in sorted(arguments, key=partial(_distance, data)):
+            with suppress(*_MISMATCH):
+                return decode(data, member)
+    elif kind is Literal:
+        matches = [each for each in arguments if encode(each) == data]
+        if matches:
+            return min(matches, key=lambda each: type(each) is not type(data))  # 1 equals True
+    else:
+        return _decode_class(data, _CONCRETE.get(kind, kind), arguments)
+    raise TypeError(f"expected {hint}, got {type(data).__name__}")
+
+
+def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
+    if kind is Any or (type(data) is kind and not arguments):
+        return data
+    if kind in _PARSERS:
+        return _PARSERS[kind](data)
+    if is_model(kind):
+        return models.validate(data, kind)
+    if issubclass(kind, Enum):
+        return _decode_enum(data, kind)
+    if isinstance(data, dict) and dataclasses.is_dataclass(kind):
+        return _decode_dataclass(data, kind, arguments)
+    if isinstance(data, dict) and issubclass(kind, abc.Mapping):
+        return _decode_mapping(data, kind, arguments)
+    if isinstance(data, list) and issubclass(kind, COLLECTIONS):
+        return _decode_collection(data, kind, arguments)
+    is_subclass = kind is not bool and issubclass(kind, type(data))
+    if is_subclass or (kind is float and type(data) is int):
+        return kind(data)
+    raise TypeError(f"expected {kind.__name__}, got {type(data).__name__}")
+
+
+def _distance(data: Any, hint: Any) -> int:
+    """Rank the members of a union: the exact type, then records by how their fields differ."""
+    if type(data) is hint:
+        return 0
+    if isinstance(data, dict) and dataclasses.is_dataclass(hint):
+        return len(data.keys() ^ {each.name for each in dataclasses.fields(hint)})
+    if isinstance(data, dict) and hasattr(hint, "model_fields"):
+        fields = hint.model_fields
+        stored = {field.serialization_alias or name for name, field in fields.items()}
+        return min(len(data.keys() ^ stored), len(data.keys() ^ fields.keys()))
+    return 2 if hint is datetime else 1  # it would accept a date too
+
+
+def _decode_enum(data: Any, kind: type[Enum]) -> Enum:
+    try:
+        return kind(data)
+    except ValueError:
+        for member in kind:  # its value may be a tuple or a date, for example
+            if encode(member) == data:
+                return member
+        raise
+
+
+def _decode_fields(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    declared = hints.field_hints(kind, arguments)
+    return {name: decode(item, declared.get(name, Any)) for name, item in data.items()}
+
+
+def _decode_dataclass(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
+    given = _decode_fields(data, kind, arguments)
+    # Unknown fields are ignored, so that a deploy can remove one.
+    fields = [each for each in dataclasses.fields(kind) if each.name in given]
+    keywords = {each.name: given[each.name] for each in fields if each.init}
+    value = kind(**models.constructor_keywords(kind, keywords))
+    for each in fields:  # as they were stored, whatever `__post_init__` has made of them again
+        object.__setattr__(value, each.name, given[each.name])
+    return value
+
+
+def _decode_mapping(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
+    if hints.is_typed_dict(kind):
+        return _decode_fields(data, kind, arguments)
+    key_hint, item_hint = hints.mapping_hints(arguments)
+    items = {_decode_key(key, key_hint): decode(item, item_hint) for key, item in data.items()}
+    if kind is dict:
+        return items
+    if kind is defaultdict:
+        factory, _ = hints.resolve(item_hint)
+        return defaultdict(factory if factory in _DEFAULT_FACTORIES else None, items)
+    with suppress(Exception):  # the constructor of a subclass may expect something else
+        mapping = kind(items)
+        if mapping == items:
+            return mapping
+    return items
+
+
+def _decode_key(key: str, hint: Any) -> Any:
+    try:
+        return decode(key, hint)
+    except _MISMATCH:
+        return decode(json.loads(key), hint)  # JSON has turned a number into a string
+
+
+def _decode_collection(data: list[Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
+    positions = hints.tuple_hints(kind, arguments)
+    if not positions:
+        item_hint = arguments[0] if arguments else Any
+        items = [decode(item, item_hint) for item in data]
+    elif len(data) == len(positions):
+        items = list(map(decode, data, positions))
+    else:
+        raise ValueError(f"expected {len(positions)} items, got {len(data)}")
+    return kind._make(items) if hasattr(kind, "_make") else kind(items)

@@ -1,0 +1,95 @@
+"""Convert a value to JSON data."""
+
+import base64
+import dataclasses
+import json
+from collections import deque
+from collections.abc import Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from math import isfinite
+from types import NoneType
+from typing import Any, Final
+from uuid import UUID
+
+from tremula.values.typed_json import models, times
+from tremula.values.typed_json.records import fields_of, is_model, refuse_effect
+
+SCALARS: Final = frozenset((NoneType, bool, int, float, str))
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+
+
+def is_json(value: Any) -> bool:
+    """Whether a value consists only of the types that `json.loads` returns."""
+    if type(value) is list:
+        return all(map(is_json, value))
+    if type(value) is dict:
+        return all(type(key) is str and is_json(item) for key, item in value.items())
+    return type(value) in SCALARS
+
+
+def encode(value: Any, *, exact_times: bool = False) -> Any:
+    """Return a value as JSON data. Raises TypeError or ValueError."""
+    try:
+        return _encode(value, exact_times)
+    except RecursionError:
+        raise ValueError("the value contains itself, or is nested too deeply") from None
+
+
+def _encode(value: Any, exact_times: bool) -> Any:
+    kind = type(value)
+    if kind in SCALARS:
+        if kind is float and not isfinite(value):
+            raise ValueError(f"JSON has no {value}: use None or a Decimal")
+        return value
+    if kind is not dict and kind is not list:
+        return _encode(_simplify(value, exact_times), exact_times)
+    if kind is list:
+        return [_encode(item, exact_times) for item in value]
+    members = {}
+    for key, item in value.items():
+        name = key if type(key) is str else _encode_key(key, exact_times)
+        if name in members:
+            raise TypeError("two keys of a dict are the same string in JSON: use keys of one type")
+        members[name] = _encode(item, exact_times)
+    return members
+
+
+def _encode_key(key: Any, exact_times: bool) -> str:
+    data = _encode(key, exact_times)
+    if isinstance(data, list | dict):
+        raise TypeError(f"a {type(key).__name__} cannot be a key in JSON: use a list of pairs")
+    return data if isinstance(data, str) else json.dumps(data)
+
+
+def _simplify(value: Any, exact_times: bool) -> Any:
+    """Convert the outermost level of a value that is not JSON data."""
+    if isinstance(value, Enum):
+        return value.value
+    if is_model(type(value)):
+        return models.dump(value, exact_times)
+    if dataclasses.is_dataclass(type(value)):
+        refuse_effect(value)
+        return fields_of(value)
+    if isinstance(value, COLLECTIONS):
+        return list(value)
+    if isinstance(value, Mapping):
+        return dict(value.items())
+    return _to_scalar(value, exact_times)
+
+
+def _to_scalar(value: Any, exact_times: bool) -> Any:
+    if isinstance(value, Decimal | UUID):
+        return str(value)
+    if exact_times and isinstance(value, datetime | time):
+        return value.isoformat() + times.suffixes(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, timedelta):
+        return times.exact_seconds(value) if exact_times else value.total_seconds()
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, str | int | float):  # a subclass, which may override __str__
+        return json.loads(json.dumps(value))
+    raise TypeError(f"{type(value).__name__} is not JSON data, a dataclass or a pydantic model")

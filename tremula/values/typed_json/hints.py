@@ -1,0 +1,116 @@
+"""Read and resolve type annotations."""
+
+import inspect
+from functools import lru_cache, partial
+from types import SimpleNamespace, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+UNIONS: Final = (Union, UnionType)
+_class_hints: Final = lru_cache(256)(get_type_hints)
+
+
+def annotation(function: Any, name: str) -> Any:
+    """Return the type of a parameter or of "return", or Any. Raises TypeError if it is unknown."""
+    while isinstance(function, partial):
+        function = function.func
+    if isinstance(function, type):
+        return function
+    function = inspect.unwrap(function)
+    if not inspect.isroutine(function):
+        function = function.__call__
+    hint = getattr(function, "__annotations__", {}).get(name, Any)
+    if isinstance(hint, type):
+        return hint
+    # Only this one is resolved, because the others may name classes that are not imported.
+    holder = SimpleNamespace(__annotations__={name: hint})
+    try:
+        return get_type_hints(holder, getattr(function, "__globals__", {}))[name]
+    except NameError as error:
+        where = f"the annotations of {function.__name__}"
+        raise TypeError(f"{error} in {where}: import or define it at module level") from None
+
+
+def resolve(hint: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Return the class, union, Literal or Any that an annotation stands for, and its arguments."""
+    if hint is object:
+        return Any, ()
+    if isinstance(hint, type):
+        return hint, ()
+    kind: Any = get_origin(hint) or hint
+    arguments = get_args(hint)
+    if kind is Annotated or (kind is Final and arguments):
+        return resolve(arguments[0])
+    if isinstance(kind, type) or kind in UNIONS or kind is Literal:
+        return kind, arguments
+    if hasattr(kind, "__supertype__"):  # a NewType
+        return resolve(kind.__supertype__)
+    if hasattr(kind, "__value__"):  # a `type` statement
+        bindings = dict(zip(kind.__type_params__, arguments, strict=False))
+        return resolve(_substitute(kind.__value__, bindings))
+    return resolve(type(None)) if hint is None else (Any, ())
+
+
+def alternatives(hint: Any) -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return each class that an annotation allows, with its arguments."""
+    kind, arguments = resolve(hint)
+    if kind in UNIONS:
+        return [each for member in arguments for each in alternatives(member)]
+    if kind is Literal:
+        return [(type(value), ()) for value in arguments]
+    return [(kind, arguments)]
+
+
+def is_typed_dict(kind: type) -> bool:
+    """Unlike `typing.is_typeddict`, also recognize those of `typing_extensions`."""
+    return issubclass(kind, dict) and hasattr(kind, "__total__")
+
+
+def field_hints(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    """Return the annotations of a class, with the arguments of a generic one filled in."""
+    hints = dict(_class_hints(kind))
+    for base in getattr(kind, "__orig_bases__", ()):
+        generic = get_origin(base)  # as in class A(B[int])
+        if generic is None:
+            continue
+        for name, inherited in field_hints(generic, get_args(base)).items():
+            if hints[name] == _class_hints(generic)[name]:  # not overridden
+                hints[name] = inherited
+    if not arguments:
+        return hints
+    bindings = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
+    return {name: _substitute(hint, bindings) for name, hint in hints.items()}
+
+
+def mapping_hints(arguments: tuple[Any, ...]) -> tuple[Any, Any]:
+    """Return the annotations of a mapping's keys and values. A Counter has only the first."""
+    keys, values, *_ = (*arguments, Any, Any)
+    return keys, values
+
+
+def tuple_hints(kind: Any, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the annotation of each item of a fixed-length tuple, and nothing for other types."""
+    if not issubclass(kind, tuple) or ... in arguments:
+        return ()
+    if hasattr(kind, "_fields"):
+        hints = field_hints(kind, arguments)
+        return tuple(hints.get(name, Any) for name in kind._fields)
+    return arguments
+
+
+def _substitute(hint: Any, bindings: dict[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return bindings.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ())
+    if variables and get_origin(hint):
+        return hint[tuple(bindings.get(each, each) for each in variables)]
+    return hint

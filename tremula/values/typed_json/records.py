@@ -1,0 +1,46 @@
+"""Inspect records: instances of dataclasses and of pydantic models, without importing pydantic."""
+
+import dataclasses
+from enum import Enum
+from typing import Any
+
+
+def is_model(kind: type) -> bool:
+    return hasattr(kind, "model_dump")
+
+
+def is_record(value: Any) -> bool:
+    return dataclasses.is_dataclass(type(value)) or is_model(type(value))
+
+
+def fields_of(record: Any) -> dict[str, Any]:
+    """Return the values of all fields, including a model's excluded and extra ones."""
+    if dataclasses.is_dataclass(record):
+        return {each.name: getattr(record, each.name) for each in dataclasses.fields(record)}
+    attributes = vars(record)  # which include the results of cached properties
+    names = getattr(type(record), "model_fields", attributes)
+    declared = {name: attributes[name] for name in names if name in attributes}
+    return {**(getattr(record, "model_extra", None) or {}), **declared}
+
+
+def private_data_of(record: Any) -> dict[str, Any]:
+    """Return a model's private attributes. Locks, clients and the like count as None."""
+    private = getattr(record, "__pydantic_private__", None) or {}
+    return {name: item if has_equality(item) else None for name, item in private.items()}
+
+
+def has_equality(value: Any) -> bool:
+    """Whether `==` can tell that a copy has the same value."""
+    kind: Any = type(value)
+    return isinstance(value, Enum) or kind.__eq__ is not object.__eq__
+
+
+def refuse_effect(value: Any) -> None:
+    """Raise TypeError for an effect, which as a part of a value would never be applied."""
+    kind = type(value)
+    # By name, because their modules import this package.
+    if kind.__name__ in ("Effect", "WithEffects") and kind.__module__.startswith("tremula."):
+        raise TypeError(
+            "an effect inside a value is never applied: return only effects, or from a step or a"
+            " workflow WithEffects(result, effects)"
+        )
