@@ -66,11 +66,11 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "lazy_imports pytest_plugin",
-    "tremula/handlers": "context",
+    "tremula/handlers": "context loop_choice",
     "tremula/outbox": "metrics relay table term",
     "tremula/values/typed_json": "decoding encoding",  # convert UUIDs
     "tremula/workflows": "runtimes steps",
-    "tremula/tasks": "asyncio_thread callables callback_result",
+    "tremula/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
@@ -116,6 +116,7 @@ RAFT_DEPENDENCIES = (
 READS_ENVIRONMENT = (
     "cluster/cli/",
     "tremula/client/environment.py",
+    "tremula/handlers/loop_choice.py",
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
     "hooks/processes/keeper_main.py",
