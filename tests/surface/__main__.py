@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 
 import declarations
+import django_api
 import python_api
 import scenario
 from entries import Surface
@@ -27,6 +28,7 @@ def main() -> None:
     surface = Surface()
     python_api.collect(surface)
     declarations.collect(surface)
+    django_api.collect(surface)
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         with running_node(surface, Path(folder), ports) as recorder:

@@ -14,8 +14,12 @@ from typing import Any
 from entries import Surface
 
 MODULES = (
-    "tremula", "tremula.effects", "tremula.errors", "tremula.testing",
+    "tremula", "tremula.effects", "tremula.errors", "tremula.testing", "tremula.outbox",
     "cluster.client", "cluster.errors", "hooks.effects",
+)  # fmt: skip
+OUTBOX_WRITERS = (
+    "publish", "publish_later", "submit", "put", "delete", "txn", "start_workflow",
+    "signal_workflow",
 )  # fmt: skip
 PACKAGES = ("tremula", "cluster", "hooks", "pubsub", "simulation")
 # Reachable through attributes, but undocumented.
@@ -32,7 +36,11 @@ def collect(surface: Surface) -> None:
         names = dict(_exports(importlib.import_module(module_name)))
         surface.add(f"python module {module_name}", names)
         for name, value in names.items():
-            if module_name == "tremula" and name != "Rejected" and hasattr(value, "kind"):
+            if (
+                module_name == "tremula"
+                and name not in ("Rejected", "On")
+                and hasattr(value, "kind")
+            ):
                 continue  # the snapshot knows the other concrete errors as `tremula.errors.NAME`
             if inspect.isclass(value) or inspect.isfunction(value):
                 exported.setdefault(value, f"{module_name}.{name}")
@@ -42,6 +50,11 @@ def collect(surface: Surface) -> None:
             walker.add_class(value)
         else:
             walker.add_function(name, value)
+    outbox = importlib.import_module("tremula.outbox")
+    surface.add("python module tremula.outbox", (n for n in OUTBOX_WRITERS if hasattr(outbox, n)))
+    walker.add_function("tremula.outbox.inbox.record", outbox.inbox.record)
+    for name in ("Relay", "Table"):
+        walker.add_function(f"tremula.outbox.{name}", getattr(outbox, name).__init__)
 
 
 def _exports(module: Any) -> Iterator[tuple[str, Any]]:

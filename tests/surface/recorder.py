@@ -32,6 +32,8 @@ peer = "127.0.0.1:{1}"
 http = "127.0.0.1:{2}"
 [gateway]
 listen = "127.0.0.1:{3}"
+[hooks]
+modules = ["surface_flows"]
 [hooks.webhooks]
 open_networks = ["127.0.0.1/32"]
 [[hooks.handlers]]
@@ -45,6 +47,20 @@ type = "shell"
 pattern = "broken.>"
 retry_count = 0
 command = ["/bin/sh", "-c", "echo failed >&2; exit 1"]
+"""
+WORKFLOWS = """
+from tremula import job, workflow
+
+@job("flows")
+def part(context):
+    return 1
+
+@workflow("flows")
+def order(run, item=None):
+    run.map("parts", part, [1])
+    run.step("reserve", lambda: "reserved")
+    run.sleep("settle", "1ms")
+    return [run.wait_for_signal(name).content() for name in ("approve", "ship")]
 """
 
 
@@ -204,6 +220,7 @@ def running_node(surface: Surface, folder: Path, ports: Sequence[int]) -> Iterat
     """Run a one-node cluster with a gateway. It exits when its standard input closes."""
     config = folder / "node.toml"
     config.write_text(CONFIG.format(*ports, folder=folder))
+    (folder / "surface_flows.py").write_text(WORKFLOWS)
     recorder = Recorder(surface, folder, ports)
     _record_native_responses(recorder)
     command = [sys.executable, "-m", "cluster.cli", "node", "start", "--until-eof", "--config"]

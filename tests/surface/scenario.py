@@ -5,11 +5,13 @@ The text of a step is its subject in the snapshot, so regenerate the snapshot af
 
 import json
 import re
+import sqlite3
+from contextlib import closing
 
 from recorder import Recorder
 
 import tremula
-from tremula import compare, effects, put
+from tremula import compare, effects, outbox, put
 
 
 def run(r: Recorder) -> None:
@@ -18,7 +20,7 @@ def run(r: Recorder) -> None:
         r.wait(lambda name=handler: r.run(f"group describe hook.{name}").exit_code == 0)
     for step in (
         keys, events, handlers, groups, jobs, schedules, webhooks, vetoes, members,
-        python_results, failures, matched_phrases, descriptions, access,
+        python_results, failures, matched_phrases, workflows, outbox_rows, descriptions, access,
     ):  # fmt: skip
         step(r)
 
@@ -185,6 +187,35 @@ def jobs(r: Recorder) -> None:
     r.surface.add("environment of a job command", _variables(r, "job.env"))
     r.cli("queue remove commands --yes")
     r.http("DELETE /queues/urgent")
+
+
+def workflows(r: Recorder) -> None:
+    r.ids["run"] = r.cli("workflow start flows order 1 --id first")["id"]
+    r.cli("workflow signal flows {run} approve 1")
+    r.http("POST /queues/flows/runs/{run}/signals", {"name": "ship", "value": 2})
+    r.cli("workflow wait flows {run}")
+    r.ids["entry"] = r.cli("workflow show flows {run}")["entries"][0]["number"]
+    r.table("workflow list flows")
+    r.http("GET /queues/flows/runs/{run}")
+    r.http("GET /queues/flows/runs/{run}/children/{entry}")
+    r.cli("workflow signal flows {run} late")
+    r.ids["idle"] = r.cli("workflow start idle order")["id"]
+    r.cli("workflow cancel idle {idle} --force")
+    r.http("POST /queues/idle/runs", {"name": "order", "input": 1, "id": "second"})
+
+
+def outbox_rows(r: Recorder) -> None:
+    database = "--database sqlite:///shop.db"
+    with closing(sqlite3.connect("shop.db")) as connection:
+        r.cli(f"outbox init {database}")
+        connection.execute("BEGIN")
+        outbox.publish(connection, "outbox.written", "1")
+        outbox.put(connection, "leased", "1", lease=999_999)  # refused: there is no such lease
+        connection.commit()
+    r.cli(f"outbox status {database}")
+    r.cli(f"outbox relay --once {database}")
+    r.cli(f"outbox refused {database}")
+    r.cli(f"outbox retry {database}")
 
 
 def schedules(r: Recorder) -> None:
