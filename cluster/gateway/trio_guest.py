@@ -24,6 +24,7 @@ from tremula.client.requesting import in_ms
 from tremula.errors import TremulaError
 from tremula.net.byte_session import TcpSession, TlsSession
 from tremula.net.dialer import Session
+from tremula.values.units import Duration
 
 
 class SameThreadClient(AsyncioClient):
@@ -41,7 +42,7 @@ class SameThreadClient(AsyncioClient):
         name: str,
         args: Sequence[Any] = (),
         *,
-        timeout: str | None = None,
+        timeout: Duration | None = None,
         timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
