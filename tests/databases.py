@@ -1,7 +1,8 @@
 """Real SQL servers for tests, benchmarks and proofs.
 
-A test asks for the fixture `postgres_url` or `mysql_url`, and gets an empty database on a server
-that the tests of its process share. A script, or a test that restarts the server, has its own:
+A test asks for the fixture `postgres_url`, `pgbouncer_url` or `mysql_url`, and gets an empty
+database on a server that the tests of its process share. A script, or a test that restarts the
+server, has its own:
 
     with Postgres() as server:
         url = server.create_database()  # postgresql://postgres@127.0.0.1:PORT/NAME
@@ -16,7 +17,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -36,7 +37,8 @@ class Server:
     url_prefix: ClassVar[str]
     crash_signal: ClassVar[int]
 
-    def __init__(self, *, is_durable: bool = False) -> None:
+    def __init__(self, *, is_durable: bool = False, flags: Sequence[str] = ()) -> None:
+        self.flags = flags
         self.is_durable = is_durable  # whether commits wait for the disk
         self.port = free_port_numbers(1)[0]
         self._names = (f"test{number}" for number in itertools.count())
@@ -61,7 +63,7 @@ class Server:
         try:
             if self._user:
                 os.chown(self.folder, self._user["user"], self._user["group"])
-            assert self._spawn(self._initialize_command()).wait() == 0, self.log()
+            self._initialize()
             self.start()
         except BaseException:
             self.__exit__()
@@ -74,7 +76,7 @@ class Server:
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
-        process = self._spawn(self._serve_command())
+        process = self._spawn([*self._serve_command(), *self.flags])
 
         def is_ready() -> bool:
             assert process.poll() is None, self.log()
@@ -115,6 +117,9 @@ class Server:
         kill_at_exit(self._process.pid)
         return self._process
 
+    def _initialize(self) -> None:
+        assert self._spawn(self._initialize_command()).wait() == 0, self.log()
+
     def _initialize_command(self) -> list[Any]:
         raise NotImplementedError
 
@@ -147,6 +152,49 @@ class Postgres(Server):
         return psycopg.connect(host=HOST, port=self.port, user="postgres", autocommit=True)
 
 
+class PostgresReplica(Postgres):
+    """A streaming replica."""
+
+    def __init__(self, primary: Server) -> None:
+        super().__init__()
+        self._primary = primary
+
+    def promote(self) -> None:
+        with self._connect() as connection:
+            assert connection.execute("SELECT pg_promote()").fetchone() == (True,)
+
+    def _initialize_command(self) -> list[Any]:
+        options = f"-D data -h {HOST} -p {self._primary.port} -U postgres -R -c fast --no-sync"
+        return [self.executable.with_name("pg_basebackup"), *options.split()]
+
+
+class PgBouncer(Postgres):
+    """PgBouncer in transaction mode. All clients of a database share one session."""
+
+    program = "pgbouncer"
+    folders = "usr/sbin"
+    crash_signal = signal.SIGKILL
+
+    def __init__(self, postgres: Server) -> None:
+        super().__init__()
+        self._postgres = postgres
+
+    def create_database(self) -> str:
+        return self._postgres.create_database().replace(
+            f":{self._postgres.port}/", f":{self.port}/"
+        )
+
+    def _initialize(self) -> None:
+        (self.folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host={HOST} port={self._postgres.port} user=postgres\n"
+            f"[pgbouncer]\nlisten_addr = {HOST}\nlisten_port = {self.port}\nunix_socket_dir =\n"
+            "auth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n"
+        )
+
+    def _serve_command(self) -> list[Any]:
+        return [self.executable, "pgbouncer.ini"]
+
+
 class MySQL(Server):
     """MySQL, with the user `root` and no password."""
 
@@ -177,26 +225,36 @@ class MySQL(Server):
         return pymysql.connect(host=HOST, port=self.port, user="root", autocommit=True)
 
 
-def _shared(kind: type[Server]) -> Iterator[Server]:
-    if kind.find() is None and not os.environ.get("CI"):
-        pytest.skip(f"the server `{kind.program}` is not installed")
-    with kind() as server:
+def running(server: Server) -> Iterator[Server]:
+    if server.find() is None and not os.environ.get("CI"):
+        pytest.skip(f"the server `{server.program}` is not installed")
+    with server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[Server]:
-    yield from _shared(Postgres)
+    yield from running(Postgres())
+
+
+@pytest.fixture(scope="session")
+def pgbouncer(postgres: Server) -> Iterator[Server]:
+    yield from running(PgBouncer(postgres))
 
 
 @pytest.fixture(scope="session")
 def mysql() -> Iterator[Server]:
-    yield from _shared(MySQL)
+    yield from running(MySQL())
 
 
 @pytest.fixture
 def postgres_url(postgres: Server) -> str:
     return postgres.create_database()
+
+
+@pytest.fixture
+def pgbouncer_url(pgbouncer: Server) -> str:
+    return pgbouncer.create_database()
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Annotated
+from typing import Annotated, Literal
 
 import trio
 import typer
@@ -12,7 +12,7 @@ import typer
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.session import Cli
-from tremula.client.blocking import open_client
+from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.stop_signals import on_stop_signal
 from tremula.outbox import OutboxError, Relay, Table, schema
 
@@ -50,12 +50,30 @@ async def _relay(
     """Move committed rows to the cluster, exactly once. Of several relays, one is active."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("tremula.outbox").setLevel(logging.INFO)
-    options = replace(cli.options, timeout_ms=int(cli.timeout_s * 1000))
-    with open_client(cli.endpoints, tls=cli.tls, options=options) as client:
+    with _open_client(cli) as client:
         relay = Relay(client, url, metrics_address=metrics)
         with _open(url), on_stop_signal(relay.stop):
             await trio.to_thread.run_sync(lambda: relay.run(once=once), abandon_on_cancel=True)
     cli.out.print_result(f"rows delivered: {relay.delivered}", {"delivered": relay.delivered})
+
+
+async def _adopt(
+    cli: Cli,
+    url: Url,
+    kind: Annotated[
+        Literal["move", "new"],
+        typer.Argument(
+            help="move: it replaces the original, whose relays have stopped. "
+            "new: it exists beside the original, so its waiting rows are set aside."
+        ),
+    ],
+) -> None:
+    """Let relays use a database that was copied or restored from a dump."""
+    with _open_client(cli) as client, _open(url):
+        relay = Relay(client, url)
+        adopted = await trio.to_thread.run_sync(relay.adopt, kind, abandon_on_cancel=True)
+    text = "relays can now use this database" if adopted else "not a copy, so nothing has changed"
+    cli.out.print_result(text, {"adopted": adopted})
 
 
 def _status(out: Output, url: Url) -> None:
@@ -93,6 +111,11 @@ def _retry(
     out.print_result(f"rows returned to the backlog: {count}", {"retried": count})
 
 
+def _open_client(cli: Cli) -> BlockingClient:
+    options = replace(cli.options, timeout_ms=int(cli.timeout_s * 1000))
+    return open_client(cli.endpoints, tls=cli.tls, options=options)
+
+
 @contextmanager
 def _open(url: str) -> Iterator[Table]:
     """Validate the URL, and report an OutboxError in the block. The table connects on first use."""
@@ -106,6 +129,7 @@ def _open(url: str) -> Iterator[Table]:
 COMMANDS = {
     "outbox init": _init,
     "outbox relay": _relay,
+    "outbox adopt": _adopt,
     "outbox status": _status,
     "outbox refused": _refused,
     "outbox retry": _retry,

@@ -174,20 +174,25 @@ def test_a_task_runs_only_from_its_declared_queue(tasks: Any) -> None:
     assert finished(tasks.only_in_b.using(queue_name="default").enqueue()).status == "SUCCESSFUL"
 
 
-def stored_in_shared_queue(task: Any, alias: str, queue: str) -> Any:
-    """Enqueue a task as 0.4 does for every backend."""
-    with override_settings(TASKS={alias: {"BACKEND": BACKEND, "QUEUES": []}}):
-        return task.using(backend=alias, queue_name=queue).enqueue()
+ENQUEUE_IN_SHARED_QUEUES = """
+import django
+django.setup()
+from tests.django.project.tasks import echo
+assert not hasattr(echo.get_backend(), "job_queue")
+for alias, queue in ("gpu", "default"), ("gpu", "a"), ("prefixed", "a"):
+    print(echo.using(backend=alias, queue_name=queue).enqueue().id)
+"""
 
 
 def test_backends_and_prefixes_have_their_own_queues(tasks: Any) -> None:
-    """Stored tasks follow, whether or not their old queue has a worker."""
+    """The tasks that release 0.4.0 has stored follow, also from a queue without a worker."""
+    release = {**os.environ, "PYTHONPATH": f"{os.environ['RELEASE_0_4']}:{Path.cwd()}"}
+    command = [sys.executable, "-P", "-c", ENQUEUE_IN_SHARED_QUEUES]
+    stored = subprocess.check_output(command, env=release, text=True).split()
     waiting = [
         tasks.echo.using(backend="gpu").enqueue(),
         tasks.echo.using(backend="prefixed").enqueue(),
-        stored_in_shared_queue(tasks.echo, "gpu", "default"),
-        stored_in_shared_queue(tasks.echo, "gpu", "a"),
-        stored_in_shared_queue(tasks.echo, "prefixed", "a"),
+        *map(backend.get_result, stored),
     ]
     foreign = tasks.echo.using(queue_name="a").enqueue()
     until_sync(lambda: len(backend.client.queue("gpu.default").find()) == 2)
@@ -264,6 +269,33 @@ def test_a_transaction_enqueues_through_the_outbox(tasks: Any) -> None:
         undone.refresh()
 
 
+def test_no_task_outlives_a_rollback(tasks: Any) -> None:
+    """The transaction may be in another database, or have no `atomic` block."""
+    with transaction.atomic(using="other"):
+        with pytest.raises(outbox.OutboxError, match="on_commit"):
+            tasks.echo.enqueue()
+        with pytest.raises(outbox.OutboxError, match="'other'"):
+            outbox.publish(connection, "a", 1)
+    transaction.set_autocommit(False)
+    undone = tasks.echo.enqueue()
+    transaction.rollback()
+    transaction.set_autocommit(True)
+    with pytest.raises(DoesNotExist):
+        undone.refresh()
+
+
+def test_the_relay_assumes_the_role_at_another_url(monkeypatch: Any) -> None:
+    """The user that logs in has no privileges."""
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE ROLE visitor LOGIN NOINHERIT IN ROLE postgres")
+    url = os.environ["DATABASE_URL"].replace("postgres@", "visitor@")
+    with pytest.raises(CommandError, match="permission denied"):
+        call_command("tremula_relay", "--once", "--database-url", url)
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "assume_role", "postgres")
+    call_command("tremula_relay", "--once", "--database-url", url)
+    call_command("tremula_relay", "--adopt=new")
+
+
 def test_missing_tables_are_explained(tasks: Any) -> None:
     """The migration can be reversed and repeated."""
     call_command("migrate", "tremula", "zero")
@@ -313,6 +345,7 @@ def test_a_forked_child_enqueues(tasks: Any) -> None:
         ({"OPTIONS": {"TIMEOUT": "soon"}}, "soon"),
         ({"OPTIONS": {"TLS": True}}, "client_context"),
         ({"OPTIONS": {"QUEUE_PREFIX": "a b"}}, "QUEUE_PREFIX"),
+        ({"OPTIONS": {"OUTBOX": "other"}}, "IMMEDIATE"),
         ({"QUEUES": ["a b"]}, "no spaces"),
     ],
 )
@@ -320,7 +353,7 @@ def test_system_checks_find_bad_settings(given: dict[str, Any], message: str) ->
     """`manage.py check` reports them."""
     changed = override_settings(TASKS={"default": {"BACKEND": BACKEND, **given}})
     with changed, pytest.raises(CommandError, match=message):
-        call_command("check")
+        call_command("check", "--fail-level=WARNING")
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import trio
 
 from tests.databases import Postgres
 from tests.distributions.environments import build
+from tests.real.previous_release import previous_release
 from tests.real.processes import ROOT, RealCluster
 
 pytestmark = pytest.mark.skipif(Postgres.find() is None, reason="Postgres is not installed")
@@ -19,12 +20,14 @@ pytestmark = pytest.mark.skipif(Postgres.find() is None, reason="Postgres is not
 async def run_contract(python: str | Path, folder: Path) -> None:
     options = ["-q", "--tb=short", "--noconftest", "--import-mode=importlib", "-c", os.devnull]
     options += ["-p", "no:cacheprovider", f"--rootdir={ROOT}", f"--basetemp={folder}/contract"]
+    release = previous_release(folder / "release", 11)
     async with RealCluster(folder, "a") as cluster:
         await trio.run_process(
             [python, "-m", "pytest", *options, Path(__file__).with_name("contract.py")],
             cwd=ROOT if python == sys.executable else folder,
             env={
                 "PATH": os.environ["PATH"],
+                "RELEASE_0_4": release["PYTHONPATH"],
                 "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
                 "TREMULA_ENDPOINTS": str(cluster.endpoint("a")),
             },

@@ -1,5 +1,6 @@
 """Clusters and SQL for the outbox's tests, which are blocking code."""
 
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -11,7 +12,8 @@ from anyio.from_thread import start_blocking_portal
 from tests.real.processes import RealCluster
 from tremula import Client, ClientOptions, Effect, Event, open_client, outbox
 from tremula.outbox.drivers import Database
-from tremula.outbox.table import RefusedRow, Status
+from tremula.outbox.table import RefusedRow, RelayTable, Status
+from tremula.outbox.term import Term
 
 RELAY_GRANTS = ("keys.read:outbox/", "keys.write:outbox/", "leases.use")
 only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
@@ -57,6 +59,16 @@ def execute(url: str, *statements: str) -> None:
             connection.cursor().execute(statement)
 
 
+def sqlalchemy_url(url: str) -> str:
+    return url.replace("mysql:", "mysql+pymysql:").replace("gresql:", "gresql+psycopg:")
+
+
+def query(url: str, statement: str) -> list[Any]:
+    with transaction(url) as connection, closing(connection.cursor()) as cursor:
+        cursor.execute(statement)
+        return list(cursor.fetchall())
+
+
 def commit(url: str, *effects: Effect) -> None:
     with transaction(url) as connection:
         outbox.add(connection, *effects)
@@ -64,6 +76,22 @@ def commit(url: str, *effects: Effect) -> None:
 
 def drain(client: Client, url: str) -> None:
     outbox.Relay(client, url).run(once=True)
+
+
+@contextmanager
+def elected(client: Client, url: str) -> Iterator[tuple[RelayTable, Term]]:
+    """Yield a term that the test advances request by request, and resign afterwards."""
+    with RelayTable(url) as table:
+        prefix = f"outbox/{table.name():016x}"
+        with client.election(f"{prefix}/relay").campaign() as held:
+            table.claim(table.name(), held.token)
+            yield table, Term(client, table, held, prefix)
+
+
+def crash_before_deleting(client: Client, url: str) -> None:
+    with elected(client, url) as (_, term):
+        assert next(term.deliver(threading.Event()))
+    assert status(url).backlog
 
 
 def status(url: str) -> Status:

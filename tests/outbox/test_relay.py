@@ -1,8 +1,6 @@
 """The relay between real databases and a real node."""
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from threading import Event, Thread
 
@@ -17,7 +15,9 @@ from tests.outbox.support import (
     Node,
     commit,
     contents,
+    crash_before_deleting,
     drain,
+    elected,
     events,
     execute,
     only_postgres,
@@ -45,25 +45,10 @@ from tremula.limits.keys import LEASE_KEYS_MAX, MIB, OUTBOX_BATCH_ROWS_MAX
 from tremula.limits.workflows import SIGNALS_MAX
 from tremula.outbox.connections import insert
 from tremula.outbox.table import RelayTable
-from tremula.outbox.term import Replaced, Term
+from tremula.outbox.term import Replaced
 
 MORE_THAN_A_BATCH = OUTBOX_BATCH_ROWS_MAX + 100
-
-
-@contextmanager
-def elected(client: Client, url: str) -> Iterator[tuple[RelayTable, Term]]:
-    """Yield a term that the test advances request by request, and resign afterwards."""
-    with RelayTable(url) as table:
-        prefix = f"outbox/{table.name():016x}"
-        with client.election(f"{prefix}/relay").campaign() as held:
-            table.claim(table.name(), held.token)
-            yield table, Term(client, table, held, prefix)
-
-
-def crash_before_deleting(client: Client, url: str) -> None:
-    with elected(client, url) as (_, term):
-        assert next(term.deliver(Event()))
-    assert status(url).backlog
+REFUSED = put("missing", "", expected_revision=1)
 
 
 def test_committed_rows_arrive_in_order_and_are_deleted(
@@ -124,7 +109,7 @@ def test_a_late_commit_is_not_skipped_and_blocks_nothing(
     commit(url, publish(topic, "first"))
     with transaction(url) as slow:
         outbox.publish(slow, topic, "late")
-        commit(url, *(publish(topic, each) for each in range(50)), publish("hooks.x", ""))
+        commit(url, *(publish(topic, each) for each in range(50)), REFUSED)
         drain(client, url)
         assert contents(client, topic) == ["first", *range(50)]
     drain(client, url)
@@ -138,7 +123,7 @@ def test_a_scan_during_a_request_repeats_no_row(
     monkeypatch.setattr("tremula.outbox.term.OUTBOX_BATCH_ROWS_MAX", 3)
     monkeypatch.setattr("tremula.outbox.table.OUTBOX_SCAN_ROWS_MAX", 6)
     bad = (10, 19, 35)
-    commit(url, *(publish("hooks.x" if each in bad else topic, each) for each in range(50)))
+    commit(url, *(REFUSED if each in bad else publish(topic, each) for each in range(50)))
     drain(client, url)
     assert contents(client, topic) == [each for each in range(50) if each not in bad]
     assert status(url) == (0, 0, len(bad))
@@ -234,6 +219,7 @@ def test_a_trigger_fills_the_table_and_wakes_the_relay(
     )
     monkeypatch.setattr("tremula.outbox.table.LISTEN_S", 3_600)
     with elected(client, url) as (table, _):
+        table.listen()
         execute(url, "INSERT INTO orders VALUES (7, 10.50)")
         table.wait(is_idle=True)
     drain(client, url)
@@ -479,7 +465,10 @@ def test_a_url_must_be_a_string() -> None:
         ("postgresql://u:secret@{}/d", "is running"),
         ("postgresql+asyncpg://{}/d?password=secret", "is running"),
         ("mysql://u:secret@{}/d", "is running"),
-        ("mysql://u:secret@{}/d?colour=1", "options"),
+        ("mysql://u:secret@{}/d?colour=1", 'remove "colour"'),
+        ("postgresql://u:a?secret@{}/d?colour=secret", 'remove "colour"'),
+        ("postgresql://{}/d?ssl=secret", '"ssl" must be one of'),
+        ("mysql://{}/d?ssl_disabled=secret", '"ssl_disabled" must be true or false'),
         ("postgresql://u:secret%zz@{}/d", "percent-encoded"),
         ("postgresql://u:a@secret@{}/d", "percent-encoded"),
         ("oracle://u:secret@{}/d", "expected a database URL"),

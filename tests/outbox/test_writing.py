@@ -10,8 +10,15 @@ from dataclasses import replace
 import pytest
 
 from cluster.gateway.arguments import effects_of
-from tests.outbox.support import only_postgres, only_servers, only_sqlite, status, transaction
-from tremula import Effect, HookContext, LimitExceeded, Malformed, effects, outbox
+from tests.outbox.support import (
+    only_postgres,
+    only_servers,
+    only_sqlite,
+    sqlalchemy_url,
+    status,
+    transaction,
+)
+from tremula import Client, Effect, HookContext, LimitExceeded, Malformed, effects, outbox
 from tremula.events.event import Event
 from tremula.handlers.delivery import Delivery
 from tremula.outbox import inbox
@@ -73,13 +80,56 @@ def test_bad_arguments_write_nothing(url: str) -> None:
     assert status(url).backlog == 0
 
 
+@pytest.mark.parametrize(
+    "effect",
+    [
+        effects.publish("orders placed", 1),
+        effects.publish("hooks.kv.put", 1),
+        effects.publish("a", 1, headers={"a": "x" * 100_000}),
+        effects.emit("a.*", 1),
+        effects.publish_later("a", 1, delay_ms=2**60),
+        effects.put("", ""),
+        effects.put("a", "", ttl="1s", lease=1),
+        effects.submit("a queue", "send"),
+        effects.submit("mail", "a..b"),
+    ],
+)
+def test_an_invalid_effect_fails_at_the_call(effect: Effect) -> None:
+    """After the commit, the relay could only set it aside."""
+    with pytest.raises(Malformed):
+        encode(effect)
+
+
+@only_sqlite
+def test_the_inbox_takes_jobs_and_events(url: str, client: Client, topic: str) -> None:
+    """A job stays the same in another attempt and queue, but not in a rebuilt cluster."""
+    client.submit(topic, "send")
+    client.request("queue.define", [f"{topic}-new", {}])
+    with transaction(url) as connection:
+        with client.jobs(topic) as jobs:
+            job = next(jobs)
+            assert inbox.record(connection, job)
+            job.give_up("failed")
+        client.request("job.move", [topic, [job.id], f"{topic}-new"])
+        client.request("job.retry", [f"{topic}-new", [job.id]])
+        with client.jobs(f"{topic}-new") as jobs:
+            assert not inbox.record(connection, next(jobs))
+        event = job.delivery.event
+        job.delivery.event = rebuilt = event._replace(wall_ms=event.wall_ms + 1)
+        assert inbox.record(connection, job)
+        for consumer in ([], ["billing"], ["mail"]):
+            are_new = [
+                inbox.record(connection, *consumer, each) for each in (event, event, rebuilt)
+            ]
+            assert are_new == [True, False, True]
+
+
 def test_sqlalchemy(url: str) -> None:
     """Rows follow the transaction, and inbox ids are compared exactly."""
     from sqlalchemy import NullPool, create_engine
     from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-    address = url.replace("mysql:", "mysql+pymysql:").replace("gresql:", "gresql+psycopg:")
-    engine = create_engine(address, poolclass=NullPool)
+    engine = create_engine(sqlalchemy_url(url), poolclass=NullPool)
     sessions = Session(engine), scoped_session(sessionmaker(engine)), engine.connect()
     for name, session in zip(("a", "A", "a "), sessions, strict=True):
         for finish in (session.rollback, session.commit, session.commit):

@@ -29,6 +29,7 @@ from tremula.events.topics import validate_name
 from tremula.jobs.options import parse_job_options
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED
+from tremula.outbox.transactions import commits_at_once, refuse_other_django_transaction
 
 ATTEMPTS: Final = 5  # without the option MAX_ATTEMPTS, for a task that is interrupted
 QUEUE_CHARACTERS_MAX: Final = 38  # Django promises result ids of fewer than 64 characters
@@ -110,7 +111,9 @@ class TremulaBackend(BaseTaskBackend):
         queue = self.job_queue(task.queue_name)
         effect = submit(queue, task.module_path, payload, unique_key=key, **options)
         alias = self.options.get("OUTBOX")
-        if alias and connections[alias].in_atomic_block:
+        if alias:
+            refuse_other_django_transaction(connections[alias])
+        if alias and not commits_at_once(connections[alias]):
             outbox.add(connections[alias], effect)
         else:
             self.client.request(*effect)
@@ -198,6 +201,13 @@ class TremulaBackend(BaseTaskBackend):
         if not apps.is_installed("tremula.django"):
             advice = 'add "tremula.django" to INSTALLED_APPS, for the worker and the outbox'
             found.append(checks.Warning(advice, obj=where, id="tremula.W001"))
+        alias = self.options.get("OUTBOX")
+        if alias in connections and connections[alias].vendor == "sqlite":
+            mode = connections[alias].settings_dict["OPTIONS"].get("transaction_mode")
+            if str(mode).upper() not in ("IMMEDIATE", "EXCLUSIVE"):
+                problem = 'while the relay writes, transactions can fail with "database is locked"'
+                advice = f'set DATABASES["{alias}"]["OPTIONS"]["transaction_mode"] to "IMMEDIATE"'
+                found.append(checks.Warning(problem, advice, obj=where, id="tremula.W002"))
         return found
 
     def _problems(self) -> Iterator[str]:

@@ -2,12 +2,17 @@
 
 from typing import Any
 
-from tremula.outbox.statements import DIALECTS, drop_schema, schema
+from tremula.outbox.statements import DIALECTS, create_missing, drop_schema
 
 
 def create_tables(apps: object, editor: Any) -> None:
+    def query(statement: str) -> Any:
+        with editor.connection.cursor() as cursor:
+            cursor.execute(statement)
+            return cursor.fetchall()
+
     if editor.connection.vendor in DIALECTS:
-        for statement in schema(editor.connection.vendor):
+        for statement in create_missing(editor.connection.vendor, query):
             editor.execute(statement, params=None)
 
 

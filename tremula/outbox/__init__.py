@@ -16,7 +16,7 @@ from tremula import effects
 from tremula.effects import Effect
 from tremula.outbox import inbox
 from tremula.outbox.connections import insert
-from tremula.outbox.drivers import OutboxError
+from tremula.outbox.errors import OutboxError
 from tremula.outbox.relay import Relay
 from tremula.outbox.rows import encode
 from tremula.outbox.statements import drop_schema, schema
@@ -31,7 +31,8 @@ def add(connection: Any, effect: Effect, /, *more: Effect) -> Any:
     """Write a row for each effect in the connection's transaction. Await it if that is async.
 
     `connection` is a SQLAlchemy session or connection, a Django connection, or a connection of
-    psycopg, asyncpg, PyMySQL or sqlite3. Raises LimitExceeded if an effect is too large.
+    psycopg, asyncpg, PyMySQL or sqlite3. Raises Malformed or LimitExceeded for an invalid effect,
+    and OutboxError if the row would not be part of the caller's transaction.
     """
     return insert(connection, "tremula_outbox (effect)", [*map(encode, (effect, *more))])
 

@@ -1,75 +1,165 @@
 """Insert rows through the application's own connection, and so in its transaction."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Coroutine, Generator, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any, Final
+from typing import Any, NamedTuple
 
-from tremula.outbox.drivers import CREATE_HINT, is_missing_table
+from tremula.outbox.errors import CREATE_HINT, OutboxError, is_missing_table
+from tremula.outbox.statements import PREVENTS_TWO_PHASE
+from tremula.outbox.transactions import (
+    DRIVER_DIALECTS,
+    commits_at_once,
+    library_of,
+    refuse_other_django_transaction,
+    session_bind,
+)
 
-_DIALECTS: Final = {
-    "asyncpg": "postgresql", "psycopg": "postgresql", "psycopg2": "postgresql",
-    "pymysql": "mysql", "MySQLdb": "mysql", "sqlite3": "sqlite",
-}  # fmt: skip
-_Statement = Callable[[str, str], str]  # takes the dialect and the format of a placeholder
+
+class _Insert(NamedTuple):
+    """An INSERT with a row for each value."""
+
+    into: str
+    values: list[str]
+    skip_duplicates: bool
+
+    def sql(self, dialect: str, placeholder: str) -> str:
+        rows = ", ".join(f"({placeholder.format(each + 1)})" for each in range(len(self.values)))
+        if not self.skip_duplicates:
+            return f"INSERT INTO {self.into} VALUES {rows}"
+        if dialect in ("mysql", "mariadb"):
+            return f"INSERT IGNORE INTO {self.into} VALUES {rows}"
+        # In a pipeline the row count is unknown, but a fetch waits for the result.
+        returning = " RETURNING 1" if dialect == "postgresql" else ""
+        return f"INSERT INTO {self.into} VALUES {rows} ON CONFLICT DO NOTHING{returning}"
+
+    def has_inserted(self, dialect: str, cursor: Any) -> bool:
+        if not self.skip_duplicates:
+            return True
+        if dialect == "postgresql":
+            return bool(cursor.fetchall())
+        if cursor.rowcount < 0:
+            raise OutboxError("this driver does not report whether a row is new; use another")
+        return bool(cursor.rowcount)
+
+
+class _MustAwait(Coroutine[Any, Any, bool]):
+    """A coroutine without a truth value: `if inbox.record(...)` would always be true."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, bool]) -> None:
+        self._coroutine = coroutine
+
+    def __await__(self) -> Generator[Any, None, bool]:
+        return self._coroutine.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __bool__(self) -> bool:
+        self.close()
+        raise TypeError("the connection is async: write `if await inbox.record(...)`")
 
 
 def insert(connection: Any, into: str, values: list[str], *, skip_duplicates: bool = False) -> Any:
     """Insert a row for each value. Return whether any was inserted, or an awaitable of that."""
-    statement = partial(_statement, into, len(values), skip_duplicates)
-    # Packages are recognized by name, because importing them is slow and they may be missing.
-    packages = [kind.__module__.partition(".")[0] for kind in type(connection).__mro__]
-    package = next((each for each in packages if each in ("sqlalchemy", "django", *_DIALECTS)), "")
-    if not (package and any(hasattr(connection, name) for name in ("commit", "transaction"))):
+    rows = _Insert(into, values, skip_duplicates)
+    library = library_of(connection)
+    is_connection = hasattr(connection, "commit") or hasattr(connection, "transaction")
+    if not (is_connection and library in ("sqlalchemy", "django", *DRIVER_DIALECTS)):
         raise TypeError(
             "expected the session or connection of your transaction, such as a SQLAlchemy Session "
             f"or django.db.connection; got {type(connection).__name__}"
         )
-    if package == "asyncpg" or iscoroutinefunction(connection.commit):
-        return _insert_async(connection, package, statement, values)
+    if library == "sqlalchemy" and hasattr(connection, "session_factory"):
+        connection = connection()  # the current session of a scoped one
+    if library == "asyncpg" or iscoroutinefunction(connection.commit):
+        coroutine = _insert_async(connection, library, rows)
+        return _MustAwait(coroutine) if skip_duplicates else coroutine
     if not values:
         return False
     with _explain_missing_table():
-        if package == "sqlalchemy":
-            return connection.execute(*_for_sqlalchemy(connection, statement, values)).rowcount > 0
-        dialect = _DIALECTS.get(package) or connection.vendor
-        with closing(connection.cursor()) as cursor:
-            cursor.execute(statement(dialect, "?" if package == "sqlite3" else "%s"), values)
-            return cursor.rowcount > 0
+        if library == "sqlalchemy":
+            return _insert_sqlalchemy(connection, rows)
+        return _insert_sync(connection, library, rows)
 
 
-async def _insert_async(
-    connection: Any, package: str, statement: _Statement, values: list[str]
-) -> bool:
-    if not values:
-        return False
-    with _explain_missing_table():
-        if package == "asyncpg":
-            status: str = await connection.execute(statement("postgresql", "${}"), *values)
-            return status != "INSERT 0 0"
-        if package == "sqlalchemy":
-            result = await connection.execute(*_for_sqlalchemy(connection, statement, values))
+def _insert_sync(connection: Any, library: str, rows: _Insert) -> bool:
+    if library == "django":
+        refuse_other_django_transaction(connection)
+    if rows.skip_duplicates:
+        _require_transaction(connection)
+    dialect = DRIVER_DIALECTS.get(library) or connection.vendor
+    with closing(connection.cursor()) as cursor:
+        if library == "psycopg":
+            _execute_psycopg(cursor, rows)
         else:
-            result = await connection.execute(statement("postgresql", "%s"), values)
-        return bool(result.rowcount > 0)
+            cursor.execute(rows.sql(dialect, "?" if library == "sqlite3" else "%s"), rows.values)
+        return rows.has_inserted(dialect, cursor)
 
 
-def _for_sqlalchemy(connection: Any, statement: _Statement, values: list[str]) -> tuple[Any, Any]:
-    from sqlalchemy import text
+async def _insert_async(connection: Any, library: str, rows: _Insert) -> bool:
+    if not rows.values:
+        return False
+    with _explain_missing_table():
+        if library == "sqlalchemy":
+            return bool(await connection.run_sync(_insert_sqlalchemy, rows))
+        if rows.skip_duplicates:
+            _require_transaction(connection)
+        if library == "asyncpg":
+            status: str = await connection.execute(rows.sql("postgresql", "${}"), *rows.values)
+            return status != "INSERT 0 0"
+        async with connection.cursor() as cursor:
+            await _execute_psycopg(cursor, rows)
+            return not rows.skip_duplicates or bool(await cursor.fetchall())
 
-    bind = connection.get_bind() if hasattr(connection, "get_bind") else connection
-    parameters = {f"v{number}": value for number, value in enumerate(values, 1)}
-    return text(statement(bind.dialect.name, ":v{}")), parameters
+
+def _execute_psycopg(cursor: Any, rows: _Insert) -> Any:
+    """Work with any row factory and cursor class, and leave no prepared statement behind."""
+    from psycopg.rows import tuple_row
+
+    cursor.row_factory = tuple_row
+    is_raw = any(kind.__name__.endswith("RawCursor") for kind in type(cursor).__mro__)
+    statement = rows.sql("postgresql", "${}" if is_raw else "%s")
+    return cursor.execute(statement, rows.values, prepare=False)
 
 
-def _statement(into: str, count: int, skip_duplicates: bool, dialect: str, placeholder: str) -> str:
-    rows = ", ".join(f"({placeholder.format(number + 1)})" for number in range(count))
-    if not skip_duplicates:
-        return f"INSERT INTO {into} VALUES {rows}"
-    if dialect in ("mysql", "mariadb"):
-        return f"INSERT IGNORE INTO {into} VALUES {rows}"
-    return f"INSERT INTO {into} VALUES {rows} ON CONFLICT DO NOTHING"
+def _insert_sqlalchemy(target: Any, rows: _Insert) -> bool:
+    from sqlalchemy import Connection, TwoPhaseTransaction, text
+
+    connection = target
+    route = {}
+    if not isinstance(target, Connection):
+        bind = session_bind(target)
+        connection = target.connection(bind_arguments={"bind": bind})
+        route = {"bind_arguments": {"bind": bind}}
+    elif not connection.in_transaction():
+        connection.begin()  # as `execute` would; a listener may send the BEGIN
+    _require_transaction(connection)  # with AUTOCOMMIT, `begin` and `rollback` do nothing
+    dialect = connection.dialect.name
+    is_two_phase = isinstance(connection.get_transaction(), TwoPhaseTransaction)
+    may_notify = dialect == "postgresql" and not rows.skip_duplicates
+    if is_two_phase and may_notify and connection.scalar(text(f"SELECT {PREVENTS_TWO_PHASE}")):
+        raise OutboxError(
+            "the outbox's trigger prevents a two-phase commit; to update it, run "
+            "`cluster outbox init` as the owner of the tables"
+        )
+    parameters = {f"v{number}": value for number, value in enumerate(rows.values, 1)}
+    result = target.execute(text(rows.sql(dialect, ":v{}")), parameters, **route)
+    return rows.has_inserted(dialect, result)
+
+
+def _require_transaction(connection: Any) -> None:
+    if commits_at_once(connection):
+        raise OutboxError(
+            "the connection is in autocommit mode, so the row would stay if your own changes "
+            "failed; use a transaction"
+        )
 
 
 @contextmanager

@@ -5,46 +5,47 @@ receipt was replaced would be delivered twice.
 """
 
 import re
+from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import unquote, urlsplit
+
+from tremula.outbox.errors import CREATE_HINT, OutboxError, is_missing_table
+from tremula.outbox.urls import INVALID_URL, mysql_arguments, parse_url, refuse_unknown
 
 TIMEOUT_S: Final = 10  # to connect, for a lock, or until a silent host counts as lost
-CREATE_HINT: Final = (
-    "create the tables with `cluster outbox init`, `outbox.Table(url).create()`, or "
-    '`manage.py migrate` with "tremula.django" in INSTALLED_APPS'
-)
-_SCHEME: Final = re.compile(r"(postgres|postgresql|mysql|mariadb|sqlite(?=[+\w]*:///))(\+\w+)?://")
-_ALIASES: Final = {"postgres": "postgresql", "mariadb": "mysql"}
 _DRIVERS: Final = {"postgresql": "psycopg", "mysql": "pymysql", "sqlite": "sqlite3"}
-_INVALID_URL: Final = (
-    "expected a database URL like postgresql://USER@HOST/NAME, mysql://USER@HOST/NAME or "
-    "sqlite:///FILE, with any special characters percent-encoded"
+# A pooler lends the session to the application between our transactions, so every setting is local.
+_POSTGRES_SETTINGS: Final = (
+    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
+    # The statistics of a queue are always stale, so insist on the indexes.
+    "SET LOCAL enable_sort = off; SET LOCAL enable_seqscan = off; SET LOCAL jit = off;"
+    "SELECT set_config('synchronous_commit', 'on', true)"
+    " WHERE current_setting('synchronous_commit') = 'off';"
 )
-
-
-class OutboxError(Exception):
-    """The outbox cannot be used. The message says what to do."""
+_SETTINGS_IN_URL: Final = ("role", "search_path")  # PgBouncer refuses them when connecting
 
 
 class Database:
-    """The database at a URL. SQLAlchemy's `+driver` in the scheme is ignored."""
+    """The database at a URL."""
 
     def __init__(self, url: str) -> None:
-        # Errors never quote the URL. A driver may quote a password that it has split wrongly.
-        if not isinstance(url, str) or (scheme := _SCHEME.match(url)) is None:
-            raise OutboxError(_INVALID_URL)
-        self.dialect: str = _ALIASES.get(scheme[1], scheme[1])
-        self._url = f"{self.dialect}://{url[scheme.end() :]}"
-        if self.dialect != "sqlite" and re.search("[/@].*@", url[scheme.end() :]):
-            raise OutboxError(_INVALID_URL)
+        self.dialect, self._address, self.options = parse_url(url)
         try:
             self.driver: Any = import_module(_DRIVERS[self.dialect])
         except ImportError:
             package = "psycopg[binary]" if self.dialect == "postgresql" else "pymysql[rsa]"
             raise OutboxError(f"the database driver is missing: pip install '{package}'") from None
-        self.label = re.sub(r"(?<=://)[^/]*@|\?.*", "", self._url)  # without credentials
+        self.label = re.sub(r"(?<=://)[^/]*@", "", self._address)  # without credentials
+
+    @property
+    def path(self) -> Path:
+        """The file of a SQLite database."""
+        name = unquote(self._address.removeprefix("sqlite:///"))
+        if name.startswith("file:"):
+            name = unquote(urlsplit(name).path)
+        return Path(name).absolute()
 
     def connect(self, *, may_create: bool = False) -> Any:
         """Return a DB-API connection. Raises OutboxError."""
@@ -53,9 +54,24 @@ class Database:
                 return self._connect_sqlite(may_create)
             return self._connect_mysql() if self.dialect == "mysql" else self._connect_postgres()
         except (self.driver.ProgrammingError, TypeError, ValueError):
-            raise OutboxError(f"{_INVALID_URL}, and only options that the driver knows") from None
+            raise OutboxError(f"{INVALID_URL}, and valid values for its options") from None
         except (self.driver.Error, OSError, RuntimeError) as error:
             raise self.explain(error, "check the URL, and that the database is running") from None
+
+    def execute(self, cursor: Any, statement: str, values: Sequence[str] = ()) -> None:
+        """Run a statement in its own transaction."""
+        if self.dialect != "postgresql":
+            cursor.execute(statement, values)
+            return
+        # One message is one transaction, which ends even if this process is paused.
+        message = _POSTGRES_SETTINGS
+        for name in self.options.keys() & _SETTINGS_IN_URL:
+            message += cursor.mogrify(
+                "SELECT set_config(%s, %s, true);", [name, self.options[name]]
+            )
+        cursor.execute(message + (cursor.mogrify(statement, values) if values else statement))
+        while cursor.nextset():
+            pass
 
     def explain(self, error: Exception, hint: str) -> OutboxError:
         """Convert a driver's error."""
@@ -64,56 +80,54 @@ class Database:
         return OutboxError(f"{self.label}: {cause}; {hint}")
 
     def _connect_postgres(self) -> Any:
-        options = {
+        known = [each.keyword.decode() for each in self.driver.pq.Conninfo.get_defaults()]
+        refuse_unknown(self.options, [*known, *_SETTINGS_IN_URL])
+        arguments = {
             "connect_timeout": TIMEOUT_S,
             "keepalives_idle": TIMEOUT_S,
             "tcp_user_timeout": TIMEOUT_S * 1000,
             "client_encoding": "utf8",
-        } | self.driver.conninfo.conninfo_to_dict(self._url)
-        # A prepared plan for an empty table would be kept when a backlog builds up.
-        connection = self.driver.connect(**options, autocommit=True, prepare_threshold=None)
-        connection.execute(
-            "SET default_transaction_isolation = 'read committed';"
-            # The statistics of a queue are always stale, so insist on the indexes.
-            "SET enable_sort = off; SET enable_seqscan = off; SET jit = off;"
-            "SELECT set_config('synchronous_commit', 'on', false)"
-            " WHERE current_setting('synchronous_commit') = 'off'"
+            **self.driver.conninfo.conninfo_to_dict(self._address),
+            **{name: value for name, value in self.options.items() if name in known},
+        }
+        return self.driver.connect(
+            **arguments,
+            autocommit=True,
+            prepare_threshold=None,
+            cursor_factory=self.driver.ClientCursor,
         )
-        return connection
 
     def _connect_mysql(self) -> Any:
-        url = urlsplit(self._url)
-        options: dict[str, Any] = {"connect_timeout": TIMEOUT_S, "read_timeout": 6 * TIMEOUT_S}
-        options |= {name: int(text) if text.isdigit() else text for name, text in parse_qsl(url[3])}
-        return self.driver.connect(
-            **options | {"charset": "utf8mb4"},
-            host=url.hostname,
-            port=url.port or 0,
-            user=unquote(url.username or ""),
-            password=unquote(url.password or "").encode(),
-            database=unquote(url.path[1:]),
+        url = urlsplit(self._address)
+        arguments = {
+            "host": unquote(url.hostname or ""),
+            "port": url.port or 0,
+            "user": unquote(url.username or ""),
+            "password": unquote(url.password or "").encode(),
+            "database": unquote(url.path[1:]),
+            "connect_timeout": TIMEOUT_S,
+            "read_timeout": 6 * TIMEOUT_S,
+            **mysql_arguments(self.options),
+        }
+        connection = self.driver.connect(
+            **arguments,
+            charset="utf8mb4",
             autocommit=True,
             init_command="SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",  # no gap locks
         )
+        has_tls = connection.server_capabilities & self.driver.constants.CLIENT.SSL
+        if "ssl" in arguments and not has_tls:  # older versions of PyMySQL continue without it
+            connection.close()
+            raise OutboxError(f"{self.label} does not offer TLS, which the URL requires")
+        return connection
 
     def _connect_sqlite(self, may_create: bool) -> Any:
-        path = Path(unquote(self.label.removeprefix("sqlite:///"))).absolute()
-        if path.name == ":memory:":
+        if self.path.name == ":memory:" or self.options.get("mode") == "memory":
             raise OutboxError("a relay cannot share an in-memory database; use a file")
-        if not (may_create or path.exists()):
-            raise OutboxError(f"{path} does not exist; check the URL, or {CREATE_HINT}")
-        connection = self.driver.connect(path, timeout=TIMEOUT_S, isolation_level=None)
+        if not (may_create or self.path.exists()):
+            raise OutboxError(f"{self.path} does not exist; check the URL, or {CREATE_HINT}")
+        connection = self.driver.connect(self.path, timeout=TIMEOUT_S, isolation_level=None)
         # A row with invalid UTF-8 must not fail the whole query.
         connection.text_factory = lambda data: data.decode(errors="surrogateescape")
         connection.execute("PRAGMA synchronous = EXTRA")
         return connection
-
-
-def is_missing_table(error: BaseException | None) -> bool:
-    """Return whether a driver's error, or one that wraps it, is about a missing table."""
-    return error is not None and (
-        getattr(error, "sqlstate", getattr(error, "pgcode", None)) == "42P01"
-        or error.args[:1] == (1146,)  # MySQL
-        or str(error).startswith("no such table")  # SQLite has no code for it
-        or is_missing_table(error.__cause__)
-    )

@@ -1,36 +1,61 @@
-"""Change a SQL database once for each event, although a handler may get the event again."""
+"""Change a SQL database once for each event or job, although it may be delivered again."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from tremula.errors import LimitExceeded
 from tremula.events.ancestry import event_id
+from tremula.events.event import Event
 from tremula.limits.keys import INBOX_ID_BYTES_MAX
 from tremula.outbox.connections import insert
 
 if TYPE_CHECKING:
-    from tremula.events.event import Event
     from tremula.handlers.context import HookContext
 
 
-def record(connection: Any, context: HookContext | str, event: Event | None = None) -> Any:
-    """Record a handler's event in the connection's transaction, and return whether it is new.
+class _Job(Protocol):
+    @property
+    def delivery(self) -> Any: ...
 
-    Await it if the connection is async. A batch handler passes each `event`. Other programs pass a
-    unique string instead of a context. In a dry run the result is False.
+
+def record(
+    connection: Any, context: HookContext | _Job | Event | str, event: Event | None = None
+) -> Any:
+    """Record an event or a job in the connection's transaction, and return whether it is new.
+
+    Pass a handler's context, a job, an event, or a string that is unique forever. A batch handler
+    also passes each `event`. Consumers that share a database pass their name and the `event`.
+
+    Await it if the connection is async. In a dry run the result is False. Raises OutboxError
+    outside of a transaction.
     """
-    if isinstance(context, str):
-        ids = [context]
-    elif not hasattr(context, "deliveries"):
-        raise TypeError('expected the context of a handler, or a string like f"mail/{job.id}"')
-    elif event is None and len(context.deliveries) > 1:
-        raise TypeError("a batch may differ when it is retried: pass each of context.events")
-    elif context.dry_run:
-        ids = []  # a real event may have its revision later
-    else:
-        revision = (event or context.event).revision
-        ids = [f"{context.handler}/{event_id(context.cluster_id, revision)}"]
-    if ids and (size := len(ids[0].encode())) > INBOX_ID_BYTES_MAX:  # MySQL would truncate it
+    record_id = _record_id(context, event)
+    size = len(record_id.encode())
+    if size > INBOX_ID_BYTES_MAX:  # MySQL would truncate it
         raise LimitExceeded("inbox_id_bytes", size, INBOX_ID_BYTES_MAX)
+    # A real event may later have the revision of a dry run.
+    ids = [] if getattr(context, "dry_run", False) else [record_id]
     return insert(connection, "tremula_inbox (id)", ids, skip_duplicates=True)
+
+
+def _record_id(source: Any, event: Event | None) -> str:
+    if isinstance(source, str):
+        return source if event is None else _timed_id(source, event)
+    if isinstance(source, Event):
+        return _timed_id("event", source)
+    if hasattr(source, "deliveries"):
+        if event is None and len(source.deliveries) > 1:
+            raise TypeError("a batch may differ when it is retried: pass each of context.events")
+        return f"{source.handler}/{event_id(source.cluster_id, (event or source.event).revision)}"
+    if hasattr(source, "delivery"):
+        return _timed_id("job", source.delivery.event)  # without its queue, which can change
+    raise TypeError(
+        "expected a handler's context, a job, an event or a string; in a consumer, call "
+        f'inbox.record(connection, "GROUP", delivery.event); got {type(source).__name__}'
+    )
+
+
+def _timed_id(scope: str, event: Event) -> str:
+    """A rebuilt cluster repeats revisions, but at other times. A restore keeps both."""
+    return f"{scope}/{event.revision}@{event.wall_ms}"

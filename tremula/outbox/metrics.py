@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from tremula.net.address import parse_address
-from tremula.outbox.drivers import TIMEOUT_S, OutboxError
+from tremula.outbox.drivers import TIMEOUT_S
+from tremula.outbox.errors import OutboxError
 from tremula.outbox.table import Status
 
 

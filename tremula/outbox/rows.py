@@ -6,15 +6,27 @@
 import json
 import re
 from base64 import b64decode
+from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple
 
 from tremula.effects import Effect
 from tremula.errors import LimitExceeded, Malformed
 from tremula.events.publisher import as_text
-from tremula.events.topics import did_you_mean
+from tremula.events.topics import did_you_mean, is_reserved, validate_name, validate_topic
 from tremula.jobs.options import JSON, as_json
-from tremula.limits.keys import HEADERS_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, VALUE_BYTES_MAX
+from tremula.jobs.validation import JOB_OPTIONS, QUEUE_PREFIX, validate_options
+from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX
+from tremula.limits.keys import (
+    CONTENT_TYPE_BYTES_MAX,
+    HEADER_NAME_BYTES_MAX,
+    HEADER_VALUE_BYTES_MAX,
+    HEADERS_MAX,
+    KEY_BYTES_MAX,
+    PAYLOAD_BYTES_MAX,
+    TTL_MS_MAX,
+    VALUE_BYTES_MAX,
+)
 from tremula.requests import REQUESTS
 from tremula.values import exact_json
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
@@ -44,6 +56,8 @@ def encode(effect: Effect) -> str:
     pairs = zip(form.arguments, effect.arguments, strict=False)
     fields: dict[str, Any] = {name: value for name, value in pairs if value is not None}
     _check_sizes(form, fields)
+    if problem := next(filter(None, _problems(effect.name, fields)), None):
+        raise Malformed(f"{effect.name}: {problem}")
     for name in form.binary.keys() & fields:
         fields[name], encoding = as_text(fields[name])
         if encoding == "base64":
@@ -107,6 +121,34 @@ def _bytes(fields: dict[str, Any], name: str, encoding: object) -> bytes:
         return value.encode()
     fields.setdefault("content_type", JSON)
     return as_json(value).encode()
+
+
+def _problems(name: str, fields: dict[str, Any]) -> Iterator[str | None]:
+    """Validate what the cluster would refuse in any state, while the caller can still roll back."""
+    for field in fields.keys() & ("topic", "name"):  # the name of a job or signal is a topic
+        yield validate_topic(fields[field], field)
+        if is_reserved(fields[field]):
+            yield f'"{fields[field]}" is reserved for system events'
+    if "queue" in fields:
+        yield validate_name(fields["queue"], "queue")
+        yield _too_long("queue", fields["queue"], NAME_BYTES_MAX - len(QUEUE_PREFIX))
+    if fields.get("key") == "":
+        yield "key: expected a non-empty string"
+    if "ttl_ms" in fields and "lease" in fields:
+        yield "set either a TTL or a lease, not both"
+    for field, maximum in ("ttl_ms", TTL_MS_MAX), ("delay_ms", DELAY_MS_MAX):
+        if fields.get(field, 0) > maximum:
+            yield f"{field}: at most {maximum}"
+    yield _too_long("content_type", fields.get("content_type", ""), CONTENT_TYPE_BYTES_MAX)
+    for header, value in fields.get("headers", {}).items():
+        yield _too_long("a header's name", header, HEADER_NAME_BYTES_MAX)
+        yield _too_long(f"header {header}", value, HEADER_VALUE_BYTES_MAX)
+    if name == "job.submit":
+        yield validate_options(fields.get("options", {}), JOB_OPTIONS)
+
+
+def _too_long(label: str, text: str, bytes_max: int) -> str | None:
+    return f"{label}: longer than {bytes_max} bytes" if len(text.encode()) > bytes_max else None
 
 
 def _check_sizes(form: _Form, fields: dict[str, Any]) -> None:

@@ -7,13 +7,15 @@ from contextlib import closing, contextmanager
 from typing import Any, Final, NamedTuple, Self
 
 from tremula.limits.keys import OUTBOX_ERROR_BYTES_MAX, OUTBOX_SCAN_ROWS_MAX
-from tremula.outbox.drivers import Database, OutboxError
-from tremula.outbox.statements import DIALECTS, schema
+from tremula.outbox.drivers import Database
+from tremula.outbox.errors import OutboxError
+from tremula.outbox.origin import Location, locate
+from tremula.outbox.statements import DIALECTS, HIDES_ROWS, NOTIFIES, create_missing
 from tremula.values.encoding import shorten
 
 POSTPONED: Final = "postponed: "  # begins the error of a row that the relay will try again
 POLL_S: Final = 0.05
-LISTEN_S: Final = 0.5  # Postgres is polled too, because a connection pooler may drop notifications
+LISTEN_S: Final = 0.5  # Postgres is polled too, because its trigger may be disabled
 _SMALL_ROW_BYTES: Final = 2_048  # a scan leaves out larger effects, which bounds its memory
 _REFUSED: Final = f"substr(error, 1, {len(POSTPONED)}) <> '{POSTPONED}'"
 
@@ -54,10 +56,14 @@ class Table:
             connection.close()
 
     def create(self) -> None:
-        """Create the tables of the outbox and the inbox, unless they exist."""
+        """Create the tables of the outbox and the inbox, unless they exist.
+
+        Many processes may call this at once. If nothing is missing, it takes no lock on a table,
+        and needs no privilege to create one.
+        """
         with self:
             self._connection = self._connection or self.database.connect(may_create=True)
-            for statement in schema(self.database.dialect):
+            for statement in create_missing(self.database.dialect, self._query):
                 self._change(statement)
 
     def status(self) -> Status:
@@ -90,12 +96,12 @@ class Table:
 
     def _query(self, statement: str) -> Sequence[Any]:
         with self._cursor() as cursor:
-            cursor.execute(statement)
+            self.database.execute(cursor, statement)
             return list(cursor.fetchall())
 
     def _change(self, statement: str, *values: str) -> int:
         with self._cursor() as cursor:
-            cursor.execute(statement, values)
+            self.database.execute(cursor, statement, values)
             return int(cursor.rowcount)
 
     @contextmanager
@@ -109,10 +115,15 @@ class Table:
             raise self.database.explain(error, hint) from None
 
 
+def random_name() -> int:
+    return secrets.randbits(63)
+
+
 class RelayTable(Table):
     """The outbox as a relay uses it. Only the last relay to `claim` it can scan and mark rows."""
 
-    _is_claimed = "false"
+    _claim = "false"
+    _is_listening = False
 
     def name(self) -> int:
         """Return the random name that distinguishes this outbox from those of other databases."""
@@ -120,7 +131,7 @@ class RelayTable(Table):
         while not (rows := self._query("SELECT name FROM tremula_outbox_relay")):
             is_mysql = self.database.dialect == "mysql"
             self._change(
-                f"INSERT INTO tremula_outbox_relay VALUES (1, {secrets.randbits(63)}, 0)"
+                f"INSERT INTO tremula_outbox_relay VALUES (1, {random_name()}, 0)"
                 + (" ON DUPLICATE KEY UPDATE id = 1" if is_mysql else " ON CONFLICT DO NOTHING")
             )
         return int(rows[0][0])
@@ -128,9 +139,39 @@ class RelayTable(Table):
     def claim(self, name: int, token: int) -> None:
         """Store the fencing token of the relay that has won the election for this name."""
         self._change(f"UPDATE tremula_outbox_relay SET token = {token} WHERE name = {name}")
-        self._is_claimed = f"(SELECT token FROM tremula_outbox_relay WHERE name = {name}) = {token}"
+        self._claim = f"name = {name} AND token = {token}"
+
+    @property
+    def _is_claimed(self) -> str:
+        # MySQL would turn EXISTS into a join, which waits for the rows of open transactions.
+        return f"(SELECT count(*) FROM tremula_outbox_relay WHERE {self._claim}) = 1"
+
+    def token(self) -> int | None:
+        token: int | None = self._query("SELECT max(token) FROM tremula_outbox_relay")[0][0]
+        return token
+
+    def rename(self, name: int) -> None:
+        self._change(
+            f"UPDATE tremula_outbox_relay SET name = {name}, token = 0 WHERE {self._claim}"
+        )
+
+    def locate(self) -> Location:
+        return locate(self.database, self._query)
+
+    def refuse_hidden_rows(self) -> None:
+        if self.database.dialect == "postgresql" and self._query(f"SELECT {HIDES_ROWS}")[0][0]:
+            raise OutboxError(
+                "row-level security may hide rows of tremula_outbox from the relay; give its role "
+                "BYPASSRLS, or a policy with USING (true)"
+            )
+
+    def listen(self) -> None:
+        """Ask Postgres for notifications, unless a pooler would pass them to the application."""
         if self.database.dialect == "postgresql":
-            self._change("LISTEN tremula_outbox")
+            ((pid, notifies),) = self._query(f"SELECT pg_backend_pid(), {NOTIFIES}")
+            if notifies and pid == self._connection.info.backend_pid:  # a pooler makes one up
+                self._change("LISTEN tremula_outbox")
+                self._is_listening = True
 
     def is_claimed(self) -> bool:
         return bool(self._query(f"SELECT {self._is_claimed}")[0][0])
@@ -171,6 +212,11 @@ class RelayTable(Table):
             shorten(error, OUTBOX_ERROR_BYTES_MAX),
         )
 
+    def set_all_aside(self, error: str) -> None:
+        self.resume_postponed()
+        while rows := self.scan():
+            self.mark(rows, error)
+
     def resume_postponed(self) -> None:
         self._change(
             f"UPDATE tremula_outbox SET error = NULL WHERE NOT ({_REFUSED}) AND {self._is_claimed}"
@@ -178,7 +224,7 @@ class RelayTable(Table):
 
     def wait(self, *, is_idle: bool) -> None:
         """Consume the notifications so far. If `is_idle`, wait until there may be new rows."""
-        if self.database.dialect == "postgresql":
+        if self._is_listening:
             with self._cursor():
                 list(self._connection.notifies(timeout=LISTEN_S * is_idle, stop_after=1))
         elif is_idle:

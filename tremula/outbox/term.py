@@ -23,7 +23,7 @@ from tremula.client.blocking import BlockingClient
 from tremula.client.client import Client
 from tremula.client.locks.facade import BlockingHeldLock
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
-from tremula.outbox.drivers import OutboxError
+from tremula.outbox.errors import OutboxError
 from tremula.outbox.postponed import Postponed
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED, RelayTable, Row

@@ -16,6 +16,7 @@ DATABASES = {
         "CONN_MAX_AGE": None,
     }
 }
+DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 INSTALLED_APPS = ["tremula.django", *(["django_tasks"] if django.VERSION < (6,) else [])]
 _TREMULA = {"BACKEND": "tremula.django.backend.TremulaBackend", "QUEUES": ["default", "a", "b"]}
 TASKS = {

@@ -1,0 +1,133 @@
+"""Keep each name of an outbox, and so its election and receipts, with one database.
+
+See docs/adr/0070-outbox-copies.md.
+"""
+
+import json
+import re
+from typing import Final
+
+from tremula.client.blocking import BlockingClient
+from tremula.client.locks.facade import BlockingHeldLock
+from tremula.effects import Effect, put
+from tremula.errors import LockTimeout
+from tremula.outbox.errors import OutboxError
+from tremula.outbox.origin import Origin
+from tremula.outbox.table import RelayTable, random_name
+from tremula.outbox.term import Replaced, Term
+
+TTL_MS: Final = 10_000  # how long a relay that has crashed stays elected
+ADOPT_HINT: Final = (
+    "run `cluster outbox adopt new` if it is a separate database, such as staging, or "
+    "`cluster outbox adopt move` if it replaces the original (in Django: "
+    "`manage.py tremula_relay --adopt new` or `move`)"
+)
+COPIED: Final = "copied: the row may belong to the original database"
+_COPY_TOKEN: Final = -1  # marks a copy that looks like a replica
+_RETIRED: Final = Origin("moved")
+_DIGEST: Final = re.compile(r".* \[(\w{12})\]")
+
+
+class Identity:
+    """The name and location of an outbox, and the cluster's record of that name, as read once."""
+
+    def __init__(self, client: BlockingClient, table: RelayTable) -> None:
+        self._client = client
+        self._table = table
+        self.name = table.name()
+        self.prefix = key_prefix(self.name)
+        self.location = table.locate()
+        self.election = client.election(f"{self.prefix}/relay")
+        self._recorded = self._read_origin()
+
+    def candidate(self, process: str) -> str:
+        """Return the value of a process in the election."""
+        return f"{process} for {self._table.database.label:.150} [{self.location.origin.digest}]"
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the name was last used on another server, or in another database."""
+        return self._recorded is not None and self._recorded.digest != self.location.origin.digest
+
+    def refuse_copy(self) -> None:
+        if self._recorded is None:
+            return
+        if self.location.is_copy_of(self._recorded) or self._table.token() == _COPY_TOKEN:
+            raise OutboxError(
+                f"{self._table.database.label} is a copy of another database that has used this "
+                f"cluster, so its rows wait; {ADOPT_HINT}"
+            )
+
+    def is_led_elsewhere(self) -> bool:
+        """Return whether a relay is elected that reads another database."""
+        leader = self.election.leader()
+        if leader is None:
+            return False
+        digest = _DIGEST.fullmatch((leader.value or b"").decode(errors="replace"))
+        if digest is not None and digest[1] != self.location.origin.digest:
+            return True
+        return leader.token != self._table.token()  # relays of version 0.4 have no digest
+
+    def mark_as_copy(self) -> None:
+        self._table.claim(self.name, _COPY_TOKEN)
+
+    def confirm(self, held: BlockingHeldLock) -> None:
+        """After an election, check the record again, or write the first one."""
+        self._recorded = self._read_origin()
+        self.refuse_copy()
+        if self._recorded is None:
+            self._commit(held, _record(self.name, self.location.origin))
+
+    def begin_term(self, held: BlockingHeldLock) -> Term:
+        self._table.claim(self.name, held.token)
+        term = Term(self._client, self._table, held, self.prefix)
+        term.recover()
+        return term
+
+    def take_new_name(self, held: BlockingHeldLock, *effects: Effect) -> None:
+        """Delete the rows in the receipts, and leave the name to the old server, which may run."""
+        self.begin_term(held)
+        name = random_name()
+        self._commit(held, _record(name, self.location.origin), *effects)
+        self._table.rename(name)
+
+    def adopt_as_move(self) -> None:
+        """Continue the original's work. From now on, the original counts as the copy."""
+        lock = self.election.campaign(self.candidate("adopt"), ttl_ms=TTL_MS, timeout_ms=2 * TTL_MS)
+        try:
+            with lock as held:
+                self.take_new_name(held, _record(self.name, _RETIRED))
+        except (LockTimeout, Replaced):
+            raise OutboxError("the original database has an active relay; stop it first") from None
+
+    def adopt_as_new(self) -> None:
+        """Separate from the original, which delivers the rows that were copied."""
+        self.mark_as_copy()
+        self._table.set_all_aside(COPIED)
+        name = random_name()
+        self._client.request(*_record(name, self.location.origin))
+        self._table.rename(name)
+
+    def _commit(self, held: BlockingHeldLock, *effects: Effect) -> None:
+        is_active, _ = self._client.txn([held.fence], effects)
+        if not is_active:
+            raise Replaced
+
+    def _read_origin(self) -> Origin | None:
+        key = f"{self.prefix}/origin"
+        entry = self._client.get(key)
+        if entry is None:
+            return None
+        try:
+            fields = json.loads(entry.value or b"")
+            return Origin(*[str(fields[name]) for name in Origin._fields])
+        except (LookupError, TypeError, ValueError):
+            raise OutboxError(f"another program has overwritten {key}; delete it") from None
+
+
+def key_prefix(name: int) -> str:
+    return f"outbox/{name:016x}"
+
+
+def _record(name: int, origin: Origin) -> Effect:
+    return put(f"{key_prefix(name)}/origin", origin.encode())
