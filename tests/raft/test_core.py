@@ -541,3 +541,29 @@ def test_a_leader_stall_does_not_delay_stepping_down() -> None:
     nodes.isolate("a")
     nodes.pass_time(2 * TIMING.election_max)
     assert not nodes.core("a").is_leader
+
+
+@pytest.mark.parametrize("late_s", [0.055, 0.5, 10.0])
+def test_a_node_whose_timers_are_always_late_campaigns(late_s: float) -> None:
+    """Only a few stalls extend an election timeout."""
+    nodes = ensemble_with_leader()
+    nodes.crash("a")
+    for _ in range(10):
+        name = min("bc", key=lambda name: nodes.drivers[name].deadline)
+        driver = nodes.drivers[name]
+        nodes.now = max(nodes.now, driver.deadline + late_s)
+        driver.step(nodes.now, (), stalled=late_s + 0.001)
+        nodes.settle()
+    assert nodes.core("b").is_leader or nodes.core("c").is_leader
+
+
+def test_nodes_that_stall_in_every_step_still_time_out() -> None:
+    """The isolated leader steps down, and a follower campaigns."""
+    nodes = ensemble_with_leader()
+    nodes.isolate("a")
+    for _ in range(20):
+        nodes.now += 0.1
+        for driver in nodes.drivers.values():
+            driver.step(nodes.now, (), stalled=0.1)
+    assert not nodes.core("a").is_leader
+    assert nodes.sent("b", "pre_vote")

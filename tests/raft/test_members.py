@@ -6,7 +6,7 @@ import pytest
 
 from cluster.core.raft.core import CATCH_UP_ENTRIES_MAX
 from tests.raft.ensemble import TIMING, Ensemble, hold
-from tremula.errors import NoLeader, NotLeader, Rejected
+from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 
 
 def ensemble_with_leader(voters: str = "abc", learners: str = "", outsiders: str = "") -> Ensemble:
@@ -275,6 +275,30 @@ def test_a_transfer_holds_proposals_until_it_times_out() -> None:
     assert nodes.core("a").is_leader
     assert len(held) == 1
     assert isinstance(held[0], tuple)
+
+
+def test_a_transfer_fails_if_the_target_dies_as_a_candidate() -> None:
+    """Its request for votes has deposed the leader, but it has not won."""
+    nodes = ensemble_with_leader()
+    results = transfer(nodes, "b")
+    while nodes.core("a").is_leader:
+        assert nodes.deliver(1)
+    nodes.crash("b")
+    assert results == []
+    nodes.elect("a")
+    assert reason(results) == "transfer_failed"
+
+
+def test_a_transfer_has_an_unknown_outcome_if_no_leader_is_heard() -> None:
+    """The old leader is cut off during the election, which the target wins."""
+    nodes = ensemble_with_leader()
+    results = transfer(nodes, "b")
+    while nodes.core("a").is_leader:
+        assert nodes.deliver(1)
+    nodes.isolate("a")
+    nodes.pass_time(2 * TIMING.election_max)
+    assert nodes.core("b").is_leader
+    assert [type(result) for result in results] == [LeaderChanged]
 
 
 def test_held_proposals_go_to_the_new_leader() -> None:

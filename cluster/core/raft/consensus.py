@@ -28,6 +28,9 @@ REFRESH_SHARE = 0.2
 share of a heartbeat interval."""
 STORE_CLOCK_EVERY_S = 0.1
 """How often a node checks whether its wall clock has moved against the steady clock."""
+STALLS_COMPENSATED_MAX = 2
+"""How many stalls may extend one election timeout. A node reads its sockets between two stalls, so
+after that the leader is really silent. Without a limit, late timers would prevent all elections."""
 CLOCK_NOTE = "clock_ms"
 """The key under which the log stores the clock difference for the next start (clock.py)."""
 
@@ -83,6 +86,7 @@ class Consensus:
         # Seconds that a recent slow fsync took here, and on peers. Timeouts grow by the larger.
         self._stall = 0.0
         self._peer_stall = 0.0
+        self._compensated_stalls = 0  # of the current election timeout
         self._stall_until = self._clock_stored_at = now
         self._stamp_floor = (0, 0)  # the applied state's clocks, kept current by the caller
         self._restart_election_timer(now)
@@ -99,11 +103,14 @@ class Consensus:
 
         Call it before receiving the delayed messages, so that they count as received now.
         """
+        if self._compensated_stalls >= STALLS_COMPENSATED_MAX:
+            return
+        self._compensated_stalls += 1
         self._leader_heard_at += stalled
         self._election_deadline += stalled
         if self._election_deadline < now + self.timing.election_min:
             # Randomize again, so that nodes that were paused together do not all campaign at once.
-            self._restart_election_timer(now)
+            self._draw_election_deadline(now)
 
     def _run_periodic(self, now: float) -> None:
         """Forget an old slow fsync, and store the clock for the next start."""
@@ -183,6 +190,10 @@ class Consensus:
     # --- elections ---
 
     def _restart_election_timer(self, now: float) -> None:
+        self._compensated_stalls = 0
+        self._draw_election_deadline(now)
+
+    def _draw_election_deadline(self, now: float) -> None:
         timeout = self._random.uniform(self.timing.election_min, self.timing.election_max)
         self._election_deadline = now + timeout + max(self._stall, self._peer_stall)
 

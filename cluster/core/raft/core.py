@@ -9,6 +9,7 @@ and applies what they have produced.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -46,6 +47,16 @@ class Bounds(NamedTuple):
     snapshot_chunk_bytes: int = 256 << 10
 
 
+@dataclass(slots=True)
+class _Transfer:
+    """A leadership transfer. It lasts until the next leader is known, or until its deadline."""
+
+    target: str
+    deadline: float
+    done: Done
+    is_sent: bool = False  # the target was told to campaign
+
+
 class Core(Replicator):
     """See the module docstring for the call order. Every callback is called exactly once."""
 
@@ -64,8 +75,7 @@ class Core(Replicator):
         self._read_request_id: int = arguments["random"].getrandbits(48)
         self.confirmed_reads: list[tuple[int, ReadDone]] = []
         self._postponed_reads: list[ReadDone] = []  # sent to a node that no longer leads
-        self._transfer: tuple[str, float, Done] | None = None
-        self._transfer_sent = False
+        self._transfer: _Transfer | None = None
         self.versions = EntryVersions(held_version)
         self.handlers = {
             "append_entries": self._receive_append_entries,
@@ -119,7 +129,11 @@ class Core(Replicator):
             due = min(self._heartbeat_at, self._notice_at, self._deferred_until)
             if self._batch_delay.deadline > self._now:  # otherwise the delay is already over
                 due = min(due, self._batch_delay.deadline)
-            return due if self._transfer is None else min(due, self._transfer[1])
+        else:
+            due = self._follower_deadline()
+        return due if self._transfer is None else min(due, self._transfer.deadline)
+
+    def _follower_deadline(self) -> float:
         watching = self.leader is not None or self._can_campaign()
         due = self._election_deadline if watching else float("inf")
         reads = self.new_reads or self.confirmed_reads or self._postponed_reads
@@ -246,6 +260,8 @@ class Core(Replicator):
             self._tick_leader(now)
         else:
             self._fail_without_leader(now)
+            if self._transfer is not None and now >= self._transfer.deadline:
+                self._end_transfer(self._transfer, LeaderChanged())  # the target may still win
         self.needs_tick = False
 
     def start_requests(self, now: float) -> None:
@@ -260,7 +276,7 @@ class Core(Replicator):
         if has_entries or has_round:
             self._replicate(now, has_round)
         if self._transfer is not None:
-            self._drive_transfer(now, *self._transfer)
+            self._drive_transfer(now, self._transfer)
 
     # --- proposals ---
 
@@ -469,8 +485,10 @@ class Core(Replicator):
 
     def is_responsive(self, name: str) -> bool:
         """Return whether a peer responded to this leader within an election timeout."""
-        allowance = self.timing.election_max + max(self._stall, self._peer_stall)
-        return self._now - self._progress[name].heard_at < allowance
+        return self._now - self._progress[name].heard_at < self._response_timeout()
+
+    def _response_timeout(self) -> float:
+        return self.timing.election_max + max(self._stall, self._peer_stall)
 
     def has_caught_up(self, name: str) -> bool:
         """Return whether a peer is known to have nearly all of this leader's log."""
@@ -492,30 +510,37 @@ class Core(Replicator):
     def transfer_leadership(self, now: float, target: str | None, done: Done) -> None:
         """Transfer leadership to `target`, or the most up-to-date voter (thesis §3.10).
 
-        Proposals are held until it has caught up, for at most one election timeout.
+        Proposals are held until it has caught up, for at most one election timeout. The transfer
+        succeeds only when this node hears from the target as its leader.
         """
         others = [v for v in self.members.voters if v != self.name and self._connected.get(v)]
         if not self.is_leader:
             done(NotLeader(self.leader))
         elif self._transfer is not None:
-            done(Rejected("transfer_pending", f"leadership is going to {self._transfer[0]}"))
+            done(Rejected("transfer_pending", f"leadership is going to {self._transfer.target}"))
         elif target == self.name:
             done(None)
         elif (target is not None and target not in others) or not others:
             done(Rejected("unknown_member", f"{target or 'the target'} is not a live voter"))
         else:
             chosen = target or max(others, key=lambda name: (self._progress[name].match, name))
-            allowance = max(self._stall, self._peer_stall)
-            self._transfer = (chosen, now + self.timing.election_max + allowance, done)
-            self._transfer_sent = False
+            self._transfer = _Transfer(chosen, now + self._response_timeout(), done)
 
-    def _drive_transfer(self, now: float, target: str, until: float, done: Done) -> None:
-        if now >= until or target not in self._progress:
-            self._transfer = None
-            done(Rejected("transfer_failed", f"{target} did not take over in time"))
-        elif not self._transfer_sent and self._progress[target].match == self.log.last.index:
-            self._transfer_sent = True
+    def _drive_transfer(self, now: float, transfer: _Transfer) -> None:
+        target = transfer.target
+        if now >= transfer.deadline or target not in self._progress:
+            self._fail_transfer(transfer)
+        elif not transfer.is_sent and self._progress[target].match == self.log.last.index:
+            transfer.is_sent = True
             self.send(target, {"type": "timeout_now", "term": self.term})
+
+    def _fail_transfer(self, transfer: _Transfer) -> None:
+        detail = f"{transfer.target} did not take over in time"
+        self._end_transfer(transfer, Rejected("transfer_failed", detail))
+
+    def _end_transfer(self, transfer: _Transfer, error: Exception | None) -> None:
+        self._transfer = None
+        transfer.done(error)
 
     def _receive_timeout_now(self, now: float, sender: str, message: Message) -> None:
         if message["term"] == self.term and sender == self.leader and self._can_campaign():
@@ -532,13 +557,21 @@ class Core(Replicator):
         self.proposals.lost_leadership()
         for bundle in self.proposals.drop_forwarded():
             self._refuse(bundle.peer, bundle.bundle_id)
-        if self._transfer is not None:
-            (_, _, done), self._transfer = self._transfer, None
-            done(None if self._transfer_sent else LeaderChanged())
+        if self._transfer is None:
+            return
+        if self._transfer.is_sent:
+            self._transfer.deadline = now + self._response_timeout()  # for the election
+        else:
+            self._end_transfer(self._transfer, LeaderChanged())
 
     def _leader_changed(self, previous: str | None, now: float) -> None:
         if self.leader is None:
             self._leaderless_since = now
+        elif self._transfer is not None:
+            if self.leader == self._transfer.target:
+                self._end_transfer(self._transfer, None)
+            else:
+                self._fail_transfer(self._transfer)
         if previous is not None and previous != self.name:
             self.proposals.lost_leader(previous)
             self._postpone_forwarded_reads(previous)

@@ -74,7 +74,8 @@ class Replicator(Consensus):
     def compensate_stall(self, now: float, stalled: float) -> None:
         super().compensate_stall(now, stalled)
         for progress in self._progress.values():
-            progress.active_at += stalled
+            # A part of each stall counts, or a leader that always stalls would never step down.
+            progress.active_at += stalled - self.timing.heartbeat
 
     def _on_elected(self, now: float) -> None:
         self._term_started_at = self.log.last.index
