@@ -7,12 +7,13 @@ seeds. Level `node` runs whole production nodes, hook services and clients.
 from __future__ import annotations
 
 import argparse
+import os
 import random
 import signal
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, as_completed, wait
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -22,6 +23,7 @@ from rich.progress import Progress
 
 from cluster.core.node.process import settle
 from simulation.history import to_edn
+from simulation.node.world import WORKLOADS
 from simulation.replay import LEVELS, Outcome, RunSpec, run, run_world, story, timeline
 from simulation.shrinking import shrink
 
@@ -35,10 +37,15 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.seed is None and (arguments.html or arguments.edn or arguments.strikes):
         parser.error("--html, --edn and --strikes apply to one run: select it with --seed")
+    if arguments.workloads is not None and arguments.level == "core":
+        parser.error("the core level has no workloads: use --level node")
+    if arguments.jobs < 1:
+        parser.error("--jobs must be at least 1")
     if arguments.seed is None:
         return _sweep(arguments)
+    level = _levels(arguments)[0]
     recipes = [
-        RunSpec(arguments.level, arguments.seed, nodes, arguments.strikes)
+        RunSpec(level, arguments.seed, nodes, arguments.strikes, arguments.workloads)
         for nodes in arguments.nodes or [3]
     ]
     if len(recipes) > 1 and (arguments.html or arguments.edn):
@@ -50,15 +57,20 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="simulation", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--level", choices=LEVELS, default="core")
+    parser.add_argument("--level", choices=LEVELS, help="default: core, or both with --minutes")
+    parser.add_argument(
+        "--workloads", type=_workloads, metavar="A,B", help="run these together, on whole nodes"
+    )
     parser.add_argument("--nodes", type=int, nargs="+", choices=NODES, help="default: 3 5")
     parser.add_argument("--events", type=int, default=EVENTS_SHOWN, help="number of events to show")
     sweep = parser.add_argument_group("many runs")
     sweep.add_argument(
         "--seeds", type=_range, default=range(200), metavar="A:B", help="seeds A to B-1 (0:200)"
     )
-    sweep.add_argument("--minutes", type=float, help="run random seeds for this long instead")
-    sweep.add_argument("--jobs", type=int, default=2, help="parallel processes (2)")
+    sweep.add_argument("--minutes", type=float, help="explore fresh seeds for this long instead")
+    sweep.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="parallel processes (all cores)"
+    )
     one = parser.add_argument_group("one run")
     one.add_argument("--seed", type=int, help="replay this seed and show its last events")
     one.add_argument(
@@ -88,6 +100,23 @@ def _numbers(text: str) -> tuple[int, ...]:
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a list of numbers, such as 0,3,7"
         ) from None
+
+
+def _workloads(text: str) -> tuple[str, ...]:
+    names = set(text.split(",")) - {"registers"}  # which always run
+    for name in sorted(names):
+        if name and name not in WORKLOADS:
+            known = ", ".join(sorted(["registers", *WORKLOADS]))
+            raise argparse.ArgumentTypeError(f"{name!r} is not a workload: choose from {known}")
+    return tuple(sorted(names & WORKLOADS.keys()))
+
+
+def _levels(arguments: argparse.Namespace) -> tuple[str, ...]:
+    if arguments.level is not None:
+        return (arguments.level,)
+    if arguments.workloads is not None:
+        return ("node",)
+    return ("core",) if arguments.minutes is None else LEVELS
 
 
 def _replay(recipe: RunSpec, arguments: argparse.Namespace) -> int:
@@ -131,17 +160,21 @@ def _shrink(failed: Outcome, events: int) -> None:
 
 
 def _sweep(arguments: argparse.Namespace) -> int:
-    began = time.monotonic()
     nodes = arguments.nodes or [3, 5]
     seeds: Iterator[int] = iter(arguments.seeds)
     total: int | None = len(arguments.seeds) * len(nodes)
     ends_at = float("inf")
     if arguments.minutes is not None:
         first = random.randrange(RANDOM_SEED_MAX)
-        print(f"seeds from {first} on")
+        print(f"seeds from {first} on", flush=True)
         seeds, total = count(first), None
-        ends_at = began + 60 * arguments.minutes
-    recipes = (RunSpec(arguments.level, seed, number) for seed in seeds for number in nodes)
+        ends_at = time.monotonic() + 60 * arguments.minutes
+    recipes = (
+        RunSpec(level, seed, number, workloads=arguments.workloads)
+        for seed in seeds
+        for number in nodes
+        for level in _levels(arguments)
+    )
     outcomes: list[Outcome] = []
     was_stopped = False
     try:
@@ -155,37 +188,46 @@ def _sweep(arguments: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         was_stopped = True
         print("stopped; results so far:")
-    spent = time.monotonic() - began
+    for level in LEVELS:
+        _summarize(level, [outcome for outcome in outcomes if outcome.recipe.level == level])
     failed = [outcome for outcome in outcomes if outcome.problem]
-    virtual = sum(outcome.virtual_s for outcome in outcomes)
-    print(
-        f"{len(outcomes)} runs, {len(failed)} failed; {virtual / 3600:.2f} virtual hours, "
-        f"{virtual / spent:.0f} virtual s per s; "
-        f"{sum(o.acknowledged for o in outcomes)} acknowledged writes, "
-        f"{sum(o.reads for o in outcomes)} reads"
-    )
     if failed and arguments.shrink:
         _shrink(failed[0], arguments.events)
     return 1 if failed else 130 if was_stopped else 0
 
 
+def _summarize(level: str, outcomes: list[Outcome]) -> None:
+    """Print the totals of one level, and the command that replays each failure."""
+    if not outcomes:
+        return
+    failed = [outcome for outcome in outcomes if outcome.problem]
+    virtual_s = sum(outcome.virtual_s for outcome in outcomes)
+    processor_s = sum(outcome.processor_s for outcome in outcomes)
+    print(
+        f"{level}: {len(outcomes)} runs, {len(failed)} failed; {virtual_s:.0f} virtual s in "
+        f"{processor_s:.0f} processor s ({virtual_s / processor_s:.1f} to 1); "
+        f"{sum(o.acknowledged for o in outcomes)} acknowledged writes, "
+        f"{sum(o.reads for o in outcomes)} reads"
+    )
+    for outcome in failed:
+        print(f"  {outcome.recipe.command_line}  # {outcome.problem.splitlines()[0]:.200}")
+
+
 def _outcomes(
     recipes: Iterator[RunSpec], jobs: int, events: int, ends_at: float
 ) -> Iterator[Outcome]:
-    """Yield the outcomes in order, with a bounded number in flight.
-
-    Start no run after `ends_at`.
-    """
+    """Yield the outcomes as the runs end. Start no run after `ends_at`."""
     work = partial(run, events=events)
     with ProcessPoolExecutor(jobs, initializer=_prepare_worker) as pool:
-        in_flight: list[Future[Outcome]] = []
+        in_flight: set[Future[Outcome]] = set()
         for recipe in recipes:
             if time.monotonic() >= ends_at:
                 break
-            in_flight.append(pool.submit(work, recipe))
-            if len(in_flight) >= 4 * jobs:
-                yield in_flight.pop(0).result()
-        for future in in_flight:
+            in_flight.add(pool.submit(work, recipe))
+            if len(in_flight) >= jobs:
+                ended, in_flight = wait(in_flight, return_when=FIRST_COMPLETED)
+                yield from (future.result() for future in ended)
+        for future in as_completed(in_flight):
             yield future.result()
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import time
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -13,7 +15,7 @@ from simulation.trace import Trace, columns
 from tremula.tasks.callables import errors_in
 
 World = CoreWorld | NodeWorld
-LEVELS: dict[str, type[World]] = {"core": CoreWorld, "node": NodeWorld}
+LEVELS = ("core", "node")
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,15 +26,17 @@ class RunSpec:
     seed: int
     nodes: int
     faults: tuple[int, ...] | None = None  # the faults to inject; None: all
+    workloads: tuple[str, ...] | None = None  # of the node level; None: the seed chooses
 
     @property
     def command_line(self) -> str:
         """The command that replays the run."""
-        only = f" --strikes {','.join(map(str, self.faults))}" if self.faults is not None else ""
-        return (
-            f"python -m simulation --level {self.level} --seed {self.seed} "
-            f"--nodes {self.nodes}{only}"
-        )
+        words = ["--level", self.level, "--seed", str(self.seed), "--nodes", str(self.nodes)]
+        if self.workloads is not None:
+            words += ["--workloads", ",".join(self.workloads)]
+        if self.faults is not None:
+            words += ["--strikes", ",".join(map(str, self.faults))]
+        return f"python -m simulation {shlex.join(words)}"
 
     def with_faults(self, strikes: Collection[int]) -> RunSpec:
         """Return this recipe with only these faults."""
@@ -46,7 +50,9 @@ class RunSpec:
         trace = Trace(None if looks else 400)
         trace.keeps_messages = looks
         kept = None if self.faults is None else frozenset(self.faults)
-        return LEVELS[self.level](self.seed, self.nodes, kept=kept, trace=trace)
+        if self.level == "core":
+            return CoreWorld(self.seed, self.nodes, kept=kept, trace=trace)
+        return NodeWorld(self.seed, self.nodes, workloads=self.workloads, kept=kept, trace=trace)
 
 
 class Outcome(NamedTuple):
@@ -59,16 +65,18 @@ class Outcome(NamedTuple):
     fingerprint: str
     problem: str
     report: str
+    processor_s: float = 0.0
 
 
 def run(recipe: RunSpec, events: int) -> Outcome:
     """Simulate a run. Its report shows this many of the last events."""
+    began = time.process_time()
     world = recipe.create_world()
     problem = run_world(world)
     report = "\n".join(story(recipe, world, problem, events)) if problem else ""
     return Outcome(
         recipe, world.virtual_s, world.acknowledged, world.reads, world.trace.fingerprint,
-        problem, report,
+        problem, report, time.process_time() - began,
     )  # fmt: skip
 
 

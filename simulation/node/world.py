@@ -135,12 +135,15 @@ class World(Environment):
         nodes: int = 3,
         *,
         options: Options | None = None,
+        workloads: tuple[str, ...] | None = None,
         kept: Collection[int] | None = None,
         trace: Trace | None = None,
     ) -> None:
         self.seed = seed
         random = Random(f"{seed}/{nodes}")
         options = options or _draw_options(random, seed, nodes)
+        if workloads is not None:
+            options = replace(options, workloads=workloads)
         initial_members = [chr(ord("a") + number) for number in range(nodes)]
         super().__init__(random, options, initial_members, trace or Trace())
         self.registers = Registers(self, self.fork_random())

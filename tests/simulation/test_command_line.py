@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from simulation.command_line import main
-from simulation.replay import Outcome, RunSpec
+from simulation.replay import Outcome, RunSpec, run
 from simulation.shrinking import shrink
 
 Simulation = Callable[..., subprocess.CompletedProcess[str]]
@@ -57,13 +58,21 @@ def test_only_some_of_the_faults_are_played(simulation: Simulation) -> None:
 def test_fresh_seeds_for_some_time() -> None:
     """The first seed is printed, so that the sweep can be repeated. Seeds run in subprocesses."""
     swept = subprocess.run(
-        [sys.executable, "-m", "simulation", "--minutes", "0.02", "--nodes", "3"],
+        [sys.executable, "-m", "simulation", "--minutes", "0.01", "--level", "core"],
         capture_output=True,
         text=True,
     )
     assert swept.returncode == 0
     assert swept.stdout.startswith("seeds from ")
     assert " 0 failed" in swept.stdout
+
+
+def test_the_printed_command_replays_a_run_of_selected_workloads(simulation: Simulation) -> None:
+    """Also if shrinking has left no fault."""
+    recipe = RunSpec("node", 1, 1, faults=(), workloads=("ttl",))
+    replayed = simulation(*shlex.split(recipe.command_line)[3:])
+    assert "('ttl',)" in replayed.stdout
+    assert run(recipe, events=0).fingerprint in replayed.stdout
 
 
 def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation) -> None:
@@ -87,6 +96,9 @@ def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation
         (("--html", "x.html"), "select it with --seed"),
         (("--edn", "x.edn"), "select it with --seed"),
         (("--seed", "1", "--nodes", "3", "5", "--html", "x"), "give --nodes a single value"),
+        (("--workloads", "ttl,moon"), "'moon' is not a workload: choose from again, "),
+        (("--workloads", "ttl", "--level", "core"), "use --level node"),
+        (("--jobs", "0"), "at least 1"),
         (("--nodes", "4"), "invalid choice: 4"),
         (("--level", "moon"), "invalid choice: 'moon'"),
     ],
