@@ -65,7 +65,7 @@ class Administration:
         core = self.core
         if core.is_leader:
             self._perform(request, name, address, expected_members, done)
-        elif core.leader is None:
+        elif core.leader is None or not core.is_connected(core.leader):
             done(core.no_leader())
         else:
             self._last_request_id += 1

@@ -243,3 +243,10 @@ def test_a_node_that_is_shutting_down_does_not_count_toward_the_quorum() -> None
     assert (may_stop("b"), may_stop("c")) == (True, False)
     admins["a"].link_down("b")
     assert may_stop("c")
+
+
+def test_a_request_fails_while_the_link_to_the_leader_is_down() -> None:
+    """The transport would drop it, and no response would ever come."""
+    admins = AdminCluster()
+    admins.nodes.cut("a", "b")
+    assert [type(result) for result in admins.request("b", "remove", "c")] == [NoLeader]
