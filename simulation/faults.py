@@ -291,6 +291,13 @@ class Faults:
         """Suspend the node (SIGSTOP) and resume it later. Its sessions stay open."""
         self.stage.freeze(victim, random.choice([0.1, 1.0, 3.0]))
 
+    def _late_timers(self, random: Random, victim: str) -> None:
+        """Make all timers late, and kill a node. The cluster must work even if they stay late."""
+        for name in self.stage.names:
+            self.stage.delay_timers(name, random.choice([0.055, 0.08]))
+        self.stage.crash(victim)
+        self.restart_later(random, victim)
+
     # --- links ---
 
     def _disconnect(self, random: Random, victim: str) -> None:

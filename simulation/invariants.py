@@ -13,6 +13,7 @@ from typing import Protocol
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.messages import Message
+from simulation.members import MEMBERSHIP_KIND, MemberHistory
 from simulation.true_time import TrueTime
 from simulation.violation import Violation
 
@@ -50,12 +51,17 @@ class Invariants:
     def __init__(
         self,
         disks: Mapping[str, Disk],
+        founders: Mapping[str, str],
         now: Callable[[], float],
         epoch_ms: int,
         note: Callable[[str, str], None] = lambda who, what: None,
         sky: TrueTime | None = None,
     ) -> None:
-        """`disks` by the uid of their directory; `now` in seconds since `epoch_ms`."""
+        """`disks` are by the uid of their directory, and `founders` has the uid of each initial
+        member. `now` is in seconds since `epoch_ms`."""
+        self._history = MemberHistory(founders)
+        self._checked_members: dict[str, object] = {}  # node -> its last checked configuration
+        self._last_led: dict[str, int] = {}  # node -> the newest term in which it sent entries
         self._disks = disks
         self._now = now
         self._epoch_ms = epoch_ms
@@ -80,6 +86,7 @@ class Invariants:
         self._track_clock(node)
         kind = message["type"]
         if kind == "append_entries":
+            self._last_led[node.name] = message["term"]
             if message["commit_index"] > self.committed_index:
                 self.check_commit_advance(node)
         elif kind == "append_reply" and message["match"] is not None:
@@ -125,14 +132,15 @@ class Invariants:
         """Check that an index that a leader commits is on the disks of a majority (§5.3)."""
         core = _running_core(node)
         entry = core.log.get(index)
-        term = entry.term if entry is not None else self.applied[index][0]
+        term, command = self.applied[index] if entry is None else (entry.term, entry.command)
         if self._committed.setdefault(index, term) != term:
             raise Violation(
                 f"{node.name} commits {index} of term {term}, it was of {self._committed[index]}"
             )
-        voters = [m for m in core.members.members if m.role == "voter"]
-        holders = [m.name for m in voters if self._holds(m.uid, index, term)]
-        if len(holders) < core.members.quorum:
+        self._history.record_commit(index, command)
+        voters = self._history.voters(core.log, index)
+        holders = [name for name, uid in voters.items() if self._holds(uid, index, term)]
+        if 2 * len(holders) <= len(voters):
             raise Violation(
                 f"{node.name} commits {index} of term {term} for {len(voters)} voters, "
                 f"it is on the disks of {holders}"
@@ -161,6 +169,35 @@ class Invariants:
             missing = entry is None or entry.term != self._committed.get(index)
             if missing and self._committed_in.get(index, core.term) < core.term:
                 raise Violation(f"{node.name} leads term {core.term} without entry {index}")
+        self._check_election(node)
+
+    def _check_election(self, node: ObservedNode) -> None:
+        """Check that a majority of the voters in a new leader's log has voted for it (§5.2)."""
+        core = _running_core(node)
+        voters = self._history.voters(core.log, committed_index=0)
+        votes = [
+            name
+            for name, uid in voters.items()
+            if uid == node.uid or self._votes.get((core.term, uid)) == node.name
+        ]
+        if 2 * len(votes) <= len(voters):
+            raise Violation(f"{node.name} is elected by {votes} of the voters {list(voters)}")
+
+    def check_transfer(self, source: str, term: int, target: str | None) -> None:
+        """Check a transfer that reports success: its target has led a later term (thesis §3.10)."""
+        successors = [name for name, led in self._last_led.items() if led > term and name != source]
+        if not successors or target not in (None, *successors):
+            raise Violation(f"{source} reports a transfer, but its target has not led")
+
+    def _check_members(self, node: ObservedNode) -> None:
+        """Check that a node uses the newest configuration in its log (thesis §4.1)."""
+        core = _running_core(node)
+        self._checked_members[node.name] = core.members
+        members = self._history.members(core.log, committed_index=0)
+        expected = {name: seat.role for name, seat in members.items()}
+        found = {member.name: member.role for member in core.members.members}
+        if found != expected:
+            raise Violation(f"{node.name} uses the members {found}, its log has {expected}")
 
     def check_append(self, node: ObservedNode) -> None:
         """Check log matching (§5.3) for a node's new entries: an index and a term identify an entry
@@ -170,7 +207,10 @@ class Invariants:
         known, end = self._ends.get(node.name, (None, last))
         if known is log and end is last:
             return
+        if self._disks[node.uid].term < last.term:
+            return  # a sole voter that crashes now wins this term again, with another entry
         is_longer = known is log and log.get(end.index) is end
+        may_change_members = not is_longer
         start = end if is_longer else log.first
         before = start.term
         for entry in log.slice(start.index + 1, last.index - start.index, 1 << 62):
@@ -186,7 +226,10 @@ class Invariants:
                     f"{entry.term} after one of term {before}"
                 )
             before = entry.term
+            may_change_members |= entry.command.startswith(MEMBERSHIP_KIND)
         self._ends[node.name] = (log, last)
+        if may_change_members or self._checked_members[node.name] is not core.members:
+            self._check_members(node)
 
     def check_truncation(self, node: ObservedNode, removed: Sequence[LogEntry]) -> None:
         """Check that no truncated entry is committed (§5.4).
@@ -255,9 +298,10 @@ class Invariants:
             self._ahead[node.name] = None
         core = node.core
         if self._ahead and core is not None and core.is_leader:
-            ahead = sum(voter in self._ahead for voter in core.members.voters)
+            voters = core.members.voters  # see `_check_members`
+            ahead = sum(voter in self._ahead for voter in voters)
             # a leader takes the lower median of the clocks of at least a majority
-            self._are_outvoted &= ahead <= core.members.quorum // 2
+            self._are_outvoted &= ahead <= (len(voters) // 2 + 1) // 2
 
 
 def _running_core(node: ObservedNode) -> Core:

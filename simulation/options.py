@@ -6,7 +6,7 @@ A report prints them first.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 
@@ -30,6 +30,10 @@ class Options:
     workloads: tuple[str, ...] = ()  # in addition to the registers (node level)
     member_ttl_ms: int = 10_000  # session TTL of a node in its handlers' groups
     clocks_off_ms: int = 0  # error of all clocks, until they are corrected
+    limits: dict[str, int] = field(default_factory=dict)  # see limits.py
+    apply_s: float = 0.0  # to apply one entry while the faults last (core level)
+    burst_s: float = 0.0  # looping clients all send at multiples of this (node level)
+    interference: tuple[str, ...] = ()  # see node/workloads/interference.py
 
     @classmethod
     def draw_core(cls, random: Random, nodes: int, kinds: Sequence[str]) -> Options:
@@ -76,8 +80,9 @@ class Options:
 
     def lines(self) -> list[str]:
         """Format one line per option, with the faults last."""
-        plain = [name for name in self.__slots__ if name != "faults"]
+        plain = [name for name in self.__slots__ if name not in ("faults", "limits")]
         lines = [f"  {name:<16}{getattr(self, name)}" for name in plain]
+        lines += [f"  {'limit':<16}{name} = {value}" for name, value in self.limits.items()]
         faults = (f"{kind} {weight:.2f}" for kind, weight in self.faults.items())
         return [*lines, f"  {'faults':<16}{', '.join(faults)}"]
 

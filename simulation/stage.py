@@ -49,6 +49,9 @@ class Stage(Protocol):
     def freeze(self, name: str, seconds: float) -> None:
         """Suspend a node for `seconds`. 0 resumes it now."""
 
+    def delay_timers(self, name: str, seconds: float) -> None:
+        """Make a node wait this long whenever one of its timers is due, as under overload."""
+
     def when_sent(self, name: str, action: Callable[[], None]) -> None:
         """Run an action once the node's current message has been sent."""
 

@@ -1,30 +1,17 @@
 """Simulated clients that run one operation at a time and write unique values.
 
-An unknown outcome stays unknown, but a late response still counts. Each operation gets exactly one
-response, unless the node that received it died.
+An unknown outcome stays unknown, but a late response still counts.
 """
 
 from __future__ import annotations
-
-from collections.abc import Callable
-from typing import NamedTuple
 
 from cluster.core.machine import operations
 from simulation.core.hosts import Hosts
 from simulation.core.process import Process
 from simulation.history import Kind
-from simulation.violation import Violation
 from tremula.errors import DefiniteError, TremulaError
 
 TIMEOUT_S = 3.0
-
-
-class _PendingOperation(NamedTuple):
-    """An operation in progress, and the node incarnation that received it."""
-
-    what: str
-    process: Process
-    incarnation: int
 
 
 class Client:
@@ -34,7 +21,7 @@ class Client:
         self._world = world
         self._number = number
         self._operation = 0
-        self._pending: dict[int, _PendingOperation] = {}
+        self._waits_for: Process | None = None
         self.completed = 0
         self.stopped = False
 
@@ -43,18 +30,9 @@ class Client:
             world = self._world
             world.after(world.random.random() * world.options.think_s, self._operate)
 
-    def pending_operations(self) -> list[str]:
-        """List the operations whose node is alive and has not responded yet."""
-        return [
-            f"{pending.what} at {pending.process.name}"
-            for pending in self._pending.values()
-            if pending.process.alive and pending.process.incarnation == pending.incarnation
-        ]
-
     def on_node_lost(self, process: Process) -> None:
         """Handle a node's death: a client that waits for it sees the connection break."""
-        pending = self._pending.get(self._operation)
-        if pending is not None and pending.process is process:
+        if self._waits_for is process:
             self._next(self._operation)
 
     def _operate(self) -> None:
@@ -68,6 +46,7 @@ class Client:
         process = world.random.choice(alive)
         if world.preferred_node is not None and world.random.random() < 0.6:
             process = next((p for p in alive if p.name == world.preferred_node), process)
+        self._waits_for = process
         key = f"k{world.random.randrange(world.options.keys)}"
         world.after(TIMEOUT_S, lambda: self._next(operation))
         if world.random.random() < world.options.write_share:
@@ -94,8 +73,7 @@ class Client:
             self._next(operation)
 
         assert process.core is not None, "requests go only to live nodes"
-        done = self._once(operation, process, f"write of {value}", wrote)
-        process.core.proposals.add(operations.pack(0, 0, "set", [key, value], "sim", None), done)
+        process.core.proposals.add(operations.pack(0, 0, "set", [key, value], "sim", None), wrote)
 
     def _read(self, operation: int, process: Process, key: str) -> None:
         world = self._world
@@ -112,22 +90,11 @@ class Client:
             self._next(operation)
 
         assert process.core is not None, "requests go only to live nodes"
-        process.core.read(self._once(operation, process, f"read of {key}", read))
+        process.core.read(read)
         world.faults.on_action(process.name, "read", None)
-
-    def _once(
-        self, operation: int, process: Process, what: str, done: Callable[[object], None]
-    ) -> Callable[[object], None]:
-        self._pending[operation] = _PendingOperation(what, process, process.incarnation)
-
-        def on_response(result: object) -> None:
-            if self._pending.pop(operation, None) is None:
-                raise Violation(f"{what} at {process.name} got two responses")
-            done(result)
-
-        return on_response
 
     def _next(self, operation: int) -> None:
         if operation == self._operation:
             self._operation += 1
+            self._waits_for = None
             self.begin()

@@ -13,7 +13,7 @@ from simulation.stage import Stage
 
 
 class CoreFaults(Faults):
-    KINDS = (*Faults.KINDS, "hasty_changes")
+    KINDS = (*Faults.KINDS, "hasty_changes", "late_timers")
 
     stage: CoreStage
 
@@ -94,6 +94,9 @@ class CoreStage(Stage):
 
     def freeze(self, name: str, seconds: float) -> None:
         self._world.processes[name].frozen_until = self.now + seconds
+
+    def delay_timers(self, name: str, seconds: float) -> None:
+        self._world.processes[name].timers_late_s = seconds
 
     def when_sent(self, name: str, action: Callable[[], None]) -> None:
         self._world.after(self._world.processes[name].step_cost, action)

@@ -21,6 +21,7 @@ from simulation.faults import Faults
 from simulation.history import History
 from simulation.invariants import Invariants
 from simulation.options import Options
+from simulation.responses import Responses
 from simulation.trace import Trace, kind_of
 from simulation.true_time import EPOCH_MS, TrueTime
 
@@ -45,18 +46,20 @@ class Hosts:
         self.trace = trace or Trace()
         self.durable_logs: dict[str, DurableLog] = {}  # uid -> disk, of wiped directories as well
         self.true_time = TrueTime()
+        names = [f"n{i}" for i in range(1, nodes + 1)]
+        uids = {name: f"uid-{name}" for name in names}
         self.invariants = Invariants(
-            self.durable_logs, lambda: self.now, EPOCH_MS, self.record, self.true_time
+            self.durable_logs, uids, lambda: self.now, EPOCH_MS, self.record, self.true_time
         )
+        self.responses = Responses(self.invariants)
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
         self._members: dict[str, Membership] = {}  # node -> what it last showed
         self.network = Network(self)
         if self.trace.keeps_messages:
             self.network.on_message = self._record_message
-        names = [f"n{i}" for i in range(1, nodes + 1)]
-        self.initial_members = Membership(Member(n, f"uid-{n}", f"{n}:1", "voter") for n in names)
-        self.processes = {n: Process(self, n, f"uid-{n}", self.initial_members) for n in names}
+        self.initial_members = Membership(Member(n, uids[n], f"{n}:1", "voter") for n in names)
+        self.processes = {n: Process(self, n, uids[n], self.initial_members) for n in names}
         self.processes[names[0]].skew_ms = self.options.clock_skew_ms
         self.preferred_node: str | None = None  # the node that most clients ask, while it lives
 

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.consensus import Timing
-from cluster.core.raft.core import Core
+from cluster.core.raft.core import Bounds, Core
 from cluster.core.raft.driver import BATCH_S_MAX, Driver
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
@@ -26,6 +26,7 @@ from simulation.core.toy import ToyState
 from simulation.faults import Faults
 from simulation.invariants import Invariants
 from simulation.options import Options
+from simulation.responses import Responses
 from simulation.true_time import EPOCH_MS, TrueTime
 from simulation.violation import Violation
 
@@ -44,6 +45,7 @@ class ProcessEnvironment(Protocol):
     options: Options
     durable_logs: dict[str, DurableLog]
     random: Random
+    responses: Responses
     true_time: TrueTime
     timing: Timing
 
@@ -70,6 +72,7 @@ class Process:
         self.name = name
         self.initial_members = founders
         self.skew_ms = 0
+        self.timers_late_s = 0.0
         self.core: Core | None = None
         self.driver: Driver | None = None
         self.inbox: deque[tuple[str, Message]] = deque()
@@ -106,7 +109,9 @@ class Process:
         self.finish_crash()
         self.state.finish_installation(self.durable_log.notes.get("installing") is not None)
         self.durable_log.notes["installing"] = None
+        operations_max = world.options.limits.get("raft.entry_operations_max")
         core = self.core = world.core_class(
+            bounds=None if operations_max is None else Bounds(operations_max),
             name=self.name,
             uid=self.uid,
             log=world.make_log(self),
@@ -117,6 +122,7 @@ class Process:
             timing=world.timing,
             now=world.now,
         )
+        world.responses.watch(core, lambda: self.core is core)
         self.driver = world.driver_class(core, CheckedState(self), self.send, self.monotonic)
         self.incarnation += 1
         self.inbox.clear()
@@ -173,6 +179,8 @@ class Process:
     def wake(self, delay: float) -> None:
         """Run a step no later than `delay` from now, when the node is free."""
         due = max(self.world.now + delay, self.busy_until, self.frozen_until)
+        if self.busy_until < self._deadline <= due:  # it slept, and its timer has fired
+            due = max(due, self._deadline + self.timers_late_s)
         if due < self.scheduled:
             self.scheduled = due
             incarnation = self.incarnation
@@ -267,6 +275,8 @@ class CheckedState:
         process.world.checker.on_applied(entry)
         process.world.invariants.check_apply(process, entry)
         process.world.record(process.name, f"apply {index} term {term}")
+        if not process.world.faults.is_over:
+            process.step_cost += process.world.options.apply_s
         return self._state.apply(index, term, command)
 
     def receive_snapshot(self) -> SnapshotSink:

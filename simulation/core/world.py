@@ -9,6 +9,7 @@ time.
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from random import Random
 
 from cluster.core.raft.core import Core
@@ -19,6 +20,7 @@ from simulation.core.clients import Client
 from simulation.core.faults import CoreFaults, CoreStage
 from simulation.core.hosts import Hosts
 from simulation.faults import draw_fault_schedule
+from simulation.limits import CORE_LIMITS, draw_limits, overridden
 from simulation.options import Options
 from simulation.trace import Trace
 from simulation.violation import Violation
@@ -43,7 +45,7 @@ class World(Hosts):
     ) -> None:
         self.seed = seed
         random = Random(seed)
-        options = options or Options.draw_core(random, nodes, CoreFaults.KINDS)
+        options = options or _draw_options(random, seed, nodes)
         super().__init__(random, options, nodes, trace)
         self.core_class = core_class
         self.driver_class = driver_class
@@ -61,6 +63,10 @@ class World(Hosts):
     # --- the run ---
 
     def run(self) -> None:
+        with overridden(self.options.limits):
+            self._run_phases()
+
+    def _run_phases(self) -> None:
         for name in list(self.processes):
             self.start(name)
         clients = self.clients
@@ -72,21 +78,20 @@ class World(Hosts):
         self.faults.heal_all()
         self.record("world", "liveness phase")
         goal = [client.completed + 5 for client in clients]
-        pending = [(client, set(client.pending_operations())) for client in clients]
 
         def live() -> bool:
             served = all(c.completed >= g for c, g in zip(clients, goal, strict=True))
-            return served and self._is_caught_up(50) and not unanswered()
-
-        def unanswered() -> list[str]:
-            return [op for c, old in pending for op in c.pending_operations() if op in old]
+            return served and self._is_caught_up(50)
 
         self.run_until(self.now + LIVENESS_S, live)
         if not live():
-            never = f"; no response to: {', '.join(unanswered())}" if unanswered() else ""
-            raise Violation(f"not live {LIVENESS_S} s after all faults were healed{never}")
+            raise Violation(f"not live {LIVENESS_S} s after all faults were healed")
         for client in clients:
             client.stopped = True
+        self.responses.require_all()
+        self.run_until(self.now + LIVENESS_S, lambda: not self.responses.missing())
+        if missing := self.responses.missing():
+            raise Violation(f"no response to {', '.join(missing)}")
         self.run_until(self.now + LIVENESS_S, lambda: self._is_caught_up(0))
         if not self._is_caught_up(0):
             raise Violation("a member never applies the last entries")
@@ -122,3 +127,13 @@ class World(Hosts):
     def names(self) -> list[str]:
         """The names of all nodes that ever existed."""
         return sorted(self.processes)
+
+
+def _draw_options(random: Random, seed: int, nodes: int) -> Options:
+    # A new limit must not change the other options, or seeds pinned in tests would lose their use.
+    variation = Random(f"variation/{seed}/{nodes}")
+    return replace(
+        Options.draw_core(random, nodes, CoreFaults.KINDS),
+        apply_s=variation.choice([0.0, 0.0, 0.003, 0.02]),
+        limits=draw_limits(variation, CORE_LIMITS),
+    )

@@ -18,6 +18,7 @@ class Archive:
         self.events: list[Event] = []
         self.seen_s: list[float] = []  # when a node first applied each event
         self.commands: dict[int, tuple[int, bytes]] = {}  # (term, command) by log index
+        self.results: dict[int, list[object]] = {}  # of the operations of each
         self.applied_s: dict[int, float] = {}  # when a node first applied each, on trio's clock
         self._now = now
 

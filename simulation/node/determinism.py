@@ -33,8 +33,11 @@ class _RunQueue(deque[trio.lowlevel.Task]):
     def __init__(self) -> None:
         super().__init__()
         self.stalled: dict[str, list[trio.lowlevel.Task]] = {}
+        self.on_wake: Callable[[str], None] | None = None  # gets the host of each task
 
     def append(self, task: trio.lowlevel.Task) -> None:
+        if self.on_wake is not None:
+            self.on_wake(task.context.get(_HOST, ""))
         if self.stalled:
             kept = self.stalled.get(task.context.get(_HOST, ""))
             if kept is not None:
@@ -51,6 +54,7 @@ class _Deadlines(trio_run.Deadlines):
 
     def __init__(self) -> None:
         super().__init__()
+        self.is_expiring = False
         self._alarm_at = inf
         self._sleeper: trio.lowlevel.Task | None = None
 
@@ -74,7 +78,10 @@ class _Deadlines(trio_run.Deadlines):
     def expire(self, now: float) -> bool:
         if self._alarm_at <= now:
             self.wake()
-        return super().expire(now)
+        self.is_expiring = True
+        has_expired = super().expire(now)
+        self.is_expiring = False
+        return has_expired
 
 
 class Scheduler(trio.abc.Instrument):
@@ -91,6 +98,7 @@ class Scheduler(trio.abc.Instrument):
         self._busy_until: dict[str, float] = {}  # host -> the time that its last step has reached
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timers_made = 0
+        self._timers_late_s: dict[str, float] = {}  # by host
         self._deadlines = _Deadlines()
 
     def _now(self) -> float:
@@ -169,6 +177,16 @@ class Scheduler(trio.abc.Instrument):
         self._stalls[host] = (self._now() - self.stalled_s(host), until)
         self._queue.stalled.setdefault(host, [])
         self.after(seconds, lambda: self._wake(host))
+
+    def delay_timers(self, host: str, seconds: float) -> None:
+        """Stall a host for this long whenever a deadline wakes one of its tasks."""
+        self._timers_late_s[host] = seconds
+        self._queue.on_wake = self._stall_if_late if any(self._timers_late_s.values()) else None
+
+    def _stall_if_late(self, host: str) -> None:
+        seconds = self._timers_late_s.get(host)
+        if seconds and self._deadlines.is_expiring and host not in self._until:
+            self.stall(host, seconds)
 
     def stalled_s(self, host: str) -> float:
         """Return how long the host has been stalled, if the stall lasts or has just ended."""

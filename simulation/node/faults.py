@@ -36,6 +36,7 @@ class NodeFaults(Faults):
         "absence",
         "reload",
         "move",
+        "late_timers",
     )
 
     stage: NodeStage
@@ -45,8 +46,14 @@ class NodeFaults(Faults):
             self.stage.full_disk(name, False)
             self.stage.no_files(name, False)
             self.stage.failing_sync(name, False)
+            self.stage.delay_timers(name, 0.0)  # workloads check punctuality after the faults
         super().heal_all()
         self._correct_clocks_when_stable(self.stage.after)
+
+    def _late_timers(self, random: Random, victim: str) -> None:
+        super()._late_timers(random, victim)
+        for name in self.stage.names:
+            self.later(3.0, partial(self.stage.delay_timers, name, 0.0))
 
     def _stop(self, random: Random, victim: str) -> None:
         """Send SIGTERM, and restart the node after a while."""
@@ -246,6 +253,9 @@ class NodeStage(Stage):
             self.record(f"{name} is frozen", seconds)
             self._world.site.scheduler.stall(name, seconds)
         self._world.machines[name].frozen_until_s = self.now + seconds
+
+    def delay_timers(self, name: str, seconds: float) -> None:
+        self._world.site.scheduler.delay_timers(name, seconds)
 
     def when_sent(self, name: str, action: Callable[[], None]) -> None:
         self.after(0.0, action)

@@ -35,7 +35,7 @@ class Hosts(ABC):
         self.machines: dict[str, Machine] = {}
         self.preferred_node: str | None = None  # most clients ask it while it is alive
         self.is_changing_members = False  # a membership change is in progress
-        self.observer = Observer(note=self.record)
+        self.observer = Observer(founders, note=self.record)
         self.stage = NodeStage(self)
 
     def fork_random(self) -> Random:

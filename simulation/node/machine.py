@@ -10,7 +10,6 @@ import io
 import json
 import shutil
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
@@ -27,6 +26,7 @@ from cluster.core.storage.disk_space import Disk
 from cluster.core.system.logs import NodeLog
 from hooks.ports import Spawn
 from hooks.registry import Registry
+from simulation.limits import configured
 from simulation.node.determinism import Scheduler
 from simulation.node.links import Links
 from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks
@@ -343,11 +343,13 @@ class Machine:
             self.start()
 
     def _configured(self, config: NodeConfig) -> NodeConfig:
-        """Compact the log much sooner than a configuration file may request."""
-        if self.options is None or not self.options.compact_entries:
+        """Apply the limits that the seed has drawn."""
+        if self.options is None:
             return config
-        raft = replace(config.raft, log_entries_max=self.options.compact_entries)
-        return replace(config, raft=raft)
+        limits = dict(self.options.limits)
+        if self.options.compact_entries:
+            limits["raft.log_entries_max"] = self.options.compact_entries
+        return configured(config, limits)
 
     def _write_file(self) -> Path:
         file = self._folder / "node.toml"

@@ -17,17 +17,21 @@ from typing import NamedTuple
 import apsw
 import trio
 
+from cluster.core.members.administration import Request
 from cluster.core.node.node import Node
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.messages import Message
+from cluster.core.raft.proposals import Done
 from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage.datadir import Identity
 from pubsub.log import Batch
 from simulation.invariants import Invariants
 from simulation.node import apply_cost
 from simulation.node.archive import Archive
 from simulation.node.cursors import CursorChecker
 from simulation.node.machine import Machine
+from simulation.responses import Responses
 from simulation.true_time import EPOCH_MS, TrueTime
 from simulation.violation import Violation
 from tremula.errors import TremulaError
@@ -35,7 +39,7 @@ from tremula.errors import TremulaError
 
 class LogDisk:
     """Implements `Disk` with what a node's log claims to have persisted, also after the node has
-    died. The claim is verified when the next process opens the log."""
+    died. The claim is verified at the disk after each commit, and again after a restart."""
 
     def __init__(self, log: SqliteLog) -> None:
         self.log = log
@@ -97,16 +101,21 @@ class ObservedProcess:
 class Observer:
     """Watches all machines of a run."""
 
-    def __init__(self, note: Callable[[str, str], None]) -> None:
+    def __init__(self, founders: list[str], note: Callable[[str, str], None]) -> None:
         self.violation: Violation | None = None  # the first
         self._disks: dict[str, LogDisk] = {}  # by uid
         self._persisted: dict[str, PersistedState] = {}  # by uid
         self._processes: dict[str, ObservedProcess] = {}  # by name, the newest
-        self._digests: dict[int, bytes] = {}  # of the state, by log index
+        self.digests: dict[int, bytes] = {}  # of the state, by log index
         self._cursors = CursorChecker()
         self.true_time = TrueTime()
         self.archive = Archive(lambda: trio.current_time() + self.true_time.slept_ms / 1000)
-        self.invariants = Invariants(self._disks, trio.current_time, EPOCH_MS, note, self.true_time)
+        self.identity: Identity | None = None  # of the first node that opened its state
+        self._founders = dict.fromkeys(founders, "")  # the uid of each one's first directory
+        self.invariants = Invariants(
+            self._disks, self._founders, trio.current_time, EPOCH_MS, note, self.true_time
+        )
+        self.responses = Responses(self.invariants)
 
     def watch(self, machine: Machine) -> None:
         """Observe a new process. Call this after `machine.node` is created and before it runs."""
@@ -127,6 +136,10 @@ class Observer:
         redial = node.transport.redial
 
         def watched_redial() -> None:  # called once the log is open, before the first tick
+            self.identity = self.identity or node.directory.identity
+            if self._founders.get(machine.name) == "":
+                self._founders[machine.name] = node.uid
+            self._watch_requests(life)
             self._watch_events(node)
             assert node.storage is not None, "its state is open by then"
             apply_cost.count(node.storage, machine.charge_time, self._recording_violations)
@@ -144,6 +157,26 @@ class Observer:
         node.read_index = watched_read_index  # type: ignore[method-assign]
         node.on_flush.append(lambda: self.check(machine))
 
+    def _watch_requests(self, life: ObservedProcess) -> None:
+        administration = life.node.peering.administration
+        assert life.core is not None, "it belongs to a cluster by then"
+        assert administration is not None, "it belongs to a cluster by then"
+        self.responses.watch(life.core, lambda: life.is_current)
+        send = administration.request
+
+        def watched_request(
+            request: Request,
+            name: str | None,
+            address: str,
+            done: Done,
+            expected_members: list[str] | None = None,
+        ) -> None:
+            what = f"the request to {request} at {life.name}"
+            respond = self.responses.track(what, lambda: life.is_current, done)
+            send(request, name, address, respond, expected_members)
+
+        administration.request = watched_request  # type: ignore[method-assign]
+
     def _watch_events(self, node: Node) -> None:
         assert node.storage is not None, "its state is open by then"
         tail = node.storage.tail
@@ -158,6 +191,7 @@ class Observer:
         def watched_apply(index: int, term: int, command: bytes) -> list[object]:
             results = apply(index, term, command)
             self.archive.commands.setdefault(index, (term, command))
+            self.archive.results.setdefault(index, results)
             self.archive.applied_s.setdefault(index, trio.current_time())
             return results
 
@@ -186,13 +220,13 @@ class Observer:
     def check_final(self) -> None:
         """Check at the end that nodes at the same index have equal tables, row by row."""
         self.raise_violation()
-        rows: dict[int, tuple[str, str]] = {}  # applied index -> node, digest of its rows
+        rows: dict[int, tuple[str, dict[str, str]]] = {}  # applied index -> node, its tables
         for life in self._processes.values():
             if life.core is None or not life.is_current:
                 continue
             machine = life.node.machine
             machine.commit()  # some rows are written once for many entries
-            found = _digest_rows(machine.connection)
+            found = digest_tables(machine.connection)
             name, known = rows.setdefault(machine.applied_index, (life.name, found))
             if known != found:
                 raise Violation(
@@ -279,6 +313,9 @@ class Observer:
                 with self._recording_violations():
                     self.invariants.check_commit_advance(life)
             commit()
+            if life.is_current and life.machine.disk.has_unsynced_writes("data/raft.db-wal"):
+                with self._recording_violations():
+                    raise Violation(f"{life.name} has not synced a commit of its log")
 
         log.commit = watched_commit  # type: ignore[method-assign]
         log.truncate = watched_truncate  # type: ignore[method-assign]
@@ -317,7 +354,7 @@ class Observer:
             self.invariants.check_apply(life, entry)
         for at in range(before + 1 if before else min(machine.digests), index + 1):
             digest = machine.digests.get(at)
-            if digest is not None and self._digests.setdefault(at, digest) != digest:
+            if digest is not None and self.digests.setdefault(at, digest) != digest:
                 raise Violation(f"the state of {life.name} differs from another's at {at}")
         if index > self._cursors.index:
             self._cursors.advance(
@@ -326,15 +363,16 @@ class Observer:
         self.invariants.check_clocks(life, machine.wall_ms, machine.elapsed_ms)
 
 
-def _digest_rows(connection: apsw.Connection) -> str:
+def digest_tables(connection: apsw.Connection) -> dict[str, str]:
     """Hash every table except `meta`, whose row is written with the next transaction."""
-    digest = blake2b(digest_size=16)
+    digests = {}
     tables = connection.execute(
         "SELECT name FROM sqlite_schema WHERE type = 'table' AND name != 'meta'"
         " AND name NOT LIKE 'sqlite_%' ORDER BY name"
     ).fetchall()
     for (table,) in tables:
-        digest.update(repr(table).encode())
+        digest = blake2b(digest_size=16)
         for row in connection.execute(f"SELECT * FROM {table}"):
             digest.update(repr(row).encode())
-    return digest.hexdigest()
+        digests[str(table)] = digest.hexdigest()
+    return digests

@@ -210,6 +210,11 @@ class NodeDisk:
         """Allow one more open file than now, which is too few for another database connection."""
         self.files_max = self._handles + 1
 
+    def has_unsynced_writes(self, name: str) -> bool:
+        """Return whether a power loss could undo a write to a file, by its path below the root."""
+        file = self._files.get(f"{self.root}/{name}")
+        return file is not None and any(isinstance(change, Write) for change in file.unsynced)
+
     def lose_power(self) -> None:
         """Keep the durable data and a random part of the rest. No file may be open."""
         assert not self._handles, "kill the process or close all files before a power loss"
@@ -408,32 +413,32 @@ class _FileState:
         self.stamp = stamp
         self.durable = bytearray(durable)
         self.is_listed = listed
-        self._unsynced: list[Write | Truncate] = []
+        self.unsynced: list[Write | Truncate] = []
 
     def adopt(self, stamp: Stamp, content: bytes) -> None:
         self.stamp = stamp
         self.durable = bytearray(content)
         self.is_listed = True
-        self._unsynced = []
+        self.unsynced = []
 
     def record_change(self, change: Write | Truncate, path: str) -> None:
-        self._unsynced.append(change)
+        self.unsynced.append(change)
         stamp = _stamp(path)
         if stamp is not None and stamp[2] == self.stamp[2]:
             self.stamp = stamp  # otherwise it was replaced, which the next open detects
 
     def sync(self) -> None:
-        for change in self._unsynced:
+        for change in self.unsynced:
             change.apply_to(self.durable)
-        self._unsynced = []
+        self.unsynced = []
 
     def content_after_power_loss(self, random: Random) -> bytes:
         """Return a random content that a power loss could leave."""
         if random.random() < 0.5:  # writes reached the disk in order
-            chosen = self._unsynced[: random.randint(0, len(self._unsynced))]
+            chosen = self.unsynced[: random.randint(0, len(self.unsynced))]
         else:
             share = random.random()
-            chosen = [change for change in self._unsynced if random.random() < share]
+            chosen = [change for change in self.unsynced if random.random() < share]
         image = bytearray(self.durable)
         for number, change in enumerate(chosen, 1):
             is_torn = number == len(chosen) and random.random() < 0.5

@@ -23,12 +23,13 @@ from cluster.features.erasure.events import erased_data
 from hooks.registry import Registry
 from simulation.faults import draw_fault_schedule
 from simulation.history import History, Kind
+from simulation.limits import NODE_LIMITS, draw_limits, overridden
 from simulation.node.determinism import Scheduler
 from simulation.node.environment import Environment
 from simulation.node.faults import NodeFaults
 from simulation.node.hosts import are_in_sync
 from simulation.node.machine import Machine
-from simulation.node.models import Replica
+from simulation.node.models.plain import PlainState, check_caches
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
 from simulation.node.workloads.consumer_clients import Competing, Partitioned
@@ -40,6 +41,7 @@ from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
 from simulation.node.workloads.hooks import Handlers
 from simulation.node.workloads.incoming_webhooks import IncomingWebhooks
+from simulation.node.workloads.interference import Resends, Rollbacks
 from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
 from simulation.node.workloads.leases import Leases
@@ -60,6 +62,7 @@ from simulation.node.workloads.ring import Ring
 from simulation.node.workloads.schedule_files import ScheduleFiles
 from simulation.node.workloads.schedules import Schedules
 from simulation.node.workloads.scopes import Scopes
+from simulation.node.workloads.shared_keys import SharedKeys
 from simulation.node.workloads.subscribers import Subscribers
 from simulation.node.workloads.tokens import Tokens
 from simulation.node.workloads.transactions import Transactions
@@ -113,6 +116,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "schedule_files": ScheduleFiles,
     "schedules": Schedules,
     "scopes": Scopes,
+    "shared_keys": SharedKeys,
     "subscribers": Subscribers,
     "tokens": Tokens,
     "transactions": Transactions,
@@ -122,6 +126,10 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "workflows": Workflows,
 }
 """The workloads that a run may have in addition to the registers."""
+INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
+    "resends": Resends,
+    "rollbacks": Rollbacks,
+}
 ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
@@ -155,9 +163,11 @@ class World(Environment):
             self.workloads.append(Operator(self, self.fork_random()))
         self.fault_schedule = draw_fault_schedule(self.fork_random(), self.options)
         self.faults = NodeFaults(self.stage, self.fault_schedule, kept)
+        for name in options.interference:
+            self.workloads.append(INTERFERENCE[name](self, self.fork_random()))
         self.virtual_s = 0.0
         self._problem: Exception | None = None
-        self._replica: Replica | None = None  # only during a run with models
+        self._plain: PlainState | None = None  # only during the run
 
     @property
     def history(self) -> History:
@@ -183,16 +193,16 @@ class World(Environment):
         with (
             tempfile.TemporaryDirectory(prefix="tremula-", dir=TMPFS_DIRECTORY) as folder,
             SimulatedDisks.installed() as disks,
+            overridden(self.options.limits),
         ):
             disks.seed(self.fork_random())
             scheduler = Scheduler()
-            if models := [model for workload in self.workloads for model in workload.models]:
-                self._replica = Replica(self.archive, models)
+            models = [model for workload in self.workloads for model in workload.models]
+            self._plain = PlainState(self.observer, models)
             try:
                 scheduler.run(self.seed, lambda: self._run(Path(folder), disks, scheduler))
             finally:
-                if self._replica is not None:
-                    self._replica.connection.close()
+                self._plain.connection.close()
                 self.observer.raise_violation()  # the first violation explains the most
 
     async def _run(self, folder: Path, disks: SimulatedDisks, scheduler: Scheduler) -> None:
@@ -218,6 +228,7 @@ class World(Environment):
         await self._liveness_phase()
         self.observer.check_final()
         self._check()
+        self._check_shortcuts()
         self.virtual_s = trio.current_time()
 
     def add(self, name: str, *, joins: bool = False) -> Machine:
@@ -249,6 +260,10 @@ class World(Environment):
         await self._wait_until(
             lambda: all(workload.is_done() for workload in self.workloads), "all workloads are done"
         )
+        responses = self.observer.responses
+        responses.require_all()
+        what = f"a response to each of {responses.missing()}"
+        await self._wait_until(lambda: not responses.missing(), what)
         await self._wait_until(self._is_leader_clock_correct, "the cluster's clock is right")
         await self._wait_until(
             lambda: are_in_sync(self.members()), "all nodes are at one applied index under a leader"
@@ -294,8 +309,15 @@ class World(Environment):
         return abs(clock_ms - EPOCH_MS - self.time_s() * 1000) < CLOCK_OFF_MS_MAX
 
     def _check_models(self) -> None:
-        if self._replica is not None:
-            self._replica.catch_up()
+        assert self._plain is not None, "the run has begun"
+        self._plain.catch_up()
+
+    def _check_shortcuts(self) -> None:
+        assert self._plain is not None, "the run has begun"
+        self._plain.compare(self.final_node())
+        for machine in self.members():
+            assert machine.node is not None, "checked when all agree"
+            check_caches(machine.node)
 
     def _check(self) -> None:
         digests = {}
@@ -345,7 +367,14 @@ def _draw_options(random: Random, seed: int, nodes: int) -> Options:
     # The sample of workloads is replaced. It is taken from a list of fixed length, so that a new
     # workload changes nothing else that a seed draws, and seeds pinned in tests stay valid.
     options = Options.draw_node(random, nodes, NodeFaults.KINDS, [""] * 13)
-    return replace(options, workloads=_choose_workloads(seed, nodes))
+    variation = Random(f"variation/{seed}/{nodes}")  # separate, for the same reason
+    return replace(
+        options,
+        workloads=_choose_workloads(seed, nodes),
+        burst_s=variation.choice([0.0, 0.2, 0.5]),
+        interference=tuple(name for name in INTERFERENCE if variation.random() < 0.5),
+        limits=draw_limits(variation, NODE_LIMITS),
+    )
 
 
 def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:

@@ -503,7 +503,7 @@ MUTANTS = [
     # acknowledge before the fsync
     Mutant(core(core_mutants.AnswersBeforeSync), "is not on its disk|its disk ends at"),
     Mutant(the_log_is_acknowledged_unwritten, FOUND_LATER),
-    Mutant(a_sync_does_nothing, f"{FOUND_LATER}|starts w|exited by itself"),
+    Mutant(a_sync_does_nothing, "has not synced"),
     # truncate matching entries; forget the vote; count the leader's copy early. A response from an
     # old term is lost with its connection here, so test_core_mutants.py plants that bug
     Mutant(core(core_mutants.NoTrimming), "drops the committed entry", pinned=CUT),

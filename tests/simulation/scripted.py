@@ -20,6 +20,7 @@ class Scripted(World):
         calm = replace(
             random_options, faults={}, workloads=workloads, membership_rate=0.0, compact_entries=0,
             latency_s=(0.0005, 0.001), clock_skew_ms=skew_ms, think_s=0.2,
+            limits={}, burst_s=0.0, interference=(),
         )  # fmt: skip
         super().__init__(1, 3, options=calm)
         self._script = script

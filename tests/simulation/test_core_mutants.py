@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 
@@ -9,7 +10,10 @@ import pytest
 
 from cluster.core.raft.log import ForgottenEntries
 from simulation.core.world import World
+from simulation.replay import run_world
 from tests.simulation import core_mutants as mutants
+from tests.simulation.mutant import Mutant
+from tests.simulation.variation_mutants import RAFT_MUTANTS
 
 SEEDS_MAX = 40
 """Each seed runs with three and with five nodes."""
@@ -24,11 +28,15 @@ WORLDS: dict[str, Callable[..., World]] = {
     "a disk that lies": partial(World, honest=False),
 }
 BEGIN = {
-    "AnyTermsAnswer": 65,
+    "AnyTermsAnswer": 14,
     "BelievesItsClock": 15,
-    "ForgottenVotes": 7,
+    "ForgottenVotes": 25,
     "IdsStartAnew": 26,
     "ReadsWithoutRounds": 6,
+    "CommitsUnverified": 6,
+    "a_bundle_is_split": 26,
+    "a_full_leader_drops_a_bundle": 5,
+    "the_window_never_reopens": 12,
 }
 """Seeds that caught these bugs. They are tried first, only to save time."""
 
@@ -49,3 +57,14 @@ def find_violation(name: str) -> str | None:
 def test_a_planted_bug_is_caught(name: str) -> None:
     """A run fails within `SEEDS_MAX` seeds."""
     assert find_violation(name) is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", RAFT_MUTANTS, ids=str)
+def test_a_planted_bug_is_caught_by_the_intended_check(
+    mutant: Mutant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The seeds draw the limits and faults that it needs."""
+    mutant.plant(monkeypatch)
+    seeds = (BEGIN.get(str(mutant), 0), *range(SEEDS_MAX))
+    assert any(re.search(mutant.by, run_world(World(seed, mutant.nodes))) for seed in seeds)

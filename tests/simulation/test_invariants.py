@@ -65,14 +65,21 @@ class FakeCluster:
     def __init__(self, *terms: list[int]) -> None:
         self.disks: dict[str, FakeDisk] = {}
         self.seconds = 100.0
-        self.checks = Invariants(self.disks, lambda: self.seconds, EPOCH_MS)
+        founders = {member.name: member.uid for member in MEMBERS.members}
+        self.checks = Invariants(self.disks, founders, lambda: self.seconds, EPOCH_MS)
         self.nodes = [FakeNode(self, n, list(t)) for n, t in zip("abc", terms, strict=True)]
         self.nodes[0].raft.is_leader = True
+
+    def vote(self, voter: FakeNode, candidate: FakeNode) -> None:
+        term = voter.disk.term = candidate.raft.term
+        self.checks.check_send(voter, candidate.name, {"type": "response_vote", "term": term})
 
     def commit(self, index: int) -> None:
         leader = self.nodes[0]
         leader.raft.commit_index = index
-        self.checks.check_send(leader, "b", {"type": "append_entries", "commit_index": index})
+        self.checks.check_send(
+            leader, "b", {"type": "append_entries", "term": leader.raft.term, "commit_index": index}
+        )
 
 
 def assert_violation(what: str, check: Callable[[], None]) -> None:
@@ -84,6 +91,7 @@ def test_correct_behaviour_passes() -> None:
     """A majority commit and the election of an up-to-date leader pass the checks."""
     cluster = FakeCluster([1, 1, 1], [1, 1, 1], [1])
     a, b, c = cluster.nodes
+    cluster.vote(b, a)
     cluster.checks.check_leader(a)
     cluster.commit(4)
     for node in cluster.nodes:
@@ -94,6 +102,7 @@ def test_correct_behaviour_passes() -> None:
     b.raft.term = b.disk.term = b.log.term = 2
     b.log.voted_for = "b"
     cluster.checks.check_send(b, "c", {"type": "request_vote", "term": 2})
+    cluster.vote(c, b)
     cluster.checks.check_leader(b)
     cluster.checks.check_truncation(c, [LogEntry(b"\x00other", 3, 0)])
     cluster.checks.check_restart(b, 2, 4, 1)
@@ -104,6 +113,7 @@ def test_two_leaders_of_one_term_are_found() -> None:
     """A term has at most one leader (§5.2), which may be observed more than once."""
     cluster = FakeCluster([1], [1], [1])
     a, b, _ = cluster.nodes
+    cluster.vote(b, a)
     cluster.checks.check_leader(a)
     cluster.checks.check_leader(a)
     assert_violation("a and b both lead term 1", lambda: cluster.checks.check_leader(b))
@@ -123,6 +133,16 @@ def test_an_entry_that_only_a_minority_has_on_disk_is_not_committed() -> None:
     cluster = FakeCluster([1, 1], [1, 1], [1])
     cluster.disks["uid-b"].last_index = 2
     assert_violation(r"on the disks of \['a'\]", lambda: cluster.commit(3))
+
+
+def test_a_leaders_own_list_of_voters_is_not_trusted() -> None:
+    """No entry of its log has removed the others."""
+    cluster = FakeCluster([1, 1], [1], [1])
+    a = cluster.nodes[0]
+    a.raft.members = MEMBERS.without("b").without("c")
+    assert_violation("for 3 voters", lambda: cluster.commit(3))
+    assert_violation("is elected by", lambda: cluster.checks.check_leader(a))
+    assert_violation("uses the members", lambda: cluster.checks.check_append(a))
 
 
 def test_a_leader_does_not_commit_an_old_terms_entry_by_its_copies() -> None:

@@ -30,6 +30,7 @@ from tests.simulation.policy_mutants import POLICY_MUTANTS
 from tests.simulation.request_mutants import REQUEST_MUTANTS
 from tests.simulation.schedule_mutants import SCHEDULE_MUTANTS
 from tests.simulation.space_mutants import SPACE_MUTANTS
+from tests.simulation.variation_mutants import VARIATION_MUTANTS
 from tests.simulation.veto_mutants import VETO_MUTANTS
 from tests.simulation.webhook_mutants import WEBHOOK_MUTANTS
 from tests.simulation.workflow_mutants import WORKFLOW_MUTANTS
@@ -42,7 +43,7 @@ ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
-    *ETCD_MUTANTS, *WORKFLOW_MUTANTS,
+    *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS,
 )  # fmt: skip
 SINGLE_NODE_SEEDS = 6
 """Most bugs outside Raft also show on a single node, at a third of the cost."""
@@ -106,6 +107,8 @@ def is_caught(mutant: Mutant, run: Run) -> bool:
 def violation_for(mutant: Mutant, run: Run) -> str:
     """Return a run's failure message. Raise if the planted bug itself is broken."""
     drawn = replace(World(run.seed, mutant.nodes).options, nodes=run.nodes, workloads=())
+    # Unless a bug needs these, a new limit must not invalidate its recorded run.
+    drawn = replace(drawn, limits={}, burst_s=0.0, interference=())
     world = World(run.seed, run.nodes, options=replace(drawn, **mutant.pinned))
     try:
         world.run()

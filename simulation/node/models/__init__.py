@@ -15,7 +15,6 @@ from typing import Any, Protocol
 
 import apsw
 
-from cluster.core.machine import state
 from cluster.core.machine.machine import Machine
 from cluster.core.node.timers import all_timers
 from simulation.node.archive import Archive
@@ -81,19 +80,16 @@ def expect_timer(connection: apsw.Connection, operation: str, due_ms: int | None
 class Replica(Machine):
     """An extra in-memory state machine that passes each operation to the models."""
 
-    def __init__(self, archive: Archive, models: Sequence[Model]) -> None:
-        super().__init__(state.open_state(state.MEMORY))
+    def __init__(
+        self, connection: apsw.Connection, archive: Archive, models: Sequence[Model]
+    ) -> None:
+        super().__init__(connection)
         self._archive = archive
         self._models = models
         self._running: list[Step] = []
 
-    def catch_up(self) -> None:
-        """Apply the entries that any node has applied since the last call."""
-        while entry := self._archive.commands.get(self.applied_index + 1):
-            self.apply(self.applied_index + 1, *entry)
-
     def _run(self, name: str, args: Any) -> Any:
-        if name == "veto.override":  # a wrapper: the operation inside is the step
+        if not self._models or name == "veto.override":  # the operation inside it is the step
             return super()._run(name, args)
         apply, revision = self._apply, self._apply.revision
         clocks = (apply.steady_ms, apply.elapsed_ms, apply.wall_ms)

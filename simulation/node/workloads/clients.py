@@ -94,9 +94,24 @@ class LoopingClient(Actor[W]):
                     or trio.current_time() >= self._until_s
                     or world.preferred_node != favourite
                 ):
-                    await trio.sleep(random.random() * 2 * (world.options.think_s + PACE_S))
+                    await self.think(random.random() * 2 * (world.options.think_s + PACE_S))
                     await self.operate(client)
         self.stopped = True
+
+    async def think(self, seconds: float) -> None:
+        """Pause between two steps.
+
+        In a run with bursts, the clients of all workloads resume at the same moments, and often
+        take several steps without a pause.
+        """
+        burst_s = self.world.options.burst_s
+        if burst_s and not self.stopping:
+            if self.random.random() < 0.5:
+                seconds = 0.0
+            else:
+                seconds *= 2
+                seconds += -(trio.current_time() + seconds) % burst_s
+        await trio.sleep(seconds)
 
     @abstractmethod
     async def operate(self, client: Client) -> None:
@@ -155,7 +170,7 @@ class RoundsClient(LoopingClient[W]):
             async with world.open_client(self.number, random) as client:
                 while not self.stopped and trio.current_time() < until_s:
                     is_lagging = self._rounds * pause_s < trio.current_time()
-                    await trio.sleep(random.random() * (pause_s / 2 if is_lagging else pause_s * 2))
+                    await self.think(random.random() * (pause_s / 2 if is_lagging else pause_s * 2))
                     await self.operate(client)
 
     async def operate(self, client: Client) -> None:
