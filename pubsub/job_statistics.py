@@ -91,7 +91,7 @@ class JobStatistics:
         known = self._histories.get(queue, {})
         last = now_ms // INTERVAL_MS
         first = max(last - INTERVALS + 1, min(last, self.since_ms // INTERVAL_MS))
-        return [known.get(each) or Interval(each * INTERVAL_MS) for each in range(first, last + 1)]
+        return [known.get(each) or self._new_interval(each) for each in range(first, last + 1)]
 
     def _series_of(self, queue: str, name: str) -> Series:
         series = self.series.get((queue, name))
@@ -115,9 +115,12 @@ class JobStatistics:
         if history is None or number not in history:
             history = self._histories.pop(queue, {})
             self._histories[queue] = history
-            history[number] = Interval(number * INTERVAL_MS)
+            history[number] = self._new_interval(number)
             if len(history) > INTERVALS:
                 del history[next(iter(history))]
             if len(self._histories) > QUEUE_HISTORIES_MAX:
                 del self._histories[next(iter(self._histories))]
         return history[number]
+
+    def _new_interval(self, number: int) -> Interval:
+        return Interval(start_ms=max(number * INTERVAL_MS, self.since_ms))

@@ -1,10 +1,13 @@
-"""Finding jobs across queues, in a real browser."""
+"""Finding jobs across queues, in a real browser, and their metrics."""
 
 from __future__ import annotations
+
+from urllib.request import urlopen
 
 import pytest
 
 from tests.gateway.dashboard import DashboardWithTokens
+from tests.gateway.live import LiveGateway
 from tests.gateway.test_list_screens import first_cells
 
 pytestmark = pytest.mark.slow
@@ -77,3 +80,15 @@ def test_the_overview_leads_to_a_dead_job(guarded: DashboardWithTokens) -> None:
     page.wait_for("Attempt 1 failed")
     error = "document.querySelector('pre.problem')"
     assert page.evaluate(f"{error}.scrollWidth <= {error}.clientWidth")
+
+
+def test_metrics_count_attempts_by_queue_and_name(live: LiveGateway) -> None:
+    """The node measures them, so they cover a worker that only speaks HTTP."""
+    live.api("POST", "/queues/mail/jobs", {"name": "send", "payload": ""})
+    (job,) = live.api("POST", "/queues/mail/fetch", {"member": "w", "wait": 5}).json["events"]
+    answer = {"receipt": job["receipt"], "verdict": "dead", "error": "no"}
+    live.api("POST", "/queues/mail/settle", {"member": "w", "answers": [answer]})
+    with urlopen(f"http://{live.node.config.listen.http}/metrics") as response:
+        lines = response.read().decode().splitlines()
+    for metric in ("wait_seconds_count", "run_seconds_count", "failures_total", "dead_total"):
+        assert f'tremula_job_{metric}{{name="send",queue="mail"}} 1.0' in lines

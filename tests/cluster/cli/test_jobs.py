@@ -45,6 +45,20 @@ def test_a_priority_can_be_a_number(endpoint: str) -> None:
     assert _run_at(endpoint, "job", "list", "numbered", "--json").json["jobs"][0]["priority"] == -7
 
 
+def test_jobs_are_found_by_payload_and_time_in_all_queues(endpoint: str) -> None:
+    """The queue is the last piped column, and the same filters select jobs to change."""
+    for queue, payload in (("east", "a needle"), ("east", "hay"), ("west", "NEEDLES")):
+        _submit(endpoint, queue, "send", payload)
+    search = ("job", "list", "--text", "needle")
+    lines = _run_at(endpoint, *search, "--since", "1h").out.splitlines()
+    assert [line.split("\t")[-1] for line in lines[-2:]] == ["east", "west"]
+    assert _run_at(endpoint, *search, "--until", "1h", "--json").json["jobs"] == []
+    assert _run_at(endpoint, *search, "--runs", "--json").json["jobs"] == []
+    assert "expected a time" in _run_at(endpoint, *search, "--since", "lately").err
+    cancelled = _run_at(endpoint, "job", "cancel", "east", "--text", "needle", "--yes")
+    assert cancelled.out == "1 cancelled\n"
+
+
 def test_job_lifecycle(endpoint: str) -> None:
     """A job can be submitted, listed, shown, moved and cancelled."""
     submitted = _run_at(

@@ -46,7 +46,8 @@ def test_generated_names_share_a_series() -> None:
 def test_the_history_has_idle_intervals_but_no_unobserved_ones() -> None:
     """A restarted node must not report that nothing ran before."""
     statistics = JobStatistics()
-    statistics.since_ms = 100 * INTERVAL_MS
+    statistics.since_ms = 100 * INTERVAL_MS + 7
     statistics.record_completion("mail", "send", 0, 101 * INTERVAL_MS)
     assert [each.completed for each in statistics.history("mail", 102 * INTERVAL_MS)] == [0, 1, 0]
     assert len(statistics.history("mail", 1_000 * INTERVAL_MS)) == INTERVALS
+    assert statistics.history("mail", 102 * INTERVAL_MS)[0].start_ms == statistics.since_ms
