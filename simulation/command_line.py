@@ -30,6 +30,8 @@ from simulation.shrinking import shrink
 EVENTS_SHOWN = 60
 NODES = (1, 3, 5, 7)
 RANDOM_SEED_MAX = 1 << 31
+CORE_SEEDS_PER_NODE_SEED = 15
+"""When both levels are explored. A run of the core is far cheaper."""
 
 
 def main() -> int:
@@ -169,12 +171,7 @@ def _sweep(arguments: argparse.Namespace) -> int:
         print(f"seeds from {first} on", flush=True)
         seeds, total = count(first), None
         ends_at = time.monotonic() + 60 * arguments.minutes
-    recipes = (
-        RunSpec(level, seed, number, workloads=arguments.workloads)
-        for seed in seeds
-        for number in nodes
-        for level in _levels(arguments)
-    )
+    recipes = _recipes(_levels(arguments), seeds, nodes, arguments.workloads)
     outcomes: list[Outcome] = []
     was_stopped = False
     try:
@@ -194,6 +191,19 @@ def _sweep(arguments: argparse.Namespace) -> int:
     if failed and arguments.shrink:
         _shrink(failed[0], arguments.events)
     return 1 if failed else 130 if was_stopped else 0
+
+
+def _recipes(
+    levels: tuple[str, ...],
+    seeds: Iterator[int],
+    nodes: list[int],
+    workloads: tuple[str, ...] | None,
+) -> Iterator[RunSpec]:
+    for position, seed in enumerate(seeds):
+        is_core_only = levels == LEVELS and position % CORE_SEEDS_PER_NODE_SEED != 0
+        for level in ("core",) if is_core_only else levels:
+            for number in nodes:
+                yield RunSpec(level, seed, number, workloads=workloads)
 
 
 def _summarize(level: str, outcomes: list[Outcome]) -> None:
