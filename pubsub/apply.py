@@ -48,6 +48,7 @@ class Apply:
         "copied_bytes",
         "correction",
         "elapsed_ms",
+        "handled_revision",
         "job_ended",
         "job_statistics",
         "job_waiters",
@@ -91,6 +92,8 @@ class Apply:
         # of the wall clock; applies from the next entry
         self.correction: Correction = NO_CORRECTION
         self.meta: Meta | None = None  # of the current operation
+        # The event whose effects are being applied. Unlike a causation id, no client can set it.
+        self.handled_revision: int | None = None
         self.summaries = SummaryCache()
         self.completed_events = 0  # by consumer groups since start: a measure of load, not state
         self._lookup = EventLookup()

@@ -1,8 +1,21 @@
 """The points at which a feature can change the life of a job during apply."""
 
+from tremula.events.event import Event
+
 
 class JobExtension:
     """The behavior of ordinary jobs. A feature replaces `Apply.jobs` with a subclass."""
+
+    def on_submitted(self, job_id: int, headers: dict[str, str]) -> None:
+        """Note a new job that has headers."""
+
+    def for_worker(self, job: Event) -> Event:
+        """Return a leased job as its worker gets it. This only reads the state. Hot path."""
+        return job
+
+    def published_error(self, job_id: int, error: str) -> str:
+        """Return the error for a dead job's event, which all readers of jobs can see."""
+        return error
 
     def on_leased_alone(self, group: str, job_id: int, token: int) -> list[object]:
         """Return more data for the worker of a queue's only running job, which starts at once."""

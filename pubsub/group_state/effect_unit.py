@@ -82,7 +82,9 @@ def apply_unit(
     `traceparent` replaces that of the cause.
     """
     meta = apply.meta
+    apply.handled_revision = revision if hop else None
     result = _apply_unit(apply, revision, operations, hop, traceparent)
+    apply.handled_revision = None
     apply.meta = meta
     return result
 

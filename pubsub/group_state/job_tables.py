@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from tremula.events.event import Event, Meta, compress_meta, expand_meta
+from tremula.events.event import ERASED_TYPE, Event, Meta, compress_meta, expand_meta
 from tremula.groups.failures import Failure
 from tremula.jobs.states import (
     CANCELLED,
@@ -27,11 +27,13 @@ from tremula.jobs.states import (
     SCHEDULED,
     priority_of,
 )
-from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.jobs.validation import POLICY, QUEUE_PREFIX
 from tremula.limits.events import JOBS_CHANGED_MAX, JOBS_DELETED_BYTES_MAX, NAME_BYTES_MAX
 
 SLICED_BY_BYTES_SINCE: Final = 10
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
+_ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)  # its start
+_POLICY_HEADERS: Final = frozenset(f"job-{option}" for option in (*POLICY, "unique_ms"))
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS job_queues(
     group_id INTEGER PRIMARY KEY,
@@ -310,6 +312,12 @@ def summary_of(connection: apsw.Connection, job_id: int) -> Content:
     return Content(*msgpack.unpackb(packed))
 
 
+def has_erased_content(connection: apsw.Connection, job_id: int) -> bool:
+    """Check whether a job's content was erased, without reading a large one."""
+    query = "SELECT instr(content, ?) = 1 FROM job_contents WHERE id = ? AND length(content) < 4096"
+    return bool(connection.execute(query, (_ERASED_CONTENT, job_id)).get)
+
+
 def store_summary(connection: apsw.Connection, job_id: int, content: Content) -> None:
     """Store what `summary_of` returns for a large job."""
     headers = (content.headers or {}).items()
@@ -369,6 +377,8 @@ def event_of(connection: apsw.Connection, group: str, job_id: int, *extra: Any) 
         return None
     name, order_key, submitted_ms, packed = row
     payload, content_type, headers, policy, meta = msgpack.unpackb(packed)
+    if headers and not _POLICY_HEADERS.isdisjoint(headers):  # a submitter may not imitate them
+        headers = {name: text for name, text in headers.items() if name not in _POLICY_HEADERS}
     if policy:  # workers need some of these options
         headers = {**(headers or {}), **{f"job-{key}": str(policy[key]) for key in policy}}
     return Event(

@@ -395,7 +395,8 @@ class Queue(CompetingGroup):
         )
         self.dead += 1
         self._apply.job_statistics.record_dead(self.queue, job.name)
-        self._end([job.id], DEAD, group_tables.truncate_error(error))
+        published = self._apply.jobs.published_error(job.id, group_tables.truncate_error(error))
+        self._end([job.id], DEAD, published)
 
     def _end(self, job_ids: list[int], state: int, *details: Any) -> None:
         """Put jobs into a final state, and emit an event for each. Hot path."""

@@ -17,6 +17,8 @@ from tremula.jobs.states import DEAD, HELD, READY, SCHEDULED
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 
+KEY_OMITTED_SINCE: Final = 12
+"""From this entry version, a conflict does not quote the unique key, which may be redacted."""
 _MOVABLE_STATES: Final = (SCHEDULED, READY, HELD, DEAD)
 
 
@@ -44,7 +46,9 @@ def move(apply: Apply, queue: Any, job_ids: Any, to: Any) -> int | Rejection:
         if job.unique_key is not None and job.state != DEAD:
             other = tables.unfinished(apply.connection, target.id, job.unique_key)
             if other is not None:
-                detail = f'job {other.id} of queue "{to}" has the unique key "{job.unique_key}"'
+                detail = f'job {other.id} of queue "{to}" has the unique key'
+                if apply.version < KEY_OMITTED_SINCE:
+                    detail += f' "{job.unique_key}"'
                 return Rejection("job_exists", f"{detail} of job {job.id}")
         _move(apply, source, target, job)
     if movable and is_full(apply.connection, target.id):

@@ -66,6 +66,10 @@ _FILTERS: Final = {  # the cheap ones first
 }
 _CONTENT_FILTERS: Final = {
     "key": "false",
+    "concurrency_key": "false",
+    "unique_key": "false",
+    "tenant": "false",
+    "tag": "false",
     "error": "false",
     "search": "CAST(id AS TEXT) = :search OR instr(lower(name), lower(:search))",
     "text": "CAST(id AS TEXT) = :text OR instr(lower(name), lower(:text))",

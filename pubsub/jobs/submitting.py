@@ -121,6 +121,8 @@ def _insert(
     )
     if options.get("deadline_ms") is not None:
         apply.jobs.set_deadline(job_id, options["deadline_ms"])
+    if content.headers:
+        apply.jobs.on_submitted(job_id, content.headers)
     return [job_id, True]
 
 

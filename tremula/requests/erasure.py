@@ -39,7 +39,13 @@ def erasure_list(limit: Limit | None = None) -> list[t.Erasure]:
 
 
 @Request(
-    "erasure.step", INTERNAL, "cluster.features.erasure.operations:step", "", BOUNDED, since=10
+    "erasure.step",
+    INTERNAL,
+    "cluster.features.erasure.operations:step",
+    "",
+    BOUNDED,
+    since=10,
+    wakes_fetches=True,
 )
 def erasure_step(elapsed_ms: Count) -> int:
     """Scan a slice for the oldest unfinished erasure. Return how much it has erased so far."""

@@ -61,7 +61,7 @@ def workflow_show(
     "jobs.read queue",
     BOUNDED,
     also="moved job",
-    redact="[child]",
+    redact="children",
 )
 def workflow_children(
     queue: str,

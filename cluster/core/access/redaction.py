@@ -24,7 +24,7 @@ from cluster.core.access.event_permissions import (
     needs_for_submitter,
     needs_for_topic,
 )
-from cluster.core.access.rules import Grants, Needs, Redacting, feature_rules
+from cluster.core.access.rules import Grants, Needs, Redacting, feature_rules, may_read_origin
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.system.findings import QuotingDetail
 from hooks.attempts.job_submission import EVENT_TYPE
@@ -40,6 +40,7 @@ from tremula.requests import Request
 from tremula.values.rejection import split_hint
 
 REDACTED: Final = "[redacted]"
+REDACTED_JSON: Final = f'"{REDACTED}"'
 Row = dict[str, Any]
 
 _GROUP_PREFIXES: Final = {
@@ -133,6 +134,8 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
         if isinstance(event, int):  # retention removed it
             return True
         if has_jobs:
+            if event.causation_id is not None and not _may_read_origin(event.revision, request):
+                return False
             return event.data[1] != EVENT_TYPE or request.allows(needs_for_job(event))
         return may_read(event.topic)
 
@@ -155,10 +158,15 @@ def _dead_letter(letter: Row, request: Redacting) -> Row:
         needs = needs_for_job_name(letter["topic"], request)
     else:
         needs = needs_for_topic(letter["topic"], letter["key"])
-    if request.allows(needs):
+    if request.allows(needs) and (not is_job or _may_read_origin(letter["revision"], request)):
         return letter
     hidden = without(letter, "topic", "key", "error", "failures")
     return hidden if event is None else {**hidden, "event": None}
+
+
+def _may_read_origin(job_id: int, request: Redacting) -> bool:
+    queue = request.args[0].removeprefix(QUEUE_PREFIX)
+    return may_read_origin(request.connection, request.grants, queue, job_id)
 
 
 def _replay(replay: Row, request: Redacting) -> Row:

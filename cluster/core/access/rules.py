@@ -54,6 +54,8 @@ class AccessRules(NamedTuple):
     resolvers: Mapping[str, Resolver] = {}  # by action, for needs that name a resource by its id
     # Actions that cover only the caller's own resources, each with the one that covers all.
     own_only: Mapping[str, str] = {}
+    # `(connection, grants, queue, job id)`: whether they may read what a job has from elsewhere.
+    job_checks: Mapping[str, Callable[[apsw.Connection, Grants, str, int], bool]] = {}
 
 
 @cache
@@ -62,6 +64,12 @@ def feature_rules() -> AccessRules:
     rules: list[AccessRules] = [plugin.access for plugin in load_plugins("node_plugin")]
     columns: Iterable[Any] = zip(AccessRules(), *rules, strict=True)
     return AccessRules._make(dict(ChainMap(*column)) for column in columns)
+
+
+def may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, job_id: int) -> bool:
+    """Check whether these grants cover the data from which a feature has made a job."""
+    checks = feature_rules().job_checks.values()
+    return all(check(connection, grants, queue, job_id) for check in checks)
 
 
 def is_limited_to_own(grants: Grants | None) -> bool:

@@ -112,6 +112,7 @@ class Machine:
         self.operations = {name: [0, 0] for name in self._registry}
         for hook in plugins().on_open:
             hook(self._apply)
+        self.jobs = self._apply.jobs
 
     @property
     def offset_ms(self) -> int:

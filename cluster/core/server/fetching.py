@@ -376,11 +376,12 @@ class Fetches:
     def _with_jobs(self, group: _Group, leased: list[list[int]]) -> list[list[object]]:
         """Return `[[attempt, job as an event], ...]`, with only the id for a job that no longer
         exists."""
-        connection = self._node.machine.connection
-        return [
-            [attempt, event_of(connection, group.name, job_id, *begun) or job_id]
-            for job_id, attempt, *begun in leased
-        ]
+        machine = self._node.machine
+        found: list[list[object]] = []
+        for job_id, attempt, *begun in leased:
+            job = event_of(machine.connection, group.name, job_id, *begun)
+            found.append([attempt, job_id if job is None else machine.jobs.for_worker(job)])
+        return found
 
     def _with_events(self, leased: list[list[int]]) -> list[list[object]]:
         """Return `[[attempt, event], ...]`.

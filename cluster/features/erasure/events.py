@@ -14,6 +14,8 @@ import apsw
 import msgpack
 
 from cluster.features.erasure.table import EVENT, KEY, Erasure
+from cluster.features.etcd import kept_values
+from cluster.features.workflows import origin_table
 from hooks.replicated.switches import FAILED_FOR_LONG
 from hooks.vetoes.rule import Operation, question_header
 from pubsub import log
@@ -76,16 +78,17 @@ class Tracer:
     """
 
     def __init__(
-        self, connection: apsw.Connection, erasure: Erasure, origin: int, *, follows_rules: bool
+        self, connection: apsw.Connection, erasure: Erasure, origin: int, version: int
     ) -> None:
         """An event's value is in the writes of its key from `origin` to its last revision. Older
         entry versions do not follow it to all that veto rules have made of it."""
         self.erasure = erasure
         self._connection = connection
         self._origin = origin
-        self._follows_rules = follows_rules
+        self._follows_rules = version >= kept_values.SINCE
+        self.follows_origins = version >= origin_table.SINCE
         subject = erasure.subject
-        self._question = question_header(subject) if follows_rules and subject else None
+        self._question = question_header(subject) if self._follows_rules and subject else None
         self._needles: list[bytes] = [msgpack.packb(subject)] if erasure.kind == KEY else []
         if self._question is not None:
             self._needles.append(self._question[1].encode())
@@ -136,6 +139,10 @@ class Tracer:
             return self.reaches(event._replace(revision=data[1], topic=data[2], data=data[3]))
         if topic == _FAILED:
             return self.is_target(*data[1:4]) or self.is_marked(data[1])
+        if topic == _DEAD and self.follows_origins and erasure.kind == EVENT:
+            # The job may be deleted, and retention may have removed the submissions that led to it.
+            is_named = erasure.last_revision in (data[1], event.correlation_id)
+            return is_named or self.is_marked(data[1])
         if topic in (REPLAYED, _DEAD):
             return self.is_marked(data[1])
         if topic == SUBMITTED:

@@ -9,21 +9,23 @@ import msgpack
 
 from cluster.features.erasure.events import WRITTEN, Tracer, erased_data
 from cluster.features.workflows import table
-from pubsub.group_state.job_tables import Content
-from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event
+from pubsub.group_state.job_tables import Content, has_erased_content
+from tremula.events.event import ERASED_TEXT, Event
 from tremula.jobs.options import EVENT_HEADER
 
 SINCE: Final = 11  # entry version
-_ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)  # its start
 
 
 def has_erased_origin(
     connection: apsw.Connection, tracer: Tracer, job_id: int, content: bytes
 ) -> bool:
-    """Check whether a job is the child of an erased run, or was started by the erased event."""
+    """Check whether a job is the child of an erased run, or was started by the erased event.
+
+    Only for entry version 11, which records no origins.
+    """
     parent = connection.execute("SELECT run FROM workflow_children WHERE id = ?", (job_id,)).get
     if parent is not None:
-        return _is_erased(connection, tracer, parent)
+        return is_erased(connection, tracer, parent)
     if EVENT_HEADER.encode() not in content:
         return False
     headers = Content(*msgpack.unpackb(content)).headers or {}
@@ -32,27 +34,30 @@ def has_erased_origin(
     return is_number and tracer.is_target(int(revision), WRITTEN, key)
 
 
-def _is_erased(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
+def is_erased(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
+    """Check whether this erasure covers all data of a job, which may have been deleted."""
     if tracer.is_target(job_id, "", None):
         return True
-    query = "SELECT instr(content, ?) = 1 FROM job_contents WHERE id = ? AND length(content) < 4096"
-    return (
-        tracer.is_marked(job_id) and connection.execute(query, (_ERASED_CONTENT, job_id)).get == 1
-    )
+    if not tracer.is_marked(job_id):
+        return False
+    query = "SELECT erasure FROM workflow_origins WHERE id = ?"
+    is_reached = connection.execute(query, (job_id,)).get == tracer.erasure.id
+    return is_reached or has_erased_content(connection, job_id)
 
 
 def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: int) -> int:
     query = "SELECT event NOT NULL FROM workflow_entries WHERE run = ? AND number = ?"
-    is_erased = _is_erased(connection, tracer, run)
-    if not (is_erased or connection.execute(query, (run, number)).get):
+    is_run_erased = is_erased(connection, tracer, run)
+    if not (is_run_erased or connection.execute(query, (run, number)).get):
         return 0
     entry = table.entry_at(connection, run, number)
     before = entry.result, entry.failures, entry.event
     if entry.event is not None:
         event = Event(*table.unpack_list(entry.event))
-        if is_erased or (entry.revision is not None and tracer.reaches(event)):  # else a signal
+        is_signal = entry.revision is None
+        if is_run_erased or (not is_signal and tracer.reaches(event)):
             entry.event = msgpack.packb(event._replace(data=erased_data(event.topic, event.data)))
-    if is_erased:
+    if is_run_erased:
         failures = [(*each[:2], ERASED_TEXT) for each in table.unpack_list(entry.failures)]
         entry.result, entry.failures = None, msgpack.packb(failures) if failures else None
     if before == (entry.result, entry.failures, entry.event):
@@ -64,7 +69,7 @@ def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: i
 def erase_signal(
     connection: apsw.Connection, tracer: Tracer, run: int, name: str, number: int
 ) -> int:
-    if not _is_erased(connection, tracer, run):
+    if not is_erased(connection, tracer, run):
         return 0
     statement = "DELETE FROM workflow_signals WHERE run = ? AND name = ? AND number = ?"
     return int(connection.execute(f"{statement} RETURNING length(event)", (run, name, number)).get)
@@ -76,7 +81,7 @@ def erase_child(connection: apsw.Connection, tracer: Tracer, job_id: int) -> int
         " FROM workflow_children WHERE id = ?",
         (ERASED_TEXT, job_id),
     ).get
-    if not (size and any(_is_erased(connection, tracer, each) for each in (job_id, run))):
+    if not (size and any(is_erased(connection, tracer, each) for each in (job_id, run))):
         return 0
     statement = "UPDATE workflow_children SET result = NULL, error = ? WHERE id = ?"
     connection.execute(statement, (ERASED_TEXT, job_id))

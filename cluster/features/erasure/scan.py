@@ -10,7 +10,8 @@ Pure code. A new table that copies or quotes events needs a place in `_PLACES`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Any, Final
 
@@ -20,11 +21,11 @@ from cluster.core.machine import idempotency
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
 from cluster.core.machine.sessions import FORGOTTEN
-from cluster.features.erasure import journals
+from cluster.features.erasure import journals, runs
 from cluster.features.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_error
 from cluster.features.erasure.table import KEY, Erasure
-from cluster.features.etcd import kept_values
 from cluster.features.etcd.operations import raise_floor
+from cluster.features.workflows import released_origins
 from hooks.attempts.job_submission import EVENT_TYPE
 from hooks.limits import ERASURE_PAUSE_MS
 from hooks.replicated.registrations import record_change
@@ -57,13 +58,12 @@ class Slice:
         self._budget = ERASURE_SLICE_COST_MAX
         self._at: dict[str, Any] = position(erasure)
         self._origin: int = self._at.get("origin", erasure.last_revision)
-        is_current = apply.version >= kept_values.SINCE
-        self._tracer = Tracer(apply.connection, erasure, self._origin, follows_rules=is_current)
+        self._tracer = Tracer(apply.connection, erasure, self._origin, apply.version)
 
     def run(self) -> bool:
         """Advance the scan, and return whether the erasure is complete."""
         at, erasure = self._at, self._erasure
-        places = _PLACES if self._apply.version >= idempotency.KEYS_SINCE else _FIRST_PLACES
+        places = self._places()
         while at["place"] < len(places) and places[at["place"]](self):
             at.update(place=at["place"] + 1, after=None, log_end=None)
             if at["place"] == len(places) and at["repeat"]:
@@ -80,6 +80,11 @@ class Slice:
             (_MARKS_DELETED_MAX,),
         )
         return self._connection.changes() < _MARKS_DELETED_MAX
+
+    def _places(self) -> tuple[Callable[[Slice], bool], ...]:
+        if self._tracer.follows_origins:
+            return _PLACES
+        return _PLACES_OF_11 if self._apply.version >= idempotency.KEYS_SINCE else _FIRST_PLACES
 
     def _mark(self, revision: int, is_changed: bool) -> None:
         """Mark an event or job. Only a change or an old revision calls for another round, so that
@@ -148,12 +153,38 @@ class Slice:
                     self._count_copy(event.size_bytes)
         return self._budget > 0
 
+    def _runs(self) -> bool:
+        """Erase jobs by their origin. A parent precedes its children, even once it is deleted."""
+        connection = self._connection
+        if released_origins.is_tracing(connection):
+            self._erasure.due_ms = self._apply.elapsed_ms + ERASURE_PAUSE_MS
+            return False
+        for (job_id,) in self._rows("workflow_origins", "id", "length(key)"):
+            self._budget -= 2 * _ROW_COST
+            if runs.reach(connection, self._tracer, job_id):
+                self._mark(job_id, is_changed=False)
+                if connection.execute("SELECT 1 FROM jobs WHERE id = ?", (job_id,)).get:
+                    self._erase_job(job_id, b"", ERASED_TYPE)
+        return self._budget > 0
+
+    def _entry_labels(self) -> bool:
+        erase = partial(runs.erase_labels, self._apply)
+        return self._erase_rows("workflow_entries", "run, number", "sources", erase)
+
+    def _run_ids_in_results(self) -> bool:
+        edit = partial(runs.without_stale_ids, self._connection)
+        for key in self._rows("session_results", "client_id, log_index", "length(results)"):
+            self._rewrite_results(key, runs.BEGUN_NEEDLES, edit)
+        return self._budget > 0
+
     def _jobs(self) -> bool:
+        if self._tracer.follows_origins and not self._runs():
+            return False
         query = "SELECT content FROM job_contents WHERE id = ?"
         for (job_id,) in self._rows("job_contents", "id", "length(content)", "job"):
             packed = self._connection.execute(query, (job_id,)).get
             if self._tracer.is_target(job_id, "", None) or (
-                self._apply.version >= journals.SINCE
+                self._apply.version == journals.SINCE
                 and journals.has_erased_origin(self._connection, self._tracer, job_id, packed)
             ):
                 self._erase_job(job_id, b"", ERASED_TYPE)
@@ -292,13 +323,20 @@ class Slice:
         )
         needles.append(msgpack.packb(shared.get))
         for key in self._rows("session_results", "client_id, log_index", "length(results)"):
-            query = "SELECT results FROM session_results WHERE client_id = ? AND log_index = ?"
-            packed = self._connection.execute(query, key).get
-            if key[1] <= erasure.log_index and any(needle in packed for needle in needles):
-                self._budget -= len(packed) // 10
-                if self._apply.sessions.rewrite(key[0], key[1], self._erased_result):
-                    self._count_copy()
+            if key[1] <= erasure.log_index:
+                self._rewrite_results(key, needles, self._erased_result)
         return self._budget > 0
+
+    def _rewrite_results(
+        self, key: list[int], needles: Sequence[bytes], edit: Callable[[Any], Any]
+    ) -> None:
+        """Pass the results in a session's row through `edit`, if the row has one of the needles."""
+        query = "SELECT results FROM session_results WHERE client_id = ? AND log_index = ?"
+        packed = self._connection.execute(query, key).get
+        if any(needle in packed for needle in needles):
+            self._budget -= len(packed) // 10
+            if self._apply.sessions.rewrite(key[0], key[1], edit):
+                self._count_copy()
 
     def _idempotent_results(self) -> bool:
         """Erase the same in the results of idempotency keys, and the replies to erased requests."""
@@ -408,10 +446,16 @@ _FIRST_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._session_results,
     Slice._log,
 )
-_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
+_PLACES_OF_11: Final[tuple[Callable[[Slice], bool], ...]] = (
     *_FIRST_PLACES,  # older entry versions have only these
     Slice._idempotent_results,
     lambda s: s._erase_rows("workflow_entries", "run, number", "event", journals.erase_entry),
     lambda s: s._erase_rows("workflow_signals", "run, name, number", "name", journals.erase_signal),
     lambda s: s._erase_rows("workflow_children", "id", "name", journals.erase_child),
+)
+_PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
+    *_PLACES_OF_11,
+    Slice._entry_labels,
+    lambda s: s._erase_rows("workflow_run_details", "id", "status", runs.erase_status),
+    Slice._run_ids_in_results,
 )

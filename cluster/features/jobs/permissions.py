@@ -8,13 +8,16 @@ import apsw
 
 from cluster.core.access.event_permissions import needs_for_job, needs_for_submitter
 from cluster.core.access.permissions import as_list, as_text, needs_for_content_type, optional
-from cluster.core.access.redaction import Row, needs_for_job_name, without
-from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting
+from cluster.core.access.redaction import REDACTED_JSON, Row, needs_for_job_name, without
+from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting, may_read_origin
 from cluster.core.machine.access.grants import Need, concealed, first_missing
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables as tables
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.arguments import is_count
+
+_KEYS: Final = ("order_key", "limit_key", "held_by", "unique_key", "tenant")
+_CONTENT: Final = ("payload", "headers", "tags", "log", "result", "error", "failures")
 
 
 class JobAccess(NamedTuple):
@@ -27,7 +30,9 @@ class JobAccess(NamedTuple):
         return first_missing(self.grants, [Need("jobs.read", queue)]) is None
 
     def may_read_content(self, queue: str, job_id: int) -> bool:
-        """Check the grants for the event that a job of a readable queue contains, if any."""
+        """Check the grants for the event that a job of a readable queue contains or came from."""
+        if not may_read_origin(self.connection, self.grants, queue, job_id):
+            return False
         job = tables.event_of(self.connection, QUEUE_PREFIX + queue, job_id)
         return job is None or first_missing(self.grants, needs_for_job(job)) is None
 
@@ -69,6 +74,8 @@ def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _listed_job(job: Row, request: Redacting) -> Row:
+    if not may_read_origin(request.connection, request.grants, job["queue"], job["id"]):
+        return without(job, *_KEYS)
     if job["order_key"] is None or request.allows(needs_for_job_name(job["name"], request)):
         return job
     return without(job, "order_key", "held_by")
@@ -79,7 +86,10 @@ def _job(job: Row, request: Redacting) -> Row:
     access = JobAccess(request.connection, request.grants)
     if current_queue is None or access.may_read_content(current_queue[1], request.args[1]):
         return job
-    return without(job, "order_key", "held_by", "payload", "log", "result", "error", "failures")
+    hidden = without(job, *_KEYS, *_CONTENT)
+    if isinstance(job["result"], str):  # clients decode it as JSON
+        hidden["result"] = REDACTED_JSON
+    return hidden
 
 
 RULES: Final = AccessRules(

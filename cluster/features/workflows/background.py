@@ -7,7 +7,15 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
-from cluster.features.workflows import deadlines, journal, lifecycle, matching, table
+from cluster.features.workflows import (
+    deadlines,
+    journal,
+    lifecycle,
+    matching,
+    origin_table,
+    released_origins,
+    table,
+)
 from cluster.features.workflows.table import Entry, Task
 from pubsub.jobs.changes import cancel_one, load_job
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, SCHEDULED
@@ -78,6 +86,12 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
         return journal.deliver_cancellation(apply, run_id) if is_idle else 0
     if task == Task.LOSE_CHILD:
         lifecycle.end_child(apply, number, CANCELLED)
+        return 0
+    if task == Task.TRACE_ORIGINS:
+        released_origins.trace_next(apply.connection, number, after)
+        return 1
+    if task == Task.FORGET_ORIGIN:
+        origin_table.forget(apply.connection, run_id)
         return 0
     child = apply.execute(
         "SELECT id, state FROM workflow_children WHERE run = ? AND number = ? AND id > ?"

@@ -14,6 +14,7 @@ from cluster.features.workflows.details import CallDetails
 from cluster.features.workflows.table import Entry, Run, Task
 from cluster.features.workflows.wait_index import WaitIndex
 from pubsub.group_state.group_tables import truncate_error
+from pubsub.group_state.job_tables import has_erased_content
 from pubsub.jobs.changes import load_job
 from tremula.jobs.states import SCHEDULED
 from tremula.limits.events import NAME_BYTES_MAX
@@ -44,6 +45,8 @@ def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
 
 def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> Run | None:
     """Return a job's run, which may be new, or None if this lease does not hold it. Hot path."""
+    if apply.version >= details.SINCE and has_erased_content(apply.connection, run_id):
+        return None  # its attempt may still have the erased data, and must not store it again
     leases = apply.execute(
         "SELECT events, g.id || ' ' || j.name || ' ' || member, r.*"
         " FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"

@@ -5,9 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext
-from cluster.features.workflows import deadlines, details, journal, operations, retries, table
+from cluster.features.workflows import (
+    deadlines,
+    details,
+    journal,
+    operations,
+    origins,
+    retries,
+    table,
+)
 from cluster.features.workflows.table import Task
 from pubsub.job_extension import JobExtension
+from tremula.events.event import Event
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.limits.workflows import JOURNAL_BYTES_MAX
@@ -19,6 +28,15 @@ class Runs(JobExtension):
 
     def __init__(self, apply: ApplyContext) -> None:
         self._apply = apply
+
+    def on_submitted(self, job_id: int, headers: dict[str, str]) -> None:
+        origins.record_start(self._apply, job_id, headers)
+
+    def for_worker(self, job: Event) -> Event:
+        return origins.with_origin_headers(self._apply.connection, job)
+
+    def published_error(self, job_id: int, error: str) -> str:
+        return origins.published_error(self._apply, job_id, error)
 
     def on_leased_alone(self, group: str, job_id: int, token: int) -> list[object]:
         """Save the commit of `workflow.begin` if this handler's last job has used its journal."""

@@ -7,7 +7,15 @@ from typing import Final
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.plugins import MachinePlugin
 from cluster.core.raft.proposals import ROWS_WEIGHT
-from cluster.features.workflows import details, lifecycle, matching, signals, table
+from cluster.features.workflows import (
+    details,
+    lifecycle,
+    matching,
+    origin_table,
+    released_origins,
+    signals,
+    table,
+)
 
 
 def _extend_jobs(apply: ApplyContext) -> None:
@@ -15,10 +23,11 @@ def _extend_jobs(apply: ApplyContext) -> None:
 
 
 PLUGIN: Final = MachinePlugin(
-    schemas=(table.SCHEMA, details.SCHEMA),
+    schemas=(table.SCHEMA, details.SCHEMA, origin_table.SCHEMA),
     owner_columns=(("workflow_waits", "payer"),),
     payer_columns=(("workflow_waits", "payer"),),
     on_open=(_extend_jobs, matching.load_index),
+    on_upgrade=(released_origins.start_tracing,),
     on_events=(matching.match_events,),
     data_operations=("workflow.step",),
     weights={"workflow.spawn": lambda payload: ROWS_WEIGHT},

@@ -10,7 +10,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
-from cluster.features.workflows import deadlines, details, journal, retries, table
+from cluster.features.workflows import deadlines, details, journal, origins, retries, table
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
 from pubsub.group_state import job_tables
@@ -49,7 +49,7 @@ def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
     is_cancelled = run.cancellation == table.REQUESTED
     begun = [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
     if apply.version >= details.SINCE:
-        begun.append(None)
+        begun.append(origins.origin_of(apply.connection, run.id).start_revision)
     return begun
 
 
@@ -154,6 +154,7 @@ def spawn(
         "INSERT INTO workflow_children VALUES(?, ?, ?, ?, ?, NULL, NULL, NULL)",
         [(job_id, run.id, entry.number, *job[:2]) for job_id, job in enumerate(jobs, before + 1)],
     )
+    origins.record_children(apply, run.id, range(before + 1, before + 1 + len(jobs)))
     entry.total = total
     entry.started += len(jobs)
     if apply.version >= details.SINCE:

@@ -1,4 +1,4 @@
-"""The grants for what a journal copies from elsewhere: events, and the outcomes of children."""
+"""The grants for what a run has from elsewhere: events, and the outcomes of children."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.core.access.event_permissions import ALL_KEYS, needs_for_pattern
+from cluster.core.access.event_permissions import ALL_KEYS, needs_for_pattern, needs_for_topic
 from cluster.core.access.permissions import as_list, as_text
-from cluster.core.access.redaction import REDACTED, Row, blank
-from cluster.core.access.rules import AccessRules, Args, Needs, Redacting
-from cluster.core.machine.access.grants import Need
+from cluster.core.access.redaction import REDACTED, REDACTED_JSON, Row, blank, without
+from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting
+from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.machine.nesting import contents
+from cluster.features.workflows import origins, table
+from tremula.errors import Forbidden
 from tremula.events.topics import pattern_covers
 from tremula.limits.workflows import WAIT_SOURCES_MAX
 from tremula.requests import REQUESTS
+from tremula.values.rejection import Rejection
 
 
 def _needs_for_sources(sources: list[Any]) -> Needs:
@@ -33,15 +36,50 @@ def _spawn(args: Args, connection: apsw.Connection) -> Needs:
     return [Need("jobs.read", queue) for queue in sorted(queues)]
 
 
+def _may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, job_id: int) -> bool:
+    """Check the grants for the event that started a run, or the first ancestor of a child."""
+    origin = origins.origin_of(connection, job_id)
+    if origin.revision is None:
+        return True
+    if first_missing(grants, needs_for_topic(origin.topic, origin.key)) is None:
+        return True
+    # A parent chooses what it sends to the workers of a child. And the workers of a run cannot be
+    # expected to have the grant for an event that is uncertain.
+    is_open_to_workers = origin.parent is not None or origin.topic is None or origin.is_presumed
+    return is_open_to_workers and first_missing(grants, [Need("jobs.work", queue)]) is None
+
+
 def _entry(entry: Row, request: Redacting) -> Row:
-    if request.allows(_needs_for_sources(entry["sources"])):
-        return entry
+    return entry if request.allows(_needs_for_sources(entry["sources"])) else _without_event(entry)
+
+
+def _without_event(entry: Row) -> Row:
     sources = [[kind, name, blank(key), None, None] for kind, name, key, *_ in entry["sources"]]
-    return {**entry, "sources": sources, "event": None, "result": f'"{REDACTED}"'}
+    return {**entry, "sources": sources, "event": None, "result": REDACTED_JSON}
 
 
-def _timeline(run: Row, request: Redacting) -> Row:
-    run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
+def _without_outcome(entry: Row) -> Row:
+    hidden = without(_without_event(entry), "error", "error_type", "failures", "warning")
+    return {**hidden, "fingerprint": None}  # it would confirm a guess at the arguments
+
+
+def _without_data(run: Row) -> Row:
+    return {
+        **without(run, "unique_key", "run_id"),
+        "entries": [_without_outcome(each) for each in run["entries"]],
+        "status": run["status"] and REDACTED_JSON,
+        "is_redacted": True,
+    }
+
+
+def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
+    if _may_read_origin(request.connection, request.grants, run["queue"], run["id"]):
+        run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
+    elif run["state"] == "running" and request.allows([Need("jobs.work", run["queue"])]):
+        # A worker of release 0.4 that has lost a grant since its fetch would replay the blanks.
+        return Forbidden("the worker", "to read the event that started this run")
+    else:
+        run = _without_data(run)
     if run["parent"] is None or request.allows([Need("jobs.read", run["parent_queue"])]):
         return run
     return {**run, "parent": None, "parent_queue": None}
@@ -53,7 +91,19 @@ def _child(child: Row, request: Redacting) -> Row:
     return {**child, "queue": REDACTED, "name": REDACTED, "result": None, "error": REDACTED}
 
 
+def _children(children: list[Row], request: Redacting) -> list[Row]:
+    """The outcomes are part of the parent's journal, so its origin decides."""
+    children = [_child(child, request) for child in children]
+    found = table.find_job(request.connection, *request.args[:2])
+    if not isinstance(found, Rejection):
+        queue, job = found
+        if _may_read_origin(request.connection, request.grants, queue, job.id):
+            return children
+    return [{**child, "result": None, "error": REDACTED} for child in children]
+
+
 RULES: Final = AccessRules(
     needs={"sources": _wait, "children": _spawn},
-    redactions={"timeline": _timeline, "child": _child},
+    redactions={"timeline": _timeline, "children": _children},
+    job_checks={"workflows": _may_read_origin},
 )

@@ -65,6 +65,7 @@ def timeline(
         "deadline_ms": deadline_ms,
         "is_compensated": bool(run.has_died) and retries.is_compensated(connection, run),
         "waiting": [number for (number,) in waiting],
+        "is_redacted": False,
         "entries": entries,
         "more": bool(entries) and entries[-1]["number"] + 1 < run.next_number,
     }

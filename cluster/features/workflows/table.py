@@ -39,6 +39,8 @@ class Task(IntEnum):
     RETRY_CHILDREN = 2
     LOSE_CHILD = 3  # the number is a child that was deleted before it ended
     PURGE = 4  # the entries below this number
+    TRACE_ORIGINS = 5  # of the jobs up to this id, which precede entry version 12
+    FORGET_ORIGIN = 6
 
 
 EVERYTHING: Final = 2**62  # above the number of any entry

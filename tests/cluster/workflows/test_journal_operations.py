@@ -233,15 +233,18 @@ def test_limits_are_refused_and_a_restart_lifts_them(monkeypatch: pytest.MonkeyP
     assert select(driver, "count(*) FROM workflow_signals") == 1
 
 
-def test_erasing_the_starting_event_reaches_the_run_and_its_children() -> None:
+@pytest.mark.parametrize("version", [11, operations.VERSION])
+def test_erasure_reaches_a_run_and_its_children(version: int) -> None:
     """Results, errors, and received and buffered signals are all erased."""
-    revision = (driver := Driver()).do("publish", "created", "k", VALUE)
+    revision = (driver := Driver(version=version)).do("publish", "created", "k", VALUE)
     run = Worker(driver, VALUE, {EVENT_HEADER: str(revision)})
     run.step("a", f'"{SECRET}"'), run.step("b", None, SECRET), run.signal(VALUE), run.signal(VALUE)
     run.do("wait", "s", [["signal", "s", None, None, None]])
     run.spawn(2, VALUE), complete_child(driver, SECRET)
     assert len([name for name in tables_with_secret(driver) if "workflow" in name]) == 3
     erase(driver, None, revision)
+    if version > 11:  # which no longer trusts the header
+        erase(driver, None, run.id)
     assert not tables_with_secret(driver)
 
 

@@ -125,6 +125,7 @@ class Timeline(TypedDict):
     deadline_ms: Time | None
     is_compensated: Annotated[bool, Doc("Whether a retry of this dead run needs `force`.")]
     waiting: Annotated[list[int], Doc("The numbers of all entries that are waiting.")]
+    is_redacted: Annotated[bool, Doc("Whether the caller may not read the event behind the run.")]
     entries: list[JournalEntry]
     more: bool
 

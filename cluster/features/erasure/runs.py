@@ -1,0 +1,115 @@
+"""Follow an erasure to runs and their descendants, and erase what code may have derived in them.
+
+All of this needs entry version 12. journals.py erases the results, errors and events.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import apsw
+import msgpack
+
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.features.erasure.events import SUBMITTED, WRITTEN, Tracer
+from cluster.features.erasure.journals import is_erased
+from cluster.features.workflows import journal, origin_table, table
+from tremula.events.event import ERASED_TEXT
+from tremula.workflows.entries import CANCELLED, WAITING
+
+BEGUN_NEEDLES: Final = (b"\xc2\xce", b"\xc2\xcf", b"\xc3\xce", b"\xc3\xcf")
+"""A packed result of `workflow.begin` has a boolean that is followed by a time."""
+
+
+def reach(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
+    """Mark a job as erased if its origin is, and erase its labels. Return whether it is."""
+    origin = origin_table.find(connection, job_id)
+    assert origin is not None, "its row was just read"
+    if not (tracer.is_target(job_id, "", None) or _is_erased_origin(connection, tracer, origin)):
+        return False
+    statement = "UPDATE workflow_origins SET erasure = ? WHERE id = ?"
+    connection.execute(statement, (tracer.erasure.id, job_id))
+    connection.execute("DELETE FROM job_tags WHERE id = ?", (job_id,))
+    # The default ids name only what the erased event keeps. Any other may quote its content.
+    connection.execute(
+        "UPDATE jobs SET unique_key = NULL"
+        " WHERE id = ? AND unique_key NOT IN (name || '/' || ?, name || '/' || ?)",
+        (job_id, origin.key or "", f"event-{origin.revision}"),
+    )
+    return True
+
+
+def _is_erased_origin(
+    connection: apsw.Connection, tracer: Tracer, origin: origin_table.Origin
+) -> bool:
+    if origin.parent is not None and is_erased(connection, tracer, origin.parent):
+        return True
+    if origin.revision is None:
+        return False
+    if tracer.is_target(origin.revision, origin.topic or WRITTEN, origin.key):
+        return True
+    # The event may quote the value. A submission is marked too, but has no content.
+    return origin.topic != SUBMITTED and tracer.is_marked(origin.revision)
+
+
+def erase_labels(
+    apply: ApplyContext, connection: apsw.Connection, tracer: Tracer, run: int, number: int
+) -> int:
+    """Erase an entry's name, details and awaited keys, and end its wait so that the run fails.
+
+    Return how many bytes were erased.
+    """
+    if not is_erased(connection, tracer, run):
+        return 0
+    entry = table.entry_at(connection, run, number)
+    if entry.state == WAITING and entry.kind != "children":
+        journal.resolve(apply, entry, CANCELLED)
+    connection.execute(
+        "UPDATE workflow_entry_details SET fingerprint = 0, warning = NULL"
+        " WHERE run = ? AND number = ?",
+        (run, number),
+    )
+    is_internal = entry.name.startswith("#")
+    name = entry.name if is_internal else f"{ERASED_TEXT}#{number}"
+    sources = entry.sources and _without_keys(entry.sources)
+    if (name, sources) == (entry.name, entry.sources):
+        return 0
+    # OR IGNORE: a client can have given this very name to another entry.
+    connection.execute(
+        "UPDATE OR IGNORE workflow_entries SET name = ?, sources = ? WHERE run = ? AND number = ?",
+        (name, sources, run, number),
+    )
+    return len(entry.name) + len(entry.sources or b"")
+
+
+def _without_keys(packed_sources: bytes) -> bytes:
+    sources = [
+        [kind, name, key and ERASED_TEXT, *revisions]
+        for kind, name, key, *revisions in table.unpack_list(packed_sources)
+    ]
+    return bytes(msgpack.packb(sources))
+
+
+def erase_status(connection: apsw.Connection, tracer: Tracer, run: int) -> int:
+    if not is_erased(connection, tracer, run):
+        return 0
+    query = "SELECT octet_length(status) FROM workflow_run_details WHERE id = ?"
+    size_bytes = connection.execute(query, (run,)).get
+    connection.execute("UPDATE workflow_run_details SET status = NULL WHERE id = ?", (run,))
+    return int(size_bytes or 0)
+
+
+def without_stale_ids(connection: apsw.Connection, result: Any) -> Any:
+    """Erase the run ids that no job has any more in a result of `workflow.begin`, or of a fetch
+    that includes one. Such a result does not name its job."""
+    if type(result) is not list:
+        return result
+    match result:
+        case [str(unique_key), int(), int(), bool(), int(), *_]:
+            is_in_use = connection.execute(
+                "SELECT 1 FROM job_queues AS q CROSS JOIN jobs AS j"
+                " ON j.group_id = q.group_id AND unique_key = ? LIMIT 1",
+                (unique_key,),
+            ).get
+            return result if is_in_use else [ERASED_TEXT, *result[1:]]
+    return [without_stale_ids(connection, item) for item in result]

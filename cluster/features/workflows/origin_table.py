@@ -1,0 +1,84 @@
+"""The table that says which event or run a job came from (docs/adr/0069-run-origins.md)."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import apsw
+
+from cluster.features.workflows.table import Task, add_task
+from pubsub.group_state.dead_letter_copies import Read
+from tremula.events.addressing import original_revision, resolve
+from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from tremula.events.event import Event
+
+SINCE: Final = 12  # entry version
+
+SCHEMA: Final = f"""
+CREATE TABLE IF NOT EXISTS workflow_origins(
+    id INTEGER PRIMARY KEY,          -- of a child, or of a run that an event started
+    parent INTEGER,                  -- this and the next four: see Origin
+    revision INTEGER,
+    topic TEXT,
+    key TEXT,
+    is_presumed INTEGER NOT NULL,
+    erasure INTEGER                  -- the last one that has reached the job
+) STRICT;
+CREATE INDEX IF NOT EXISTS workflow_origins_by_parent ON workflow_origins(parent)
+    WHERE parent IS NOT NULL;
+CREATE TRIGGER IF NOT EXISTS workflow_origin_unused AFTER DELETE ON jobs BEGIN
+    INSERT OR IGNORE INTO workflow_tasks SELECT {Task.FORGET_ORIGIN}, id, 0, 0
+        FROM workflow_origins WHERE id = old.id;
+END;
+"""
+
+
+class Origin(NamedTuple):
+    """The parent of a job, and the event that started it or its first ancestor."""
+
+    parent: int | None = None
+    revision: int | None = None
+    topic: str | None = None  # None if retention had already removed the event
+    key: str | None = None
+    is_presumed: bool = False  # release 0.4 has left no proof that `on=` started the run
+
+    @property
+    def start_revision(self) -> int | None:
+        """The revision of the event, if it started this very job."""
+        return self.revision if self.parent is None else None
+
+
+NO_ORIGIN: Final = Origin()
+
+
+def of_event(delivered: Event, read: Read) -> Origin:
+    """Return the origin for an event, which may stand for another one."""
+    resolved = resolve(delivered, read)
+    if resolved is None:
+        return Origin(revision=original_revision(delivered), key=delivered.key)
+    event = resolved.event
+    topic = event.data[2][TRIGGERED_TOPIC_HEADER] if event.topic == TRIGGERED else event.topic
+    return Origin(revision=event.revision, topic=topic, key=event.key)
+
+
+def find(connection: apsw.Connection, job_id: int) -> Origin | None:
+    query = "SELECT parent, revision, topic, key, is_presumed FROM workflow_origins WHERE id = ?"
+    row = connection.execute(query, (job_id,)).get
+    return None if row is None else Origin(*row)
+
+
+def store(connection: apsw.Connection, job_id: int, origin: Origin) -> None:
+    statement = "REPLACE INTO workflow_origins VALUES(?, ?, ?, ?, ?, ?, NULL)"
+    connection.execute(statement, (job_id, *origin))
+
+
+def forget(connection: apsw.Connection, job_id: int) -> None:
+    """Delete the origin of a deleted job, unless erasure needs it to reach a descendant."""
+    parent = connection.execute(
+        "DELETE FROM workflow_origins WHERE id = ?1"
+        " AND NOT EXISTS(SELECT 1 FROM jobs WHERE id = ?1)"
+        " AND NOT EXISTS(SELECT 1 FROM workflow_origins WHERE parent = ?1) RETURNING parent",
+        (job_id,),
+    ).get
+    if parent is not None:
+        add_task(connection, Task.FORGET_ORIGIN, parent)
