@@ -98,6 +98,7 @@ class Relay:
         self.cuts = 0  # connections
         self._nodes = tuple(nodes)
         self._streams: set[trio.SocketStream] = set()
+        self._dropped: set[trio.SocketStream] = set()
 
     def cut(self) -> None:
         """Drop all connections, like a firewall that loses its state."""
@@ -105,6 +106,10 @@ class Relay:
         for stream in self._streams:
             stream.socket.close()
         self._streams.clear()
+
+    def drop_silently(self) -> None:
+        """Discard all further data of the current connections, without closing them."""
+        self._dropped |= self._streams
 
     async def proxy(self, downstream: trio.SocketStream) -> None:
         """Proxy one connection."""
@@ -132,7 +137,8 @@ class Relay:
     ) -> None:
         try:
             while data := await source.receive_some(CHUNK_BYTES):
-                await target.send_all(data)
+                if self._dropped.isdisjoint((source, target)):
+                    await target.send_all(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
         both.cancel()

@@ -110,7 +110,7 @@ class Lifetime:
         """One of the client's links, if any. The portal's comes first, as it is never stale."""
         connections = self._connections()
         dispatchers = [driver.dispatcher for driver in connections.drivers]
-        if connections.portal is not None:
+        if connections.portal is not None and connections.portal.is_open:
             dispatchers.insert(0, connections.portal.client.dispatcher)
         return next(filter(None, (dispatcher.link for dispatcher in dispatchers)), None)
 

@@ -184,7 +184,11 @@ class Portal:
     def _run_waiting_calls(self) -> None:
         self._is_woken = False  # reset first, so that later calls wake the thread again
         while self._waiting:
-            self._waiting.popleft()()
+            try:
+                self._waiting.popleft()()
+            except BaseException as error:  # trio would crash without closing the consumers
+                self._problem = explain(error)
+                self.stop_soon()
 
     def settle_soon(self, delivery: Delivery, effects: list[Effect]) -> None:
         """Schedule an ack in the portal's thread. Invalid effects raise here.

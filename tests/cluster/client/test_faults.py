@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -13,18 +14,21 @@ import trio
 from cluster.core.net.network import TcpNetwork
 from cluster.core.server import Server, ServerLimits
 from tests.cluster.certificates import CertificateAuthority
+from tests.cluster.client.paced_drivers import DRIVERS, open_driven_client
 from tests.cluster.client_cluster import (
     LONG_BACKOFF,
     QUICK,
-    client_of,
+    Cluster,
     cluster_of,
     expire_sessions,
     outcome_of,
 )
 from tests.cluster.fake_node import FakeNode
+from tests.real.job_workers import open_relay
 from tests.waiting import TIMEOUT_S, until
-from tremula.client import open_client
+from tremula.client import Client, ClientOptions, dispatcher
 from tremula.client.call import REQUEST_TOO_OLD, RESULT_FORGOTTEN, Call, NextStep, after_error
+from tremula.client.connector import parse_endpoints
 from tremula.errors import (
     ConnectionLost,
     DefiniteError,
@@ -47,10 +51,33 @@ from tremula.net.dialer import Session
 pytestmark = pytest.mark.idle_clock
 
 
-async def test_a_cut_connection_repeats_and_applies_once() -> None:
+@pytest.fixture(params=DRIVERS)
+def driver(request: pytest.FixtureRequest) -> str:
+    """Run a test with each driver."""
+    return request.param
+
+
+def client_of(
+    driver: str, cluster: Cluster, options: ClientOptions = QUICK
+) -> AbstractAsyncContextManager[Client]:
+    return open_driven_client(driver, cluster.endpoints, options)
+
+
+def start_put(client: Client, timeout_ms: int) -> list[Any]:
+    """Start a write, and return the list that will have its outcome."""
+    outcomes: list[Any] = []
+
+    async def put() -> None:
+        outcomes.append(await outcome_of(client, "put", "k", b"1", timeout_ms=timeout_ms))
+
+    client.nursery.start_soon(put)
+    return outcomes
+
+
+async def test_a_cut_connection_repeats_and_applies_once(driver: str) -> None:
     """A write whose response was lost is retried with the same sequence number and gets its first
     result."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("warm", b"")
         async with trio.open_nursery() as nursery:
             cluster.node.held = True
@@ -71,13 +98,13 @@ async def test_a_cut_connection_repeats_and_applies_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_random_faults_apply_nothing_twice(seed: int) -> None:
+async def test_random_faults_apply_nothing_twice(driver: str, seed: int) -> None:
     """Under disconnects, elections, lost entries and timeouts, an acknowledged write applies once,
     one with an unknown outcome at most once, and one with a definite error never."""
     random = Random(seed)
     acknowledged: set[str] = set()
     refused: set[str] = set()
-    async with cluster_of(3) as cluster, client_of(cluster) as client:
+    async with cluster_of(3) as cluster, client_of(driver, cluster) as client:
 
         async def write(worker: int) -> None:
             for number in range(25):
@@ -121,9 +148,9 @@ async def test_random_faults_apply_nothing_twice(seed: int) -> None:
     assert len(acknowledged) > 100
 
 
-async def test_another_node_takes_over() -> None:
+async def test_another_node_takes_over(driver: str) -> None:
     """When a node goes away for good, the next endpoint serves, and nothing is applied twice."""
-    async with cluster_of(3) as cluster, client_of(cluster) as client:
+    async with cluster_of(3) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         assert cluster.connection_counts == [1, 0, 0]
         cluster.listeners[0].close()
@@ -132,18 +159,18 @@ async def test_another_node_takes_over() -> None:
         assert cluster.connection_counts == [0, 1, 0]
 
 
-async def test_the_client_leaves_a_stopping_node() -> None:
+async def test_the_client_leaves_a_stopping_node(driver: str) -> None:
     """Clients of a stopping node move to another node without an error."""
-    async with cluster_of(2) as cluster, client_of(cluster) as client:
-        subscription = client.subscribe("t")
+    async with cluster_of(2) as cluster, client_of(driver, cluster) as client:
+        subscription = client.subscribe("t") if driver == "trio" else None
         await client.put("k", b"0")
         await cluster.servers[0].drain(TIMEOUT_S)
         await client.publish("t", b"")
-        assert (await anext(subscription)).topic == "t"
+        assert subscription is None or (await anext(subscription)).topic == "t"
         assert cluster.connection_counts == [0, 1]
 
 
-async def test_the_client_leaves_a_silent_node() -> None:
+async def test_the_client_leaves_a_silent_node(driver: str) -> None:
     """If a node stops responding after the greeting, the request succeeds on another node."""
 
     async def greet_and_fall_silent(session: Session) -> None:
@@ -155,14 +182,14 @@ async def test_the_client_leaves_a_silent_node() -> None:
     async with cluster_of(1) as cluster, trio.open_nursery() as nursery:
         silent = await cluster.network.serve("127.0.0.1", 0, None, greet_and_fall_silent, nursery)
         cluster.listeners.insert(0, silent)
-        async with client_of(cluster) as client:
+        async with client_of(driver, cluster) as client:
             assert await client.put("k", b"v") == 1
         nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_link_stays_open() -> None:
+async def test_an_idle_link_stays_open(driver: str) -> None:
     """Silence counts only while a response is due, and pings keep a waiting request's link open."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.get("k")
         await trio.sleep(2 * QUICK.silence_s_max)
         cluster.node.held = True
@@ -174,9 +201,9 @@ async def test_an_idle_link_stays_open() -> None:
         assert cluster.listeners[0].accepted == 1
 
 
-async def test_no_leader_is_waited_out() -> None:
+async def test_no_leader_is_waited_out(driver: str) -> None:
     """A request waits through an election and is applied once."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.node.leader = None
         async with trio.open_nursery() as nursery:
@@ -187,9 +214,9 @@ async def test_no_leader_is_waited_out() -> None:
         assert cluster.node.machine.revision == 2
 
 
-async def test_no_leader_until_the_timeout_is_definite() -> None:
+async def test_no_leader_until_the_timeout_is_definite(driver: str) -> None:
     """Every attempt was refused, so the write did not happen."""
-    async with cluster_of(1) as cluster, client_of(cluster, LONG_BACKOFF) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster, LONG_BACKOFF) as client:
         await client.put("k", b"0")
         cluster.node.leader = None
         with pytest.raises(NoLeader):
@@ -198,9 +225,9 @@ async def test_no_leader_until_the_timeout_is_definite() -> None:
             await client.get("k", timeout_ms=50)
 
 
-async def test_no_leader_for_the_session_is_definite_too() -> None:
+async def test_no_leader_for_the_session_is_definite_too(driver: str) -> None:
     """A first write that never got a session was never sent."""
-    async with cluster_of(1) as cluster, client_of(cluster, LONG_BACKOFF) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster, LONG_BACKOFF) as client:
         cluster.node.leader = None
         with pytest.raises(NoLeader):
             await client.put("k", b"1", timeout_ms=50)
@@ -208,9 +235,9 @@ async def test_no_leader_for_the_session_is_definite_too() -> None:
         assert await client.put("k", b"2") == 1
 
 
-async def test_the_client_leaves_a_node_without_a_leader() -> None:
+async def test_the_client_leaves_a_node_without_a_leader(driver: str) -> None:
     """A partitioned node only refuses requests, so the client tries another endpoint."""
-    async with cluster_of(2) as cluster, client_of(cluster) as client:
+    async with cluster_of(2) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.node.leader = None
         async with trio.open_nursery() as nursery:
@@ -219,9 +246,9 @@ async def test_the_client_leaves_a_node_without_a_leader() -> None:
             cluster.node.leader = "a"
 
 
-async def test_a_timeout_after_sending_is_an_unknown_outcome() -> None:
+async def test_a_timeout_after_sending_is_an_unknown_outcome(driver: str) -> None:
     """The write may still happen, and here it does."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.node.held = True
         with pytest.raises(Timeout) as raised:
@@ -232,13 +259,12 @@ async def test_a_timeout_after_sending_is_an_unknown_outcome() -> None:
         assert await client.put("k", b"2") == 3
 
 
-async def test_a_lost_response_is_an_unknown_outcome() -> None:
+async def test_a_lost_response_is_an_unknown_outcome(driver: str) -> None:
     """A write that was sent, and could not be sent again before its timeout, may have happened."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.node.held = True
-        outcomes: list[Any] = []
-        client.request_nowait("put", ["k", b"1", None, None], outcomes.append, timeout_ms=60)
+        outcomes = start_put(client, timeout_ms=60)
         await until(lambda: cluster.node.waiting == 1)
         cluster.listeners[0].close()
         cluster.cut()
@@ -248,14 +274,13 @@ async def test_a_lost_response_is_an_unknown_outcome() -> None:
         await until(lambda: cluster.node.machine.revision == 2)
 
 
-async def test_a_refusal_after_a_leader_change_stays_unknown() -> None:
+async def test_a_refusal_after_a_leader_change_stays_unknown(driver: str) -> None:
     """`no_leader` is definite about its own attempt only, not about the one before it."""
     options = replace(LONG_BACKOFF, backoff_s=0.03)
-    async with cluster_of(1) as cluster, client_of(cluster, options) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster, options) as client:
         await client.put("k", b"0")
         cluster.node.held = True
-        outcomes: list[Any] = []
-        client.request_nowait("put", ["k", b"1", None, None], outcomes.append, timeout_ms=100)
+        outcomes = start_put(client, timeout_ms=100)
         await until(lambda: cluster.node.waiting == 1)
         cluster.node.leader = None
         cluster.node.lose_waiting()
@@ -263,9 +288,9 @@ async def test_a_refusal_after_a_leader_change_stays_unknown() -> None:
         assert isinstance(outcomes[0], OutcomeUnknown)
 
 
-async def test_an_attempt_that_takes_too_long_is_repeated() -> None:
+async def test_an_attempt_that_takes_too_long_is_repeated(driver: str) -> None:
     """The node's timeout for one attempt does not end the request."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.node.held = True
         async with trio.open_nursery() as nursery:
@@ -275,9 +300,9 @@ async def test_an_attempt_that_takes_too_long_is_repeated() -> None:
         assert cluster.node.machine.revision == 2
 
 
-async def test_an_unreachable_cluster_is_a_definite_error() -> None:
+async def test_an_unreachable_cluster_is_a_definite_error(driver: str) -> None:
     """Without a connection nothing was sent. The error includes the last connection error."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.listeners[0].close()
         cluster.cut()
@@ -288,20 +313,20 @@ async def test_an_unreachable_cluster_is_a_definite_error() -> None:
         assert isinstance(raised.value, DefiniteError)
 
 
-async def test_a_full_node_is_not_reported_as_unreachable() -> None:
+async def test_a_full_node_is_not_reported_as_unreachable(driver: str) -> None:
     """The client reports the connection limit, even if another endpoint is down."""
     async with cluster_of(2, ServerLimits(connections_max=1)) as cluster:
         cluster.listeners[1].close()
-        async with client_of(cluster) as first:
+        async with client_of(driver, cluster) as first:
             await first.put("k", b"1")
-            async with client_of(cluster) as second:
+            async with client_of(driver, cluster) as second:
                 with pytest.raises(Overloaded, match="list of clients is full"):
                     await second.put("k", b"2", timeout_ms=200)
 
 
-async def test_a_lost_connection_during_administration_is_unknown() -> None:
+async def test_a_lost_connection_during_administration_is_unknown(driver: str) -> None:
     """A non-idempotent request is not retried."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         asked: list[str] = []
         outcomes: list[Any] = []
 
@@ -322,9 +347,9 @@ async def test_a_lost_connection_during_administration_is_unknown() -> None:
         assert asked == ["promote"]
 
 
-async def test_an_expired_session_is_replaced() -> None:
+async def test_an_expired_session_is_replaced(driver: str) -> None:
     """A client that was idle for longer than its session opens a new one."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         await expire_sessions(cluster.node)
         assert cluster.node.machine.sessions_count == 0
@@ -332,9 +357,40 @@ async def test_an_expired_session_is_replaced() -> None:
         assert cluster.node.machine.sessions_count == 1
 
 
-async def test_a_retry_into_an_expired_session_is_unknown() -> None:
+async def test_an_idle_link_that_a_firewall_dropped_is_replaced(
+    driver: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The session has expired too, so a write that was sent on that link could not be retried."""
+    monkeypatch.setattr(dispatcher, "IDLE_S", 0.05)
+    async with (
+        cluster_of(1) as cluster,
+        open_relay(cluster.endpoints) as firewall,
+        open_driven_client(driver, parse_endpoints(firewall.endpoint), QUICK) as client,
+    ):
+        await client.put("k", b"0")
+        firewall.drop_silently()
+        await expire_sessions(cluster.node)
+        await trio.sleep(2 * dispatcher.IDLE_S)
+        assert await client.put("k", b"1") == 2
+
+
+async def test_calls_with_short_timeouts_leave_a_dead_link(driver: str) -> None:
+    """None of them waits for as long as a node may be silent."""
+    async with (
+        cluster_of(1) as cluster,
+        open_relay(cluster.endpoints) as firewall,
+        open_driven_client(driver, parse_endpoints(firewall.endpoint), QUICK) as client,
+    ):
+        await client.put("k", b"0")
+        firewall.drop_silently()
+        outcomes = [await outcome_of(client, "count", "", "", timeout_ms=40) for _ in range(10)]
+        assert isinstance(outcomes[0], Timeout)
+        assert outcomes[-1] == 1
+
+
+async def test_a_retry_into_an_expired_session_is_unknown(driver: str) -> None:
     """The first attempt may have happened: the refusal of the second says nothing about it."""
-    async with cluster_of(1) as cluster, client_of(cluster) as client:
+    async with cluster_of(1) as cluster, client_of(driver, cluster) as client:
         await client.put("k", b"0")
         cluster.node.held = True
         outcomes: list[Any] = []
@@ -360,7 +416,7 @@ async def test_a_retry_into_an_expired_session_is_unknown() -> None:
         assert outcomes[0].reason == "session_expired"
 
 
-async def test_an_untrusted_ca_is_reported(tmp_path: Path) -> None:
+async def test_an_untrusted_ca_is_reported(driver: str, tmp_path: Path) -> None:
     """A client that does not trust the node's certificate reports that and sends nothing."""
     ours, theirs = CertificateAuthority(tmp_path, "ours"), CertificateAuthority(tmp_path, "theirs")
     async with trio.open_nursery() as nursery:
@@ -368,15 +424,15 @@ async def test_an_untrusted_ca_is_reported(tmp_path: Path) -> None:
         listener = await nursery.start(
             server.run, TcpNetwork(nursery), "127.0.0.1", 0, ours.server_context("a")
         )
-        async with open_client(
-            [("127.0.0.1", listener.port)], tls=theirs.client_context("x"), options=QUICK
+        async with open_driven_client(
+            driver, [("127.0.0.1", listener.port)], tls=theirs.client_context("x"), options=QUICK
         ) as client:
             with pytest.raises(Unreachable, match="signed by an unknown CA"):
                 await client.get("k", timeout_ms=100)
         nursery.cancel_scope.cancel()
 
 
-async def test_another_service_on_the_port_is_reported() -> None:
+async def test_another_service_on_the_port_is_reported(driver: str) -> None:
     """The error distinguishes another kind of server from a closed port."""
 
     async def shout(session: Session) -> None:
@@ -385,7 +441,9 @@ async def test_another_service_on_the_port_is_reported() -> None:
 
     async with trio.open_nursery() as nursery:
         listener = await TcpNetwork(nursery).serve("127.0.0.1", 0, None, shout, nursery)
-        async with open_client([("127.0.0.1", listener.port)], options=QUICK) as client:
+        async with open_driven_client(
+            driver, [("127.0.0.1", listener.port)], options=QUICK
+        ) as client:
             with pytest.raises(Unreachable, match="not a Tremula node"):
                 await client.get("k", timeout_ms=50)
         nursery.cancel_scope.cancel()
