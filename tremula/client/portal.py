@@ -44,10 +44,6 @@ UNDER_GEVENT: Final = (
     "subscriptions, consumers, leases, locks and workers need a real thread, which gevent or "
     "eventlet has replaced; run them in a process without monkey-patching"
 )
-WITHOUT_THREADS: Final = (
-    "subscriptions, consumers, leases, locks and workers need a thread; start uWSGI with "
-    "--enable-threads"
-)
 
 
 def _require_threads() -> None:
@@ -58,8 +54,6 @@ def _require_threads() -> None:
     eventlet = sys.modules.get("eventlet.patcher")
     if eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select", "socket"))):
         raise RuntimeError(UNDER_GEVENT)
-    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
-        raise RuntimeError(WITHOUT_THREADS)
 
 
 class Portal:
@@ -187,7 +181,7 @@ class Portal:
             try:
                 self._waiting.popleft()()
             except BaseException as error:  # trio would crash without closing the consumers
-                self._problem = explain(error)
+                self._record(error)
                 self.stop_soon()
 
     def settle_soon(self, delivery: Delivery, effects: list[Effect]) -> None:
@@ -223,6 +217,12 @@ class Portal:
             atexit.register(self._wait)  # until then, the thread may have acks to commit
             self.call_soon(self._stop.set)
 
+    def _record(self, error: BaseException) -> None:
+        """Keep the reason why the portal ends, for the errors of its callers."""
+        cause = unwrap_single(error)
+        if not isinstance(cause, trio.Cancelled):
+            self._problem = explain(cause) or repr(cause)
+
     def _closed_error(self) -> Closed:
         problem = "" if self._client is None else self._client.dispatcher.problem
         return Closed(forks.FORKED if self.is_inherited else problem or self._problem)
@@ -247,8 +247,7 @@ class Portal:
                 else:
                     self._resolve(future, result=result)
         except BaseException as error:
-            if not isinstance(unwrap_single(error), trio.Cancelled):
-                self._problem = explain(error)
+            self._record(error)
             raise
         finally:
             if future in self._unfinished:
@@ -296,8 +295,8 @@ class Portal:
 
     def _end(self, error: BaseException | None) -> None:
         """Fail all that waits for the portal, however it has ended."""
-        if error is not None and not isinstance(error, trio.Cancelled):
-            self._problem = explain(error)
+        if error is not None:
+            self._record(error)
         self._is_closed = True
         self._thread_id = None
         atexit.unregister(self._wait)

@@ -3,11 +3,10 @@
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
-import trio
-
 from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.handlers.delivery import Delivery, Exchange
+from tremula.lazy_imports import trio
 from tremula.tasks.callables import ON_ASYNCIO
 
 DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
@@ -74,7 +73,7 @@ class HookContext:
     log: Log
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
     traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
-    scope: trio.CancelScope | None = None  # see `cancel_scope`
+    scope: "trio.CancelScope | None" = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
     job: JobChannel | None = None  # see `progress` and `cancelled`
     # request records that a webhook adds
@@ -95,7 +94,7 @@ class HookContext:
         return tuple(delivery.event for delivery in self.deliveries)
 
     @property
-    def cancel_scope(self) -> trio.CancelScope:
+    def cancel_scope(self) -> "trio.CancelScope":
         """The cancel scope of a trio handler, with the attempt's deadline.
 
         Extending the deadline has no effect, because the attempt is also stopped from outside. A

@@ -18,7 +18,7 @@ from itertools import starmap
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import Final, NoReturn, TypeVar
 
-import trio
+from tremula.lazy_imports import trio
 
 T = TypeVar("T")
 

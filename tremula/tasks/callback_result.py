@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-import trio
+from tremula.lazy_imports import trio
 
 T = TypeVar("T")
 Done = Callable[[object], None]

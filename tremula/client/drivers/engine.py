@@ -278,7 +278,7 @@ def _in_thread(function: Callable[[], T], deadline: float) -> Steps[T]:
         except Exception as error:
             future.set_exception(error)
         except BaseException as error:
-            future.set_exception(OSError(explain(error)))
+            future.set_exception(OSError(repr(error)))
 
     try:
         threading.Thread(target=run, name="tremula-connect", daemon=True).start()
