@@ -5,9 +5,11 @@ scan its data, which takes time and disk reads.
 """
 
 import sys
-from collections.abc import Iterator
+import sysconfig
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from importlib.metadata import distributions
+from pathlib import Path
 from typing import Annotated, Any
 
 import apsw
@@ -60,11 +62,29 @@ def check_installation() -> Iterator[Finding]:
     """Check the local machine and Python environment."""
     version = ".".join(map(str, sys.version_info[:3]))
     yield Finding("software", "ok", f"Python {version}, SQLite {apsw.sqlite_lib_version()}")
+    if lacks_optimizations(sysconfig.get_config_vars(), Path(sys.base_prefix)):
+        yield Finding(
+            "software",
+            "ok",
+            "this Python was built without optimizations, so nodes and clients run slower on it",
+            "Use your distribution's Python, or build it with --enable-optimizations --with-lto.",
+        )
     found = conflicts(distributions())
     for conflict in found:
         yield Finding("packages", "problem", str(conflict))
     if not found:
         yield Finding("packages", "ok", "no other distribution conflicts with Tremula's packages")
+
+
+def lacks_optimizations(build: Mapping[str, Any], prefix: Path) -> bool:
+    """Return whether Python is a debug build or lacks profile-guided optimization, like pyenv's."""
+    if build.get("Py_DEBUG"):
+        return True
+    # Packagers may optimize in their own way. Debian records the options of another build.
+    if prefix == Path("/usr") or (prefix / "conda-meta").is_dir():
+        return False
+    arguments = build.get("CONFIG_ARGS")  # Windows has none
+    return arguments is not None and "--enable-optimizations" not in arguments
 
 
 def _certificate(cli: Cli) -> Iterator[Finding]:
