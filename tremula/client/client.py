@@ -143,7 +143,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         if timeout is not None or timeout_ms is not None:
             timeout_ms = in_ms("timeout", timeout, timeout_ms)
         name, args, trace = self._apply_view(name, list(args), trace)
-        (result,) = await self.driver.exchange([(name, args, timeout_ms, trace, identity)])
+        result = await self.driver.request((name, args, timeout_ms, trace, identity))
         if isinstance(result, TremulaError):
             raise result
         return result

@@ -61,6 +61,7 @@ class Connector:
         self.affinity = Affinity()
         self.attempt_started_at = inf
         self._followed: Endpoint | None = None  # the last value of `affinity` that was acted on
+        self._got_response = False  # `problem` is what a server responded
         self._position = 0  # of the next endpoint
         self._failures = 0  # consecutive ones
         self._refusal: Unauthorized | None = None  # since the last link
@@ -98,7 +99,8 @@ class Connector:
 
     def greet(self) -> bytes:
         """Return the first bytes to send on a new connection."""
-        self.problem = "the port is open, but no node has sent a greeting"
+        if not self._got_response:  # which says more, and is likely to come again
+            self.problem = "the port is open, but no node has sent a greeting"
         info: dict[str, object] = {
             "client": f"tremula-python/{VERSION}",
             "splits_outcomes": True,
@@ -157,6 +159,7 @@ class Connector:
         # Most errors of the network already start with the address.
         name = f"{self.endpoint[0]}:{self.endpoint[1]}: "
         self.problem = name + text.removeprefix(name)
+        self._got_response = isinstance(problem, ProtocolViolation | TremulaError)
         self._overloaded.pop(self.endpoint, None)
         if isinstance(problem, Overloaded):
             self._overloaded[self.endpoint] = problem

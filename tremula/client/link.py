@@ -120,8 +120,11 @@ class Link:
         self._in_series = frozenset(node_info.get("series") or ())
         self.corked = False  # a received chunk is being processed, so sends wait
         self._is_sequential = False  # the last chunk ended one call, and nothing was sent since
-        self.flush_soon: Callable[[], object] = lambda: None
-        """Asks the driver to call `flush` when its other callers have had their turn."""
+        self.flush_soon: Callable[[], object] | None = lambda: None
+        """Asks the driver to call `flush` when its other callers have had their turn.
+
+        None if the driver decides on every write itself.
+        """
 
     @property
     def is_active(self) -> bool:
@@ -313,6 +316,8 @@ class Link:
 
     def _schedule_flush(self, is_first: bool) -> None:
         """Make sure that queued data is sent in this scheduler pass."""
+        if self.flush_soon is None:
+            return
         if len(self.pending) <= 1 or self._is_sequential:  # the others may be long polls
             self._is_sequential = False
             self.flush()  # a single request gains nothing from batching

@@ -63,7 +63,9 @@ async def request_all(client: Requesting, name: str, arguments: list[list[Any]])
     """Send one read per list of arguments, concurrently. Return the results in that order."""
     if not arguments:
         return []
-    results = await client.driver.exchange([(name, args, None, None, None) for args in arguments])
+    results = await client.driver.request_all(
+        [(name, args, None, None, None) for args in arguments]
+    )
     for result in results:
         if isinstance(result, TremulaError):
             raise result

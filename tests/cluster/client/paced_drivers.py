@@ -7,7 +7,7 @@ never expire because the machine is busy. test_drivers.py lets the drivers do th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -40,8 +40,8 @@ class PacedBlocking:
         self._pool = ThreadPoolExecutor(32)
         self._calls: list[Any] = []
 
-    def start(self, requests: Sequence[Request]) -> Any:
-        self._calls.append(self._pool.submit(complete, self._driver.exchange(requests)))
+    def start(self, request: Request) -> Any:
+        self._calls.append(self._pool.submit(complete, self._driver.request(request)))
         return self._calls[-1]
 
     def tick(self) -> None:
@@ -72,8 +72,8 @@ class PacedAsyncio:
         self.dispatcher = self._driver.dispatcher
         self._loop.time = self.dispatcher.now
 
-    def start(self, requests: Sequence[Request]) -> Any:
-        return self._loop.create_task(self._driver.exchange(requests))
+    def start(self, request: Request) -> Any:
+        return self._loop.create_task(self._driver.request(request))
 
     def tick(self) -> None:
         self._loop.run_until_complete(asyncio.sleep(0))
@@ -91,8 +91,8 @@ class _Bridge:
         self.dispatcher = paced.dispatcher
         self._paced = paced
 
-    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
-        call = self._paced.start(requests)
+    async def request(self, request: Request) -> Any:
+        call = self._paced.start(request)
         await until(call.done)
         return call.result()
 

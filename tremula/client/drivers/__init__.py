@@ -24,8 +24,11 @@ class Driver(Protocol):
 
     dispatcher: Dispatcher
 
-    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
-        """Send one or more requests concurrently. Return the result or TremulaError of each."""
+    async def request(self, request: Request) -> Any:
+        """Send a request, and return its result or TremulaError."""
+
+    async def request_all(self, requests: Sequence[Request]) -> list[Any]:
+        """Like `request`, for one or more concurrent requests."""
 
     async def sleep(self, seconds: float) -> None:
         """Pause the caller."""

@@ -42,7 +42,11 @@ class AsyncioDriver:
             return not isinstance(get_running_loop(), asyncio.ProactorEventLoop)
         return True
 
-    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
+    async def request(self, request: Request) -> Any:
+        """See `Driver`."""
+        return (await self.request_all((request,)))[0]
+
+    async def request_all(self, requests: Sequence[Request]) -> list[Any]:
         """See `Driver`. Hot path."""
         if forks.depth() != self._depth:
             raise Closed(forks.FORKED)

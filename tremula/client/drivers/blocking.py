@@ -5,6 +5,9 @@ when its results have arrived. Once it has its own, another one takes over. No t
 holds the lock, so a slow call delays no other. Greenlets work as threads do, because all waiting is
 done by functions that gevent patches.
 
+Threads that are woken together tend to make their next requests together. Nothing is sent until
+each of them has had its turn, so that these requests share one write and one fsync.
+
 A signal handler can raise at any line. While a thread waits, that only ends its own call. Under the
 lock it may leave the engine in any state, so the next holder has the engine recover.
 """
@@ -80,7 +83,11 @@ class BlockingDriver:
         """See `CallerDriver`."""
         return True
 
-    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
+    async def request(self, request: Request) -> Any:
+        """See `Driver`."""
+        return (await self.request_all((request,)))[0]
+
+    async def request_all(self, requests: Sequence[Request]) -> list[Any]:
         """See `Driver`. Hot path."""
         if forks.depth() != self._depth:
             raise Closed(forks.FORKED)
@@ -92,7 +99,7 @@ class BlockingDriver:
         if thread in self._threads:
             # A signal handler or a finalizer. The call that it has interrupted may hold the lock.
             with closing(BlockingDriver(self._make_engine)) as nested:
-                return await nested.exchange(requests)
+                return await nested.request_all(requests)
         exchange = _Exchange(requests, self._runnable)
         try:
             self._threads.add(thread)
@@ -145,23 +152,22 @@ class BlockingDriver:
             action(*args)
             if self._is_closing:
                 self._engine.close()
-            # Threads that were woken together tend to make their next requests together. The last
-            # of them sends these in one write, so that they also share an fsync.
             if not self._runnable or self._reader in self._runnable:
-                self._engine.flush()
                 self._direct_reader()
             self._needs_recovery = False
 
     def _direct_reader(self) -> None:
         """Make sure that a thread waits for what the engine needs now."""
         if self._reader is not None:
-            wait, before = self._engine.wait(), self._reader_wait
-            if not self._reader.missing or wait.until < before.until or wait[1:] != before[1:]:
+            self._engine.flush()
+            if not self._reader.missing or self._engine.wait() != self._reader_wait:
                 self._poller.interrupt()
         elif self._exchanges:
             next(iter(self._exchanges)).wake()
         elif self._is_closing:
             self._poller.close()
+        else:
+            self._engine.flush()
 
     def _enter(self, exchange: _Exchange) -> None:
         if not self._exchanges:
@@ -175,17 +181,17 @@ class BlockingDriver:
             self._reader = None
             self._engine.step()
             self._engine.flush()
-        elif exchange not in self._runnable:  # The reader may be stuck, as in a DNS lookup.
+        elif exchange not in self._runnable:
+            # Another thread may be stuck, in a DNS lookup or in a signal handler.
+            self._runnable.clear()
             self._engine.step()
-            self._engine.flush()
-            self._poller.interrupt()
         self._take_role(exchange)
 
     def _take_role(self, exchange: _Exchange) -> None:
         self._runnable.discard(exchange)
         if not exchange.missing:
             del self._exchanges[exchange]
-        elif self._reader is None:
+        elif self._reader is None and not self._runnable:
             self._poller.open()
             self._reader = exchange
             self._reader_wait = self._engine.wait()

@@ -68,7 +68,7 @@ class Engine:
         server_name: str | None,
         *,
         may_block: bool,
-        flush_soon: Callable[[], object] = lambda: None,
+        flush_soon: Callable[[], object] | None = None,
         unwatch: Callable[[], None] = lambda: None,
     ) -> None:
         """Only a driver that `may_block` gets `Wait.work`. `unwatch` precedes closing a socket."""
@@ -84,6 +84,7 @@ class Engine:
         self._channel: Channel | None = None  # `_tcp`, or TLS over it
         self._connecting = self._stay_connected(0.0)
         self._connecting_wait = Wait(-inf)
+        self._link_wait = Wait(inf)  # reused while it holds, so that drivers see no change
         self._stepped_at = now()
 
     def wait(self) -> Wait:
@@ -91,7 +92,11 @@ class Engine:
         wake_at, tcp = self.dispatcher.wake_at, self._tcp
         if self.dispatcher.link is None or tcp is None:
             return self._connecting_wait._replace(until=min(wake_at, self._connecting_wait.until))
-        return _wait_for(tcp, wake_at)
+        if tcp.closed or tcp.buffered_bytes:
+            return _wait_for(tcp, wake_at)
+        if self._link_wait.until != wake_at or tcp not in self._link_wait.readable:
+            self._link_wait = _wait_for(tcp, wake_at)
+        return self._link_wait
 
     def step(self) -> None:
         """Do all that can be done without waiting. Hot path."""

@@ -1,4 +1,4 @@
-"""The requests that one caller waits for. Hot path."""
+"""The requests that one caller of an engine waits for. Hot path."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PENDING: Final = object()
 
 
 class Exchange:
-    """Collects results. Each driver has a subclass that wakes its kind of caller."""
+    """Collects results. A subclass wakes its kind of caller."""
 
     __slots__ = ("_calls", "_requests", "missing", "results")
 

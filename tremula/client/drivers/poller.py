@@ -5,9 +5,9 @@ from __future__ import annotations
 import select
 import socket
 import sys
-from collections.abc import Container
+from collections.abc import Callable
 from contextlib import suppress
-from math import ceil
+from functools import partial
 from typing import Final
 
 from tremula.client.drivers.engine import Wait, now
@@ -15,12 +15,17 @@ from tremula.client.drivers.engine import Wait, now
 WAIT_S_MAX: Final = 0.25 if sys.platform == "win32" else 1.0
 """Ctrl-C does not end a wait on Windows, nor elsewhere if another thread receives the signal."""
 
+Poll = Callable[[float], list[tuple[int, int]]]
+"""Waits for some milliseconds, and returns at least the readable descriptors with their events."""
+
 
 class Poller:
     """Waits for sockets in one thread, until another one interrupts it."""
 
     def __init__(self) -> None:
         self._pair: tuple[socket.socket, ...] = ()
+        self._wait: Wait | None = None
+        self._poll: Poll = lambda milliseconds: []  # for the sockets of `_wait`
 
     def open(self) -> None:
         """Make `interrupt` work. Without free descriptors, only `WAIT_S_MAX` ends a wait early."""
@@ -30,19 +35,23 @@ class Poller:
                 for end in pair:
                     end.setblocking(False)
                 self._pair = pair
+                self._wait = None
 
     def wait(self, wait: Wait) -> None:
         if wait.work is not None:
             wait.work()
             return
-        readable = [each.fileno() for each in self._pair[:1] + wait.readable]
-        writable = [each.fileno() for each in wait.writable]
-        if -1 in readable or -1 in writable:
-            return  # another thread has closed it
-        ready = _poll(readable, writable, seconds_until(wait.until))
-        if self._pair and readable[0] in ready:
-            with suppress(BlockingIOError):
-                self._pair[0].recv(4096)
+        if wait is not self._wait:
+            readable = [each.fileno() for each in self._pair[:1] + wait.readable]
+            writable = [each.fileno() for each in wait.writable]
+            if -1 in readable or -1 in writable:
+                return  # another thread has closed it
+            self._poll = _prepare(readable, writable)
+            self._wait = wait
+        for descriptor, _ in self._poll(seconds_until(wait.until) * 1000):
+            if self._pair and descriptor == self._pair[0].fileno():
+                with suppress(BlockingIOError):
+                    self._pair[0].recv(4096)
 
     def interrupt(self) -> None:
         for end in self._pair[1:]:
@@ -55,19 +64,24 @@ class Poller:
             end.close()
 
 
-def _poll(readable: list[int], writable: list[int], seconds: float) -> Container[int]:
-    """Wait for descriptors, and return at least the readable ones."""
-    if not hasattr(select, "poll"):  # Windows, which reports a failed connect in the third list
-        try:
-            return select.select(readable, writable, writable, seconds)[0]
-        except OSError:  # another thread has closed a socket
-            return ()
+def _prepare(readable: list[int], writable: list[int]) -> Poll:
+    if not hasattr(select, "poll"):
+        return partial(_select, readable, writable)
     poll = select.poll()  # unlike `select`, it takes descriptors above 1023
     for descriptor in readable:
         poll.register(descriptor, select.POLLIN)
     for descriptor in writable:
         poll.register(descriptor, select.POLLIN | select.POLLOUT)
-    return dict(poll.poll(ceil(seconds * 1000)))
+    return poll.poll
+
+
+def _select(readable: list[int], writable: list[int], milliseconds: float) -> list[tuple[int, int]]:
+    try:
+        # Windows reports a failed connect in the third list.
+        ready, _, _ = select.select(readable, writable, writable, milliseconds / 1000)
+    except OSError:  # another thread has closed a socket
+        return []
+    return [(descriptor, 0) for descriptor in ready]
 
 
 def seconds_until(deadline: float) -> float:

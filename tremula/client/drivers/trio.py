@@ -9,28 +9,18 @@ import ssl
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import outcome
 import trio
 
 from tremula import protocol
 from tremula.client.connector import ATTEMPT_ERRORS, Connector
 from tremula.client.dispatcher import Dispatcher
-from tremula.client.drivers.exchange import Exchange, Request
+from tremula.client.drivers.exchange import Request
 from tremula.client.link import Link
 from tremula.client.options import ClientOptions
 from tremula.errors import explain
 from tremula.net.dialer import Dialer, Session
-
-
-class _Exchange(Exchange):
-    task: trio.lowlevel.Task | None = None  # while it waits
-
-    def wake(self) -> None:
-        if self.task is not None:
-            trio.lowlevel.reschedule(self.task)
-
-    def abort(self, _: object) -> trio.lowlevel.Abort:
-        self.task = None  # Cancelled: discard the responses.
-        return trio.lowlevel.Abort.SUCCEEDED
+from tremula.tasks.callback_result import CallbackResult
 
 
 class TrioDriver:
@@ -53,15 +43,37 @@ class TrioDriver:
             connector, options, self._now, self._wake_earlier, self._abandon_attempt
         )
 
-    async def exchange(self, requests: Sequence[Request]) -> list[Any]:
+    async def request(self, request: Request) -> Any:
         """See `Driver`. Hot path."""
-        task = trio.lowlevel.current_task()  # outside trio, this raises before anything is sent
-        exchange = _Exchange(requests)
-        exchange.start(self.dispatcher)
-        if exchange.missing:
-            exchange.task = task
-            await trio.lowlevel.wait_task_rescheduled(exchange.abort)
-        return exchange.results
+        caller = trio.lowlevel.current_task()  # outside trio, this raises before anything is sent
+        is_waiting = False
+        results: list[Any] = []
+
+        def done(result: Any) -> None:
+            if is_waiting:
+                trio.lowlevel.reschedule(caller, outcome.Value(result))
+            else:
+                results.append(result)
+
+        def abandon(_: object) -> trio.lowlevel.Abort:
+            nonlocal is_waiting
+            is_waiting = False  # Cancelled: discard the response.
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        name, args, timeout_ms, trace, identity = request
+        self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
+        if results:
+            return results[0]
+        is_waiting = True
+        return await trio.lowlevel.wait_task_rescheduled(abandon)
+
+    async def request_all(self, requests: Sequence[Request]) -> list[Any]:
+        """See `Driver`."""
+        results: list[CallbackResult[object]] = []
+        for name, args, timeout_ms, trace, identity in requests:
+            results.append(CallbackResult())
+            self.dispatcher.start(name, args, results[-1].set, timeout_ms, trace, identity)
+        return [await result.wait() for result in results]
 
     async def sleep(self, seconds: float) -> None:
         """See `Driver`."""

@@ -11,11 +11,10 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Final, Protocol
 
-import trio
-
 from tremula.client.jobs.handle import log
 from tremula.client.requesting import Requesting
 from tremula.errors import TremulaError
+from tremula.lazy_imports import trio
 from tremula.values.units import format_duration
 
 CHECKS_PER_LEASE: Final = 16
