@@ -12,7 +12,6 @@ from tests.real.previous_release import previous_release
 
 ROUNDS = 41
 FIRST_REQUEST = "from tremula import open_client\nwith open_client() as client: client.get('k')"
-TRIO_FLOOR = "import gc, os\ngc.disable()\nimport trio\nos._exit(0)"  # no collection or teardown
 
 
 def cpu_ms(program: str, variables: dict[str, str]) -> float:
@@ -28,8 +27,6 @@ def main() -> None:
         cases = {
             "last release": (FIRST_REQUEST, current | previous_release(Path(name) / "release")),
             "this version": (FIRST_REQUEST, current),
-            "only import trio": ("import trio", current),
-            "floor with trio": (TRIO_FLOOR, current),
         }
         for case in cases.values():
             cpu_ms(*case)  # compiles the bytecode
