@@ -38,7 +38,6 @@ def test_no_duration_is_annotated_as_only_a_string() -> None:
     """Given the annotation, mypy checks that the code handles a timedelta."""
     paths = {*ROOT.glob("tremula/**/*.py"), *ROOT.glob("simulation/testing/*.py")}
     paths -= {*ROOT.glob("tremula/requests/**/*.py")}  # these describe JSON
-    paths -= {*ROOT.glob("tremula/workflows/*.py")}  # these do not accept a timedelta yet
     forgotten = [
         f"{path.relative_to(ROOT)}: {name}"
         for path in sorted(paths)

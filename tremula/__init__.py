@@ -83,8 +83,9 @@ if TYPE_CHECKING:
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
     from tremula.version import VERSION as __version__
+    from tremula.workflows.blocking_run import BlockingRun
     from tremula.workflows.decorator import workflow
-    from tremula.workflows.run import BlockingRun, Run
+    from tremula.workflows.run import Run
     from tremula.workflows.starting import signal_workflow, start_workflow
     from tremula.workflows.types import (
         Message,
@@ -92,6 +93,7 @@ if TYPE_CHECKING:
         RunCancelled,
         StepFailed,
         WithEffects,
+        Workflow,
         current_step,
     )
 
@@ -164,6 +166,7 @@ __all__ = [
     "Veto",
     "Vetoed",
     "WithEffects",
+    "Workflow",
     "__version__",
     "client_context",
     "compare",
@@ -205,9 +208,12 @@ _NAMES_BY_MODULE = {
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
     "tremula.workflows.decorator": "workflow",
-    "tremula.workflows.run": "BlockingRun Run",
+    "tremula.workflows.blocking_run": "BlockingRun",
+    "tremula.workflows.run": "Run",
     "tremula.workflows.starting": "signal_workflow start_workflow",
-    "tremula.workflows.types": "Message On RunCancelled StepFailed WithEffects current_step",
+    "tremula.workflows.types": (
+        "Message On RunCancelled StepFailed WithEffects Workflow current_step"
+    ),
 }
 _ALIASES = {
     "Client": "tremula.client.blocking:BlockingClient",

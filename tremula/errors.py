@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from traceback import format_exception_only
 from typing import Any, ClassVar, cast
 
+from tremula.values.error_types import error_type_of
 from tremula.values.rejection import Rejection, split_hint
 from tremula.values.units import format_size
 
@@ -362,6 +363,11 @@ class JobFailed(DefiniteError):
     job: int
     state: str
     error: str | None = None
+
+    @property
+    def error_type(self) -> str | None:
+        """The class name of the exception that failed the job, or the step of a workflow's run."""
+        return error_type_of(self.error)
 
     def message(self) -> str:
         why = f": {self.error}" if self.error else ""

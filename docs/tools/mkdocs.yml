@@ -113,6 +113,7 @@ nav:
       - adr/README.md
   - Reference:
       - reference/python.md
+      - reference/workflows.md
       - reference/values.md
       - reference/cli.md
       - reference/configuration.md

@@ -45,8 +45,7 @@ from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.tasks import callables
 from tremula.tasks.callables import NotRun, call_blocking, is_async, is_wrong_loop, resolve
 from tremula.values.encoding import keep_tail
-from tremula.workflows.starting import result_type
-from tremula.workflows.steps import encode_result
+from tremula.workflows.results import encode_result, result_type
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process
 _FRAMES_SHOWN: Final = 3

@@ -21,7 +21,7 @@ from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine, ProcessKilled
 from tremula.tasks.callables import resolve
 from tremula.tasks.callback_result import CallbackResult
-from tremula.workflows.runtimes import CALL_IN_LOOP
+from tremula.workflows.runtimes.blocking import CALL_IN_LOOP
 
 When = Literal["before", "after"]
 

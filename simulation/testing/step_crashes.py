@@ -12,7 +12,9 @@ from typing import Any
 from unittest.mock import patch
 
 from tremula.handlers.exceptions import Snooze
-from tremula.workflows.journal import Journal
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import Entry
+from tremula.workflows.steps import StepCall
 
 
 class Crashed(Snooze):
@@ -26,19 +28,18 @@ class Crashed(Snooze):
 @contextmanager
 def crashing_steps() -> Iterator[None]:
     """Crash once before each step's result is recorded, and again before the next step."""
-    send = Journal.send
     repeated: set[tuple[int, int, str]] = set()
 
-    async def crashing_send(journal: Journal, request: str, *args: Any) -> Any:
+    async def crashing_record(call: StepCall, request: str, *args: Any) -> Entry:
         if request != "workflow.step":
-            return await send(journal, request, *args)
+            return await Call.record(call, request, *args)
         _, name, _, _, _, error, _ = args
-        step = journal.job_id, journal.restarts, name
+        step = call.attempt.job_id, call.journal.begun.restarts, name
         if error is None and step not in repeated:
             repeated.add(step)
-            raise journal.stop(Crashed(f'before "{name}" was recorded'))
-        await send(journal, request, *args)
-        raise journal.stop(Crashed(f'after "{name}" was recorded'))
+            raise call.attempt.stop(Crashed(f'before "{name}" was recorded'))
+        await Call.record(call, request, *args)
+        raise call.attempt.stop(Crashed(f'after "{name}" was recorded'))
 
-    with patch.object(Journal, "send", crashing_send):
+    with patch.object(StepCall, "record", crashing_record):
         yield

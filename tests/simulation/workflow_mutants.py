@@ -9,8 +9,8 @@ STUCK = "Workflows are done"
 
 WORKFLOW_MUTANTS = [
     Mutant(
-        edit("a_recorded_step_runs_again", Journal.load,
-             'in page["entries"])', 'in page["entries"] if entry["name"] != "first")'),
+        edit("a_recorded_step_runs_again", Journal._read_page,
+             'in page["entries"]:', 'in [e for e in page["entries"] if e["name"] != "first"]:'),
         "ran again", pinned=QUIET,
     ),
     Mutant(

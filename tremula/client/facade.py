@@ -207,6 +207,7 @@ class JobHandleFacade(Facade[JobHandle]):
     change = SharedMethod(JobHandle.change)
     move = SharedMethod(JobHandle.move)
     signal = SharedMethod(JobHandle.signal)
+    status = SharedMethod(JobHandle.status)
     timeline = SharedMethod(JobHandle.timeline)
 
     def __init__(

@@ -3,37 +3,56 @@
 from __future__ import annotations
 
 import inspect
-import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine
 from functools import partial, wraps
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Protocol, TypeVar, cast, overload
 
 from tremula.effects import Effect
 from tremula.events import publisher
 from tremula.events.event import ERASED_TYPE, Event
 from tremula.handlers.context import ClientUnavailable, HookContext
 from tremula.handlers.decorators import hook, job
-from tremula.handlers.exceptions import GiveUp, Snooze
-from tremula.jobs.options import EVENT_HEADER
-from tremula.limits.workflows import ENTRIES_WAITING_MAX
-from tremula.tasks.callables import errors_in, is_async, validate_callable
-from tremula.values import typed_json
-from tremula.workflows import dry_run, steps
-from tremula.workflows.journal import Journal
-from tremula.workflows.run import BlockingRun, Run
-from tremula.workflows.runtimes import BlockingRuntime, Runtime, finish, take_turns
-from tremula.workflows.starting import encode_input, result_type, start_workflow
-from tremula.workflows.types import RunCancelled, StepFailed, Suspended
+from tremula.handlers.exceptions import GiveUp
+from tremula.jobs.options import EVENT_HEADER, parse_job_options
+from tremula.lazy_imports import trio
+from tremula.tasks.callables import is_async, validate_callable
+from tremula.values.units import Duration
+from tremula.workflows.pending import finish
+from tremula.workflows.runner import LeasedRun, run_attempt
+from tremula.workflows.runtimes.base import LoopRuntime, Request
+from tremula.workflows.runtimes.blocking import BlockingRuntime, take_turns
+from tremula.workflows.starting import DEFINITION, Definition, start_workflow
+from tremula.workflows.types import WithEffects, Workflow
 
-Function = Callable[..., Any]
+Input = TypeVar("Input")
+Result = TypeVar("Result")
+_Async = Coroutine[Any, Any, Result]
+_Effectful = WithEffects[Result] | _Async[WithEffects[Result]]
 
 DEFAULT_QUEUE: Final = "workflows"
 
 
-class _Definition(NamedTuple):
-    function: Function
-    queue: str
-    parameter: inspect.Parameter | None  # that takes the input
+class WorkflowDecorator(Protocol):
+    """What `workflow(...)` returns. It keeps the types of a function's input and result."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[Any, Input], _Effectful[Result]], /
+    ) -> Workflow[Input, Result]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[Any, Input], _Async[Result]], /
+    ) -> Workflow[Input, Result]: ...
+    @overload
+    def __call__(self, function: Callable[[Any, Input], Result], /) -> Workflow[Input, Result]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[Any], _Effectful[Result]], /
+    ) -> Workflow[None, Result]: ...
+    @overload
+    def __call__(self, function: Callable[[Any], _Async[Result]], /) -> Workflow[None, Result]: ...
+    @overload
+    def __call__(self, function: Callable[[Any], Result], /) -> Workflow[None, Result]: ...
 
 
 def workflow(
@@ -42,142 +61,111 @@ def workflow(
     name: str | None = None,
     on: str | None = None,
     id: Callable[[Event], str] = lambda event: event.key or f"event-{event.revision}",
+    deadline: Duration | None = None,
+    strict_replay: bool = False,
     **options: Any,
-) -> Callable[[Function], Callable[[Any], Any]]:
+) -> WorkflowDecorator:
     """Mark a sync or async function of a run and an optional input as a workflow.
 
     Each event that matches the pattern `on` starts a run with its content as the input, once for
-    each `id(event)`. `options` are those of `@job`.
+    each `id(event)`. A run is cancelled `deadline` after its submission. With `strict_replay`, it
+    fails if a replay passes other arguments to a recorded step. `options` are those of `@job`.
     """
     if callable(queue):
         raise TypeError("@workflow needs its parentheses: @workflow() or @workflow(QUEUE)")
+    deadline_ms = (parse_job_options({"deadline": deadline}, "", b"") or {}).get("deadline_ms")
 
-    def decorate(function: Function) -> Function:
-        parameters = list(inspect.signature(function).parameters.values())
-        if not parameters or any(each.default is each.empty for each in parameters[2:]):
-            raise TypeError(f"the workflow {function!r} must take a run and at most one input")
-        if problem := validate_callable(function):
-            raise TypeError(f"the workflow {function!r} {problem}")
-        definition = _Definition(function, queue, parameters[1] if parameters[1:] else None)
-
-        async def run_async(context: Any) -> Any:
-            return await _execute(definition, context, Runtime(_client_of(context).request))
-
-        def run_sync(context: Any) -> Any:
-            try:
-                runtime = BlockingRuntime(_client_of(context).request)
-            except ClientUnavailable:
-                main = partial(_execute, definition, context)
-                return take_turns(main, lambda *request: context.client.request(*request))
-            return finish(_execute(definition, context, runtime))
-
-        handler: Any = run_async if is_async(function) else run_sync
-        handler.__signature__ = inspect.signature(handler)
-        job(queue, name=name, **options)(wraps(function)(handler))
-        handler.__tremula_input__ = definition.parameter
+    def decorate(function: Callable[..., Any]) -> Any:
+        parameter = _input_parameter(function)
+        definition = Definition(function, queue, parameter, deadline_ms, strict_replay)
+        handler = _job_function(definition)
+        job(queue, name=name, **options)(handler)
+        setattr(handler, DEFINITION, definition)
         if on is not None:
             starter = hook(
                 on, name=f"{name or function.__name__}-start", version=options.get("version")
             )
             handler.__tremula_starter__ = starter(lambda given: _start(handler, id, given.event))
-        return handler  # type: ignore[no-any-return]
+        return handler
 
-    return decorate
+    return cast(WorkflowDecorator, decorate)
 
 
-def _start(target: Function, id_of: Callable[[Event], str], event: Event) -> list[Effect]:
+def _input_parameter(function: Callable[..., Any]) -> inspect.Parameter | None:
+    """Validate a workflow function, and return the parameter that takes its input."""
+    parameters = list(inspect.signature(function).parameters.values())
+    if not parameters or any(each.default is each.empty for each in parameters[2:]):
+        raise TypeError(f"the workflow {function!r} must take a run and at most one input")
+    if problem := validate_callable(function):
+        raise TypeError(f"the workflow {function!r} {problem}")
+    return parameters[1] if len(parameters) > 1 else None
+
+
+def _job_function(definition: Definition) -> Any:
+    async def run_async(context: Any) -> Any:
+        leased = _leased_run(definition, context)
+        return await run_attempt(definition, leased, _loop_runtime(_request_of(context)))
+
+    def run_sync(context: Any) -> Any:
+        main = partial(run_attempt, definition, _leased_run(definition, context))
+        try:
+            runtime = BlockingRuntime(_request_of(context))
+        except ClientUnavailable:  # there is one once this handler continues in the node's loop
+            return take_turns(main, lambda name, args: _request_of(context)(name, args))
+        return finish(main(runtime))
+
+    handler: Any = run_async if is_async(definition.function) else run_sync
+    handler.__signature__ = inspect.signature(handler)
+    return wraps(definition.function)(handler)
+
+
+def _loop_runtime(request: Request) -> LoopRuntime:
+    """Return the runtime for the current event loop. Each loop is slow to import."""
+    if trio.lowlevel.in_trio_task():
+        from tremula.workflows.runtimes.on_trio import TrioRuntime
+
+        return TrioRuntime(request)
+    from tremula.workflows.runtimes.on_asyncio import AsyncioRuntime
+
+    return AsyncioRuntime(request)
+
+
+def _request_of(context: Any) -> Request:
+    client = context.client if isinstance(context, HookContext) else context
+    request: Request = client.request
+    return request
+
+
+def _leased_run(definition: Definition, context: Any) -> LeasedRun:
+    is_on_node = isinstance(context, HookContext)
+    if is_on_node and not context.delivery.is_job:
+        raise GiveUp("a workflow handles only jobs: use @workflow(on=PATTERN) for events")
+    submitted: Event = context.delivery.event
+    if submitted.content_type == ERASED_TYPE:
+        raise GiveUp("the run was erased")
+    _payload, _content_type, _headers, *begun = submitted.data
+    return LeasedRun(
+        context=context,
+        queue=definition.queue if is_on_node else context.queue,
+        name=submitted.topic,
+        job_id=submitted.revision,
+        begun=begun[0] if begun else None,
+        claimed_origin=_claimed_origin(submitted),
+    )
+
+
+def _claimed_origin(submitted: Event) -> int | None:
+    """Return the event that a job's header names, if that is also the cause of its submission."""
+    revision, _, _ = submitted.headers.get(EVENT_HEADER, "").partition(" ")
+    cause = submitted.causation_id
+    if isinstance(cause, int) and revision == str(cause):
+        return min(cause, submitted.revision)
+    return None
+
+
+def _start(target: Any, id_of: Callable[[Event], str], event: Event) -> list[Effect]:
     if event.is_erased:
         return []
     key = f" {event.key}" if event.topic.startswith("hooks.kv.") else ""
     headers = {EVENT_HEADER: f"{event.revision}{key}"}
     return [start_workflow(target, publisher.content(event), id=id_of(event), headers=headers)]
-
-
-def _client_of(context: Any) -> Any:
-    if not isinstance(context, HookContext):
-        return context
-    if not context.delivery.is_job:
-        raise GiveUp("a workflow handles only jobs: use @workflow(on=PATTERN) for events")
-    return context.client
-
-
-async def _execute(definition: _Definition, context: Any, runtime: Runtime) -> Any:
-    """Run one attempt. The worker settles the job according to what this returns or raises."""
-    if isinstance(context, HookContext):
-        name, submitted = context.topic, context.event
-        queue, job_id = definition.queue, context.revision
-    else:
-        name, submitted = context.name, context.delivery.event
-        queue, job_id = context.queue, context.id
-    if submitted.content_type == ERASED_TYPE:
-        raise GiveUp("the run was erased")
-    journal = Journal(runtime, queue, job_id, context.fencing_token, context.traceparent)
-    if (revision := submitted.headers.get(EVENT_HEADER, "").partition(" ")[0]).isdecimal():
-        journal.since = min(int(revision), job_id)
-    encode = partial(encode_input, definition.function, definition.parameter)
-    journal.look_ahead = partial(
-        dry_run.look_ahead, lambda dry: _call(definition, dry, Run(dry, name, context, encode))
-    )
-    try:
-        await journal.begin(*submitted.data[3:4])
-        try:
-            return await _complete(definition, journal, Run(journal, name, context, encode))
-        except BaseException as error:
-            await _abort(journal, list(errors_in(error)))
-            raise
-    except Suspended:
-        assert journal.outcome is not None, "`stop` has set it"
-        raise journal.outcome from None
-    finally:
-        journal.stop(Snooze())  # for tasks that outlive the function
-
-
-async def _call(definition: _Definition, journal: Journal, run: Run) -> Any:
-    function, inputs = definition.function, []
-    if (parameter := definition.parameter) is not None:
-        content = run.context.content()
-        if content not in (None, b"") or parameter.default is parameter.empty:
-            hint = typed_json.annotation(function, parameter.name)
-            inputs.append(journal.decode("the input", content, hint))
-    if journal.runtime.is_concurrent:
-        return await function(run, *inputs)
-    return function(BlockingRun(run), *inputs)
-
-
-async def _complete(definition: _Definition, journal: Journal, run: Run) -> Any:
-    returned = await _call(definition, journal, run)
-    journal.check()  # the function may have swallowed Suspended
-    if journal.before_cancellation is not None:
-        raise RunCancelled  # a deploy has left no call that could raise it
-    if journal.unawaited:
-        raise GiveUp(f'"{next(iter(journal.unawaited))}" did not run: put await before its call')
-    result, effects = steps.split(returned, result_type(definition.function))
-    if effects and result is not None:
-        await run.step("run.effects", lambda: effects, max_attempts=1)
-    return (effects or None) if result is None else json.loads(result)
-
-
-async def _abort(journal: Journal, errors: list[BaseException]) -> None:
-    """Stop the attempt if the journal explains these errors. Others fail it like any job's."""
-    if not all(isinstance(each, Exception | Suspended | RunCancelled) for each in errors):
-        return
-    journal.check()
-    failures = [each for error in errors for each in _causes(error) if isinstance(each, StepFailed)]
-    if failures:
-        await journal.send("workflow.abort", [each.step for each in failures][:ENTRIES_WAITING_MAX])
-    if all(isinstance(each, RunCancelled) for each in errors):
-        await journal.send("workflow.abort", [])
-        raise journal.stop(Snooze())
-    final = [each for each in errors if isinstance(each, StepFailed | GiveUp)]
-    if final:
-        raise journal.stop(GiveUp("; ".join(map(str, final))))
-    if any(isinstance(each, RunCancelled) for each in errors):  # a worker takes it for its own exit
-        raise journal.stop(next(each for each in errors if isinstance(each, Exception)))
-
-
-def _causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and what led to it, back to the nearest failed steps."""
-    yield error
-    if isinstance(error, Exception) and not isinstance(error, StepFailed):
-        for cause in errors_in(error.__cause__ or error.__context__):
-            yield from _causes(cause)

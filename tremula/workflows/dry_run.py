@@ -1,21 +1,25 @@
-"""Find out where to raise a cancellation after a deploy has changed the calls before it.
+"""Find out whether the code still has a recorded call, after a deploy has changed earlier ones.
 
 A replay that meets a new call cannot tell whether the recorded calls that are still missing come
-later or were removed. Raising too early would skip their cleanup, and going on would continue a
-cancelled run. So the function is first replayed with placeholders for the results of new calls.
+later or were removed. So the function is replayed once more, with placeholders for new results.
 """
 
 from __future__ import annotations
 
-import sys
+import copy
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
+from tremula.effects import Effect
 from tremula.handlers.exceptions import Snooze
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
 from tremula.tasks.callables import errors_in
+from tremula.workflows.attempt import Attempt
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import CANCELLED
+from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
-from tremula.workflows.types import Suspended
+from tremula.workflows.types import RunCancelled, Suspended
 
 
 class _Placeholder:
@@ -27,35 +31,62 @@ class _Placeholder:
     __bool__ = __eq__ = __hash__ = __getattr__ = __getitem__ = _stop
 
 
-class _DryRun(Journal):
+class _DryRun(Execution):
     """Runs and records nothing."""
 
-    missing: set[str]
-    is_ahead: bool | None = None
+    def __init__(self, real: Journal, wanted: set[str]) -> None:
+        journal = copy.copy(real)
+        journal.attempt = Attempt(
+            real.attempt.runtime, real.attempt.queue, real.attempt.job_id, 0, None
+        )
+        journal.cursors = {}
+        super().__init__(journal, _never_nested, strict_replay=False)
+        self.is_found: bool | None = None
+        self._wanted = wanted
+        self._calls = 0
 
-    async def _perform(self, name: str, kind: str, perform: Callable[[str], Awaitable[Any]]) -> Any:
-        is_found = name in self.missing or self.state_of(name) == "cancelled"
-        if is_found or len(self.unawaited) > JOURNAL_ENTRIES_MAX:  # it keeps all names here
-            self.is_ahead = is_found
-        elif self.state_of(name) not in ("ready", "waiting"):
-            return await perform(name)
-        elif not sys.exception():
+    def submit(self, call: Call) -> Any:
+        self._calls += 1
+        if call.name in self._wanted or self._calls > JOURNAL_ENTRIES_MAX:
+            self.is_found = call.name in self._wanted
+            self.attempt.stop(Snooze())
+        return super().submit(call)
+
+    async def _perform(self, call: Call) -> Any:
+        self.attempt.check()
+        entry = call.entry
+        if entry is None or not entry.has_ended or entry.is_interrupted:
+            if call.is_cleanup:  # the exception may come from a placeholder
+                raise self.attempt.stop(Snooze())
             return _Placeholder()
-        raise self.stop(Snooze())
+        if entry.state == CANCELLED:
+            raise RunCancelled
+        return await call.result(entry)
+
+    async def _decide_patch(self, call: Call) -> bool:
+        return call.entry is not None and bool(await call.result(call.entry))
+
+    async def _restart(self, submission: Effect) -> NoReturn:
+        self.is_found = bool(self.is_found)
+        raise self.attempt.stop(Snooze())
+
+
+async def _never_nested(names: set[str]) -> NoReturn:
+    raise AssertionError("a dry run starts no call")
 
 
 async def look_ahead(
-    replay: Callable[[Journal], Awaitable[Any]], journal: Journal, missing: set[str]
+    function: Callable[[Execution], Awaitable[Any]], journal: Journal, names: set[str]
 ) -> bool | None:
-    """Check whether the code reaches a missing or cancelled entry. None: it depends on a result."""
-    dry = _DryRun(journal.runtime, journal.queue, journal.job_id, 0, None)
-    dry.entries, dry.unique_key, dry.missing = journal.entries, journal.unique_key, missing
+    """Check whether the code makes one of these calls. None means that it depends on a result."""
+    dry = _DryRun(journal, names)
     try:
-        await replay(dry)
+        await function(dry)
     except BaseException as error:
-        if not all(isinstance(each, Exception | Suspended) for each in errors_in(error)):
+        expected = (Exception, Suspended, RunCancelled)
+        if not all(isinstance(each, expected) for each in errors_in(error)):
             raise
-        return dry.is_ahead
+        return dry.is_found
     finally:
-        dry.stop(Snooze())  # for tasks that outlive the function
-    return bool(dry.is_ahead)
+        dry.attempt.stop(Snooze())  # for tasks that outlive the function
+    return bool(dry.is_found)

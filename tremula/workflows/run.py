@@ -1,40 +1,41 @@
-"""The first argument of a workflow function."""
+"""The first argument of an async workflow function."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from functools import partial, wraps
-from hashlib import sha256
-from typing import Any, Concatenate, NoReturn, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime, timedelta
+from functools import wraps
+from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
 
-from tremula.effects import Effect, as_list
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.effects import Effect, as_list, submit
 from tremula.jobs.options import JobOptions
-from tremula.limits.workflows import RESTART_SOURCES_MAX
-from tremula.values.units import in_ms
-from tremula.workflows import steps, waits
+from tremula.values import typed_json
+from tremula.values.units import Duration, in_ms
+from tremula.workflows.children import ChildCall, ChildrenCall
+from tremula.workflows.entries import map_key, run_id_of, short_digest
+from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
-from tremula.workflows.runtimes import finish
-from tremula.workflows.starting import Target, result_type, start_workflow
-from tremula.workflows.steps import StepOptions
-from tremula.workflows.types import Message, On, WithEffects
+from tremula.workflows.pending import Pending
+from tremula.workflows.results import limited_json, result_type
+from tremula.workflows.starting import Definition, UntypedTarget, encode_input, start_workflow
+from tremula.workflows.steps import ClockCall, StepCall
+from tremula.workflows.types import (
+    CURRENT_STEP,
+    Message,
+    On,
+    StepFailed,
+    StepOptions,
+    WaitOptions,
+    WithEffects,
+    Workflow,
+)
+from tremula.workflows.waits import SleepCall, WaitCall
 
 F = TypeVar("F", bound=Callable[..., Any])
-P = ParamSpec("P")
 T = TypeVar("T")
-Pending = Coroutine[Any, Any, T]
-SyncStep = Callable[..., T]
-AsyncStep = Callable[..., Awaitable[T]]
-EffectStep = Callable[..., WithEffects[T] | Awaitable[WithEffects[T]]]
-
-
-class WaitOptions(TypedDict, total=False):
-    """The options of a wait."""
-
-    name: str  # in the journal; by default it is derived from what the run waits for
-    timeout: str | None  # after which the wait returns None
-    look_back: bool  # False ignores the events from before the wait
+Input = TypeVar("Input")
+Arguments = TypeVarTuple("Arguments")
 
 
 def _checked(method: F) -> F:
@@ -45,7 +46,7 @@ def _checked(method: F) -> F:
         try:
             return method(self, *args, **kwargs)
         except (TypeError, ValueError) as error:
-            raise self._journal.stop(GiveUp(f"run.{method.__name__}: {error}")) from None
+            raise self._journal.attempt.give_up(f"run.{method.__name__}: {error}") from None
 
     return cast(F, call)
 
@@ -54,48 +55,83 @@ class Run:
     """A run of an async workflow. Each method returns the recorded outcome if there is one."""
 
     def __init__(
-        self, journal: Journal, name: str, context: Any, encode_input: Callable[[object], object]
+        self, execution: Execution, definition: Definition, name: str, context: Any
     ) -> None:
-        self.id: str | None = journal.unique_key and journal.unique_key.removeprefix(f"{name}/")
-        self.job_id = journal.job_id
-        self.context = context  # the HookContext on a node, and the job in a worker program
-        self._journal = journal
+        self.id: str = _id_of(execution.journal, name)
+        """The id that the run was started with, or else "run-" and the id of its job."""
+        self.job_id = execution.attempt.job_id
+        """The id of the run's job."""
+        self.context = context
+        """The context of the job's current attempt."""
+        self._execution = execution
+        self._journal = execution.journal
+        self._names = execution.names
+        self._definition = definition
         self._name = name
-        self._encode_input = encode_input
 
     @overload
     def step(
-        self, name: str, function: EffectStep[T], /, *args: Any, **options: Unpack[StepOptions]
+        self,
+        name: str,
+        function: Callable[[*Arguments], WithEffects[T] | Awaitable[WithEffects[T]]],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
     ) -> Pending[T]: ...
     @overload
     def step(
-        self, name: str, function: AsyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
+        self,
+        name: str,
+        function: Callable[[*Arguments], Awaitable[T]],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
     ) -> Pending[T]: ...
     @overload
     def step(
-        self, name: str, function: SyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
+        self,
+        name: str,
+        function: Callable[[*Arguments], T],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
     ) -> Pending[T]: ...
-    @_checked
+    @_checked  # type: ignore[misc]  # mypy cannot match `*Arguments` with `Any`
     def step(
-        self, name: str, function: SyncStep[Any], /, *args: Any, **options: Unpack[StepOptions]
+        self, name: str, function: Callable[..., Any], /, *args: Any, **options: Unpack[StepOptions]
     ) -> Pending[Any]:
         """Call a function until it succeeds, and commit its result and effects together.
 
         Raises StepFailed after its last attempt, or at once if it raises GiveUp.
         """
-        is_cleanup, policy = sys.exception() is not None, steps.parse_options(options)
-        call = steps.Call(partial(function, *args), result_type(function), is_cleanup, **policy)
-        return self._journal.operation(name, "step", partial(steps.perform, self._journal, call))
+        name = self._names.assign(name)
+        check_cancellation = self._execution.scheduler.check_cancellation
+        call = StepCall(self._journal, name, function, args, options, check_cancellation)
+        return self._execution.submit(call)
 
     @_checked
-    def sleep(self, name: str, duration: str) -> Pending[Any]:
+    def now(self, name: str = "run.now") -> Pending[datetime]:
+        """Record and return the cluster's time, in UTC. Each task needs its own `name`."""
+        return self._execution.submit(ClockCall(self._journal, self._names.assign(name)))
+
+    @_checked
+    def sleep(self, name: str, duration: Duration) -> Pending[Any]:
         """Suspend the run for a duration like "7d"."""
-        wait = partial(waits.wait, self._journal, (), _ms(duration), False)
-        return self._journal.operation(name, "sleep", wait)
+        call = SleepCall(self._journal, self._names.assign(name), duration_ms=_ms(duration))
+        return self._execution.submit(call)
+
+    @_checked
+    def sleep_until(self, name: str, time: datetime) -> Pending[None]:
+        """Suspend the run until a time, which needs a time zone and may have passed."""
+        if not isinstance(time, datetime) or time.utcoffset() is None:
+            raise TypeError(f"expected a datetime with a time zone, got {time!r}")
+        until_ms = max(0, math.ceil(time.timestamp() * 1000))
+        call = SleepCall(self._journal, self._names.assign(name), until_ms=until_ms)
+        return self._execution.submit(call)
 
     @_checked
     def first(
-        self, name: str, *sources: On, timeout: str | None = None, look_back: bool = True
+        self, name: str, *sources: On, timeout: Duration | None = None, look_back: bool = True
     ) -> Pending[Message | None]:
         """Wait for the first of several events, key changes and signals, or None at the timeout.
 
@@ -104,8 +140,8 @@ class Run:
         if not sources or not all(isinstance(each, On) for each in sources):
             raise TypeError("expected a name, and then On.event, On.key or On.signal")
         timeout_ms = None if timeout is None else _ms(timeout)
-        wait = partial(waits.wait, self._journal, sources, timeout_ms, look_back)
-        return self._journal.operation(name, "wait", wait)
+        call = WaitCall(self._journal, self._names.assign(name), sources, timeout_ms, look_back)
+        return self._execution.submit(call)
 
     @_checked
     def wait_for(
@@ -128,39 +164,104 @@ class Run:
 
     def _wait(self, on: On, label: str, name: str = "", **options: Any) -> Pending[Message | None]:
         # A digest, because a key may be long, and readers of the journal may have no grant for it.
-        default = label if on.of_key is None else f"{label} {_digest(on.of_key)}"
+        default = label if on.of_key is None else f"{label} {short_digest(on.of_key)}"
         return self.first(name or default, on, **options)
 
+    @overload
+    def child(
+        self,
+        name: str,
+        target: Workflow[Input, T],
+        input: Input = ...,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Pending[T]: ...
+    @overload
+    def child(
+        self,
+        name: str,
+        target: UntypedTarget,
+        input: object = ...,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Pending[Any]: ...
     @_checked
     def child(
-        self, name: str, target: Target, input: object = None, **options: Unpack[JobOptions]
+        self,
+        name: str,
+        target: Any,
+        input: object = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
     ) -> Pending[Any]:
-        """Start a workflow or a job, and wait for its result. Raises StepFailed."""
-        jobs, hint = [start_workflow(target, input, **options)], result_type(target)
+        """Start a workflow or a job, and wait for its result.
 
-        async def join(name: str) -> Any:
-            return (await waits.join(self._journal, jobs, hint, False, name))[0]
+        With an `id`, it can be found and signalled. Raises StepFailed, also if the id is taken.
+        """
+        job = start_workflow(target, input, id=id, **options)
+        call = ChildCall(self._journal, self._names.assign(name), [job], result_type(target))
+        return self._execution.submit(call)
 
-        return self._journal.operation(name, "children", join)
-
+    @overload
+    def map(
+        self,
+        name: str,
+        target: Workflow[Input, T],
+        inputs: Iterable[Input],
+        *,
+        id: Callable[[Input], str] | None = None,
+        return_exceptions: Literal[False] = False,
+        **options: Unpack[JobOptions],
+    ) -> Pending[list[T]]: ...
+    @overload
+    def map(
+        self,
+        name: str,
+        target: Workflow[Input, T],
+        inputs: Iterable[Input],
+        *,
+        id: Callable[[Input], str] | None = None,
+        return_exceptions: bool,
+        **options: Unpack[JobOptions],
+    ) -> Pending[list[T | StepFailed]]: ...
+    @overload
+    def map(
+        self,
+        name: str,
+        target: UntypedTarget,
+        inputs: Iterable[Input],
+        *,
+        id: Callable[[Input], str] | None = None,
+        return_exceptions: bool = False,
+        **options: Unpack[JobOptions],
+    ) -> Pending[list[Any]]: ...
     @_checked
     def map(
         self,
         name: str,
-        target: Target,
-        inputs: Iterable[object],
+        target: Any,
+        inputs: Iterable[Any],
         *,
+        id: Callable[[Any], str] | None = None,
         return_exceptions: bool = False,
         **options: Unpack[JobOptions],
     ) -> Pending[list[Any]]:
-        """Start a child for each input, of which `concurrency` run at a time; see `gather`."""
+        """Start a child for each input, with the id `id(input)`; see `gather`.
+
+        At most `concurrency` children are between their start and their end at a time.
+        """
         if isinstance(inputs, set | frozenset):
             raise TypeError("the order of a set differs between workers, so sort it")
         if options.get("concurrency") is not None:
-            options.setdefault("concurrency_key", f"{self.job_id}/{_digest(name)}")
-        jobs = [start_workflow(target, each, **options) for each in inputs]
-        join = partial(waits.join, self._journal, jobs, result_type(target), return_exceptions)
-        return self._journal.operation(name, "children", join)
+            options.setdefault("concurrency_key", map_key(self.job_id, name))
+        jobs = [
+            start_workflow(target, each, id=None if id is None else id(each), **options)
+            for each in inputs
+        ]
+        return self._join(name, jobs, result_type(target), return_exceptions)
 
     @_checked
     def gather(
@@ -171,67 +272,53 @@ class Run:
         Return their results in order. The first failure is raised as StepFailed, or with
         `return_exceptions`, each one takes the place of its result.
         """
-        join = partial(waits.join, self._journal, list(as_list(jobs)), Any, return_exceptions)
-        return self._journal.operation(name, "children", join)
+        jobs = list(as_list(jobs))
+        if not all(isinstance(each, Effect) for each in jobs):
+            raise TypeError("children must be submit(...) or start_workflow(...) effects")
+        return self._join(name, jobs, Any, return_exceptions)
+
+    def _join(
+        self, name: str, jobs: list[Effect], hint: Any, return_exceptions: bool
+    ) -> Pending[list[Any]]:
+        name = self._names.assign(name)
+        call = ChildrenCall(self._journal, name, jobs, hint, return_exceptions=return_exceptions)
+        return self._execution.submit(call)
+
+    @_checked
+    def patched(self, name: str) -> Pending[bool]:
+        """Return False if the run had passed this point before a deploy added the call.
+
+        The answer is recorded, and holds for every call with this name until the run restarts.
+        """
+        return self._execution.patched(name)
+
+    @_checked
+    def set_status(self, status: object) -> None:
+        """Publish a value for `handle.status()`, before the run's next step, wait or end."""
+        if CURRENT_STEP.get() is not None:  # a replay would not repeat it
+            raise TypeError("a step cannot use the run: move the call to the workflow function")
+        self._journal.status = limited_json(typed_json.encode_as_own_type(status))
 
     @_checked
     def restart(self, input: object = None) -> Pending[NoReturn]:
         """Start over with a new input and an empty journal. The id and buffered signals stay."""
-        journal, payload = self._journal, self._encode_input(input)
-        units = journal.units([start_workflow(f"{journal.queue}/{self._name}", payload)])
-
-        async def restart(name: str) -> NoReturn:
-            sources = [[on.kind, on.name, on.of_key, at, at] for on, at in journal.cursors.items()]
-            await journal.send("workflow.restart", units, sources[-RESTART_SOURCES_MAX:])
-            raise journal.stop(Snooze())
-
-        return journal.operation("run.restart", "restart", restart)
+        payload = encode_input(self._definition, input)
+        return self._execution.restart(submit(self._journal.attempt.queue, self._name, payload))
 
 
-def _ms(duration: object) -> int | None:
-    """Parse as text, because the error for a number suggests an option that runs do not have."""
+def _id_of(journal: Journal, name: str) -> Any:
+    """Return a run's id. One that began without an id under release 0.4 keeps None, because the
+    names and keys in its journal may depend on that."""
+    unique_key = journal.begun.unique_key
+    recorded = journal.replay.recorded
+    is_from_0_4 = recorded[0].fingerprint is None if recorded else not journal.has_details
+    if unique_key is None and is_from_0_4:
+        return None
+    return run_id_of(name, journal.attempt.job_id, unique_key)
+
+
+def _ms(duration: Duration) -> int | None:
+    if isinstance(duration, timedelta):  # the time until a moment that has passed is negative
+        return in_ms("duration", max(duration, timedelta(0)), None)
+    # As text, because the error for a number suggests an option that runs do not have.
     return in_ms("duration", str(duration), None)
-
-
-def _digest(text: str) -> str:
-    return sha256(str(text).encode()).hexdigest()[:8]
-
-
-def _blocking(
-    method: Callable[Concatenate[Run, P], Pending[T]],
-) -> Callable[Concatenate[BlockingRun, P], T]:
-    @wraps(method)
-    def call(self: BlockingRun, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return finish(method(self._run, *args, **kwargs))
-
-    return call
-
-
-class BlockingRun:
-    """A run of a sync workflow; see `Run`."""
-
-    def __init__(self, run: Run) -> None:
-        self.id, self.job_id, self.context = run.id, run.job_id, run.context
-        self._run = run
-
-    @overload
-    def step(
-        self, name: str, function: EffectStep[T], /, *args: Any, **options: Unpack[StepOptions]
-    ) -> T: ...
-    @overload
-    def step(
-        self, name: str, function: SyncStep[T], /, *args: Any, **options: Unpack[StepOptions]
-    ) -> T: ...
-    def step(self, name: str, function: SyncStep[Any], /, *args: Any, **options: Any) -> Any:
-        """See `Run.step`."""
-        return finish(self._run.step(name, function, *args, **options))
-
-    sleep = _blocking(Run.sleep)
-    first = _blocking(Run.first)
-    wait_for = _blocking(Run.wait_for)
-    wait_for_key = _blocking(Run.wait_for_key)
-    wait_for_signal = _blocking(Run.wait_for_signal)
-    child = _blocking(Run.child)
-    map = _blocking(Run.map)
-    gather = _blocking(Run.gather)
-    restart = _blocking(Run.restart)

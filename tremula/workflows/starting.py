@@ -2,21 +2,43 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from inspect import Parameter
-from typing import Any, Final, Unpack, get_args, get_origin
+from types import CodeType
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
 
 from tremula.effects import Effect, submit
 from tremula.handlers.decorators import MARK
-from tremula.jobs.options import JobOptions, as_json, encode_payload, split_target
+from tremula.jobs.options import JobOptions, encode_payload, split_target
 from tremula.values import typed_json
-from tremula.workflows.types import WithEffects
+from tremula.workflows.types import Workflow
+
+Input = TypeVar("Input")
+
+UNIQUE: Final = "1d"
+DEFINITION: Final = "__tremula_workflow__"  # the attribute of a function with `@workflow`
+
+
+class Definition(NamedTuple):
+    """A workflow function, with the options of its decorator."""
+
+    function: Callable[..., Any]
+    queue: str
+    parameter: Parameter | None  # that takes the input
+    deadline_ms: int | None
+    strict_replay: bool
+
+
+class _PlainFunction(Protocol):
+    """Any function but a `Workflow`, whose input a type checker would otherwise not check."""
+
+    @property
+    def __code__(self) -> CodeType: ...
+
 
 Target = Callable[..., Any] | str
 """A function with `@workflow` or `@job`, or "QUEUE/NAME"."""
-
-UNIQUE: Final = "1d"
+UntypedTarget = _PlainFunction | str
 
 
 def address_of(target: Target) -> tuple[str, str]:
@@ -29,29 +51,32 @@ def address_of(target: Target) -> tuple[str, str]:
     return mark.options["queue"], mark.options.get("job") or mark.name or target.__name__
 
 
-def result_type(function: Target) -> Any:
-    """Return the annotated type of a function's result, without any effects."""
-    return Any if isinstance(function, str) else _stored(typed_json.annotation(function, "return"))
-
-
-def _stored(hint: Any) -> Any:
-    kind, arguments = get_origin(hint) or hint, get_args(hint)
-    if kind is WithEffects or hasattr(kind, "__await__"):
-        return _stored(arguments[-1]) if arguments else Any
-    for each in arguments:  # of a union
-        if get_origin(each) is WithEffects:
-            return _stored(each) | hint
-    return hint
-
-
 def unique_key_of(target: Target, run_id: str) -> str:
     if not (isinstance(run_id, str) and run_id):
         raise TypeError(f"the id of a run must be a non-empty string, got {run_id!r}")
     return f"{address_of(target)[1]}/{run_id}"
 
 
+@overload
 def start_workflow(
-    target: Target,
+    target: Workflow[Input, Any],
+    input: Input = ...,
+    *,
+    id: str | None = None,
+    headers: dict[str, str] | None = None,
+    **options: Unpack[JobOptions],
+) -> Effect: ...
+@overload
+def start_workflow(
+    target: UntypedTarget,
+    input: object = ...,
+    *,
+    id: str | None = None,
+    headers: dict[str, str] | None = None,
+    **options: Unpack[JobOptions],
+) -> Effect: ...
+def start_workflow(
+    target: Any,
     input: object = None,
     *,
     id: str | None = None,
@@ -63,18 +88,19 @@ def start_workflow(
         options["unique_key"] = unique_key_of(target, id)
         if "unique_ms" not in options:
             options.setdefault("unique", UNIQUE)
-    payload = encode_input(target, getattr(target, "__tremula_input__", None), input)
+    payload = encode_input(getattr(target, DEFINITION, None), input)
     return submit(*address_of(target), payload, headers=headers, **options)
 
 
-def encode_input(function: Target, parameter: Parameter | None, input: object) -> object:
-    """Return an input as a payload. Raises TypeError if the parameter would not restore it."""
-    payload = _payload(input)
+def encode_input(definition: Definition | None, input: object) -> object:
+    """Return an input as a payload. Raises TypeError or ValueError if it would not be restored."""
     # JSON data is left to the worker, which keeps a run whose input does not fit.
-    if parameter and parameter.annotation is not parameter.empty and payload != input:
-        hint = typed_json.annotation(function, parameter.name)
-        typed_json.check_restored(input, typed_json.decode(json.loads(as_json(payload)), hint))
-    return payload
+    if isinstance(input, bytes) or typed_json.is_json(input):
+        return input
+    if definition is None or definition.parameter is None:
+        return typed_json.encode_as_own_type(input)
+    hint = typed_json.annotation(definition.function, definition.parameter.name)
+    return typed_json.encode_as(input, hint)
 
 
 def signal_workflow(target: Target, id: str, name: str, value: object = None) -> Effect:
@@ -83,10 +109,6 @@ def signal_workflow(target: Target, id: str, name: str, value: object = None) ->
 
 
 def signal_job(queue: str, run: int | str, name: str, value: object) -> Effect:
-    data, content_type = encode_payload(_payload(value))
+    data, content_type = encode_payload(encode_input(None, value))
     content_type = content_type or "application/octet-stream"
     return Effect("workflow.signal", (queue, name, data, content_type, None, run))
-
-
-def _payload(value: object) -> object:
-    return value if isinstance(value, bytes) else typed_json.encode(value)

@@ -1,156 +1,184 @@
-"""Run a step, or return what the journal has recorded for it."""
+"""Run a step, and record each of its attempts."""
 
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext
-from typing import Any, Final, NamedTuple, TypedDict
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple
 
-from tremula.effects import Effect, are_effects, as_list
 from tremula.handlers.exceptions import GiveUp
-from tremula.jobs.options import as_json, parse_job_options
-from tremula.limits.events import ERROR_BYTES_MAX, RESULT_BYTES_MAX
+from tremula.jobs.options import parse_job_options
+from tremula.limits.events import ERROR_BYTES_MAX
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
-from tremula.tasks.callables import NotRun, leaves
+from tremula.tasks.callables import NotRun
 from tremula.tasks.tracing import Span
-from tremula.values import typed_json
 from tremula.values.encoding import shorten
-from tremula.workflows.journal import REFUSALS, Journal
-from tremula.workflows.types import CURRENT_STEP, Step, WithEffects
+from tremula.workflows import fingerprints, results
+from tremula.workflows.attempt import REFUSALS, log
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import COMPLETED, FAILED, Entry
+from tremula.workflows.journal import Journal
+from tremula.workflows.runtimes.base import RunningStep, StepStopped
+from tremula.workflows.types import CURRENT_STEP, Step, StepFailed, StepOptions
 
-log: Final = logging.getLogger("tremula.jobs")
-_MIXED_EFFECTS: Final = "return only effects, or in a workflow one WithEffects(result, effects)"
-
-
-class StepOptions(TypedDict, total=False):
-    """The options of a step."""
-
-    max_attempts: int
-    backoff: Iterable[str]  # the last delay repeats
-    timeout: str | None  # of one attempt
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Call(NamedTuple):
-    """A step's function with its arguments, and how to run it."""
+class RetryPolicy(NamedTuple):
+    """The parsed options of a step."""
 
-    function: Callable[[], Any]
-    result_type: Any
-    is_cleanup: bool  # it was called while an exception was being handled
     max_attempts: int = 3
-    backoff_ms: Iterable[int] = (1_000, 10_000, 60_000)
+    backoff_ms: Sequence[int] = (1_000, 10_000, 60_000)
     timeout_ms: int | None = None
 
+    def retry_delay_ms(self, attempt: int) -> int | None:
+        """Return the delay after a failed attempt, or None if it was the last."""
+        if attempt >= self.max_attempts:
+            return None
+        if not self.backoff_ms:
+            return 0
+        return self.backoff_ms[min(attempt, len(self.backoff_ms)) - 1]
 
-def parse_options(options: StepOptions) -> dict[str, Any]:
-    if unknown := options.keys() - StepOptions.__optional_keys__:
+
+def parse_options(options: StepOptions) -> RetryPolicy:
+    """Raises TypeError or ValueError."""
+    if not options:
+        return RetryPolicy()
+    unknown = options.keys() - StepOptions.__optional_keys__
+    if unknown:
         raise TypeError(
             f'a step has no option "{min(unknown)}", only max_attempts, backoff and timeout: pass'
             " keyword arguments with functools.partial"
         )
-    return (parse_job_options(options, "", b"") or {}) if options else {}
+    return RetryPolicy(**parse_job_options(options, "", b"") or {})
 
 
-def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
-    """Return a result as JSON, and the effects. Raises GiveUp if they cannot be stored."""
-    if returned is None:
-        return None, []
-    effects: list[Effect] = []
-    if isinstance(returned, WithEffects):
-        returned, effects = returned.result, list(as_list(returned.effects))
-    elif are_effects(returned) and returned:
-        returned, effects = None, list(as_list(returned))
-    if not are_effects(effects):
-        raise GiveUp(f"the result cannot be stored: {_MIXED_EFFECTS}")
-    return None if returned is None else encode_result(returned, hint), effects
+class StepCall(Call):
+    """A call of `run.step`."""
 
+    has_side_effects = True
 
-def encode_result(returned: Any, hint: Any) -> str:
-    """Return the result of a step or a child as JSON. Raises GiveUp if it cannot be stored."""
-    try:
-        if any(isinstance(each, Effect | WithEffects) for each in leaves(returned)):
-            raise TypeError(_MIXED_EFFECTS)
-        text = as_json(typed_json.encode(returned))
-        if (size := len(text.encode())) > RESULT_BYTES_MAX:
-            raise ValueError(f"{size} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
-        if hint is not Any and not (type(returned) is hint and hint in (int, str, bool)):
-            typed_json.check_restored(returned, typed_json.decode(json.loads(text), hint))
-    except Exception as error:  # the validators of models may raise anything
-        raise GiveUp(f"the result cannot be stored: {error}") from None
-    return text
+    def __init__(
+        self,
+        journal: Journal,
+        name: str,
+        function: Callable[..., Any],
+        arguments: Sequence[Any],
+        options: StepOptions,
+        check_cancellation: Callable[[Call], None],
+    ) -> None:
+        super().__init__(journal, name, "step", fingerprints.of_step(function, arguments))
+        self._function = partial(function, *arguments)
+        self._result_type = results.result_type(function)
+        self._policy = parse_options(options)
+        self._check_cancellation = check_cancellation
 
-
-async def perform(journal: Journal, call: Call, name: str) -> Any:
-    """Return a step's result as it is stored, so that the first call sees what a replay does."""
-    while name not in journal.entries or (await journal.settled(name))["state"] == "ready":
-        journal.check()
-        is_full = name not in journal.entries and len(journal.entries) >= JOURNAL_ENTRIES_MAX
-        if is_full or (journal.is_cancelled and not call.is_cleanup):
-            journal.is_cancelled = False
-            await _record(journal, call, name, [], 0, None, "not started", 0)  # the cluster decides
-        else:
-            await _traced_attempt(journal, call, name)
-    if (result := journal.entries[name]["result"]) is None:
-        return None
-    return journal.decode(f'the result of "{name}"', json.loads(result), call.result_type)
-
-
-async def _traced_attempt(journal: Journal, call: Call, name: str) -> None:
-    number = journal.entries.get(name, {}).get("attempts", 0) + 1
-    run = f"{journal.submitted_ms}-{journal.job_id}-{journal.restarts}"
-    span = None
-    if journal.traceparent is not None:
-        attributes = {"tremula.job.id": journal.job_id, "tremula.attempt": number}
-        span = Span(f"step {name.partition('#')[0]}", "CONSUMER", [journal.traceparent], attributes)
-    token = CURRENT_STEP.set(Step(name, number, f"{run}-{name}"))
-    try:
-        with span.as_current() if span else nullcontext():
-            await _attempt(journal, call, name, number, span.traceparent if span else None)
-    finally:
-        CURRENT_STEP.reset(token)
-        if span:
-            span.end(None if journal.state_of(name) == "completed" else "error")
-
-
-async def _attempt(
-    journal: Journal, call: Call, name: str, number: int, traceparent: str | None
-) -> None:
-    runtime, started_at = journal.runtime, journal.runtime.now()
-
-    def took_ms() -> int:
-        return round((runtime.now() - started_at) * 1000)
-
-    is_final = number >= call.max_attempts
-    try:
-        returned = await runtime.call(call.function, call.timeout_ms and call.timeout_ms / 1000)
-        result, effects = split(returned, call.result_type)
-    except (Exception, SystemExit) as error:
-        log.warning('step "%s" of run %d failed', name, journal.job_id, exc_info=error)
-        is_final |= isinstance(error, GiveUp | NotRun)
-        text = f"{type(error).__name__}: {error}"
-    else:
+    async def start(self) -> None:
+        entry = self.entry
+        if entry is None and len(self.journal.entries) >= JOURNAL_ENTRIES_MAX:
+            await self._record(error="not started", retry_ms=0)  # for the cluster's refusal
+            return
+        number = 1 if entry is None else entry.attempts + 1
+        if self.attempt.traceparent is None:
+            await self._run_attempt(number, None)
+            return
+        attributes = {"tremula.job.id": self.attempt.job_id, "tremula.attempt": number}
+        label = f"step {self.name.partition('#')[0]}"
+        span = Span(label, "CONSUMER", [self.attempt.traceparent], attributes)
         try:
-            units = journal.units(effects, traceparent)
-            return await _record(journal, call, name, units, took_ms(), result, None, None)
+            with span.as_current():
+                await self._run_attempt(number, span.traceparent)
+        finally:
+            entry = self.entry
+            span.end(None if entry is not None and entry.state == COMPLETED else "error")
+
+    async def _run_attempt(self, number: int, traceparent: str | None) -> None:
+        retry_ms = self._policy.retry_delay_ms(number)
+        try:
+            returned = await self._call_function(number)
+            result, effects = results.split(returned, self._result_type)
+        except (Exception, SystemExit) as error:
+            if not isinstance(error, StepStopped):
+                job_id = self.attempt.job_id
+                log.warning('step "%s" of run %d failed', self.name, job_id, exc_info=error)
+            if isinstance(error, GiveUp | NotRun):
+                retry_ms = None
+            await self._record(error=f"{type(error).__name__}: {error}", retry_ms=retry_ms)
+            return
+        try:
+            await self._record(result=result, units=self.attempt.units(effects, traceparent))
         except REFUSALS as error:
-            text = f"effects refused: {error.message()}"
-    retry_ms = None if is_final else [0, *call.backoff_ms][: number + 1][-1]
-    await _record(
-        journal, call, name, [], took_ms(), None, shorten(text, ERROR_BYTES_MAX), retry_ms
-    )
+            await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
+
+    async def _call_function(self, number: int) -> Any:
+        running = RunningStep(self._function, self._policy.timeout_ms)
+        self.running = running
+        self.started_at = self.attempt.runtime.now()
+
+        def should_stop() -> bool:
+            if not running.should_stop:
+                self._check_cancellation(self)
+            return running.should_stop
+
+        begun = self.journal.begun
+        key = f"{begun.submitted_ms}-{self.attempt.job_id}-{begun.restarts}-{self.name}"
+        token = CURRENT_STEP.set(Step(self.name, number, key, should_stop))
+        try:
+            return await self.attempt.runtime.run_step(running)
+        finally:
+            CURRENT_STEP.reset(token)
+
+    async def record_cancellation(self) -> None:
+        await self._record(error="not started", retry_ms=0)
+
+    async def _record(
+        self,
+        *,
+        result: str | None = None,
+        units: Sequence[Any] = (),
+        error: str | None = None,
+        retry_ms: int | None = None,
+    ) -> None:
+        took_ms = 0 if self.started_at is None else self.attempt.ms_since(self.started_at)
+        if error is not None:
+            error = shorten(error, ERROR_BYTES_MAX)
+        earlier = self.entry
+        entry = await self.record(
+            "workflow.step",
+            list(units),
+            self.name,
+            self.is_cleanup,
+            took_ms,
+            result,
+            error,
+            retry_ms,
+        )
+        entry.attempts = 1 if earlier is None else earlier.attempts + 1
+        entry.result = result
+        entry.error = error
+        self.running = None
+        self.started_at = None
+
+    async def result(self, entry: Entry) -> Any:
+        if entry.state == FAILED:
+            raise StepFailed(self.name, entry.error or "")
+        if entry.result is None:
+            return None
+        data = json.loads(entry.result)
+        return self.decode(f'the result of "{self.name}"', data, self._result_type)
 
 
-async def _record(
-    journal: Journal,
-    call: Call,
-    name: str,
-    units: list[Any],
-    took_ms: int,
-    result: str | None,
-    error: str | None,
-    retry_ms: int | None,
-) -> None:
-    arguments = (units, name, call.is_cleanup, took_ms, result, error, retry_ms)
-    number, state = await journal.send("workflow.step", *arguments)
-    journal.entries[name] = {"number": number, "state": state, "result": result, "error": error}
+class ClockCall(Call):
+    """A call of `run.now`: an empty step, whose result is the time at which it was recorded."""
+
+    def __init__(self, journal: Journal, name: str) -> None:
+        super().__init__(journal, name, "step")
+
+    async def start(self) -> None:
+        await self.record("workflow.step", [], self.name, self.is_cleanup, 0, None, None, None)
+        await self.journal.reload(self.name)
+
+    async def result(self, entry: Entry) -> datetime:
+        return _EPOCH + timedelta(milliseconds=entry.ended_ms or 0)

@@ -2,18 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypedDict, TypeVar
 
 from tremula.effects import Effect
 from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.handlers.exceptions import GiveUp
 from tremula.values import typed_json
+from tremula.values.error_types import error_type_of
+from tremula.values.units import Duration
 
 T = TypeVar("T")
+Input_contra = TypeVar("Input_contra", contravariant=True)
+Result_co = TypeVar("Result_co", covariant=True)
+
+LookAhead = Callable[[set[str]], Awaitable[bool | None]]
+"""Checks whether the code makes one of these calls; see dry_run.py."""
+
+
+class Workflow(Protocol[Input_contra, Result_co]):
+    """A function with `@workflow`, and the types of its input and its result."""
+
+    __name__: str
+
+    def __call__(self, job: Any, /) -> Any:
+        """Run one attempt. Only workers call this."""
+
+    def __tremula_workflow_types__(self, input: Input_contra, /) -> Result_co:
+        """This exists only for type checkers."""
+
+
+class StepOptions(TypedDict, total=False):
+    """The options of a step."""
+
+    max_attempts: int
+    """The default is 3."""
+    backoff: Iterable[Duration]
+    """The delays between attempts, of which the last repeats. The default is 1 s, 10 s, 1 min."""
+    timeout: Duration | None
+    """The time limit of one attempt."""
+
+
+class WaitOptions(TypedDict, total=False):
+    """The options of a wait."""
+
+    name: str
+    """Its name in the journal. The default is derived from what the run waits for."""
+    timeout: Duration | None
+    """After this time the wait returns None."""
+    look_back: bool
+    """False ignores the events from before the wait."""
 
 
 class StepFailed(Exception):
@@ -22,7 +63,11 @@ class StepFailed(Exception):
     def __init__(self, step: str, error: str) -> None:
         super().__init__(step, error)
         self.step = step
-        self.error = error  # starts with the class name of the step's exception
+        """The name of the call."""
+        self.error = error
+        """The stored message."""
+        self.error_type = error_type_of(error)
+        """The class name of the exception, such as "ValueError", also from inside a child."""
 
     def __str__(self) -> str:
         return f'step "{self.step}" failed: {self.error}'
@@ -83,12 +128,28 @@ class Message(NamedTuple):
         return typed_json.decode(publisher.content(self.event), kind)
 
 
-class Step(NamedTuple):
-    """The attempt of a step that is running."""
-
+class _StepFields(NamedTuple):
     name: str
     attempt: int  # from 1
     idempotency_key: str  # the same for all attempts, for deduplication in other systems
+
+
+class Step(_StepFields):
+    """The attempt of a step that is running: its `name`, `attempt` and `idempotency_key`."""
+
+    _should_stop: Callable[[], bool]  # not a field, because programs unpack the three fields
+
+    def __new__(
+        cls, name: str, attempt: int, idempotency_key: str, should_stop: Callable[[], bool] = bool
+    ) -> Self:
+        step = super().__new__(cls, name, attempt, idempotency_key)
+        step._should_stop = should_stop
+        return step
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether to stop, because the run or the step's task was cancelled, or it timed out."""
+        return self._should_stop()
 
 
 CURRENT_STEP: Final[ContextVar[Step | None]] = ContextVar("step", default=None)
@@ -96,6 +157,7 @@ CURRENT_STEP: Final[ContextVar[Step | None]] = ContextVar("step", default=None)
 
 def current_step() -> Step:
     """Return the step that has called this function."""
-    if (step := CURRENT_STEP.get()) is None:
+    step = CURRENT_STEP.get()
+    if step is None:
         raise RuntimeError("current_step() works only inside a function that run.step calls")
     return step

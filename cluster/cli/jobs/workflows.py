@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterator
 from typing import Annotated, Any
 
@@ -15,6 +16,7 @@ from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.publish import content_type_of
+from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli
 from cluster.cli.times import show_time
 from tremula.client import Client
@@ -39,13 +41,18 @@ async def _start(
     run_id: Annotated[
         str | None, typer.Option("--id", help="Start only one run with this ID.")
     ] = None,
+    deadline_ms: Annotated[
+        int | None, duration_option("--deadline", help="Cancel the run after this time.")
+    ] = None,
     wait: jobs.Wait = False,
     break_glass: BreakGlass = None,
 ) -> None:
     """Start a run with this input."""
     if run_id == "":
         raise typer.BadParameter("--id must not be empty")
-    options = {"unique_key": f"{name}/{run_id}", "unique": UNIQUE} if run_id else {}
+    options: dict[str, object] = {"deadline_ms": deadline_ms}
+    if run_id:
+        options |= {"unique_key": f"{name}/{run_id}", "unique": UNIQUE}
     job = name, _json(value, file), options
     await jobs.submit_job(cli, context, queue, *job, wait=wait, break_glass=break_glass)
 
@@ -86,13 +93,25 @@ async def _cancel(
     cli.out.print_result(f"{done} cancelled", {"queue": queue, "cancelled": done})
 
 
-async def _retry(cli: Cli, queue: QueueArgument, run: RunArgument) -> None:
+async def _retry(
+    cli: Cli,
+    queue: QueueArgument,
+    run: RunArgument,
+    force: Annotated[
+        bool, typer.Option("--force", help="Continue although the run has compensated.")
+    ] = False,
+) -> None:
     """Continue a dead run from its failed step."""
     async with cli.client() as client:
         found = await _find(client, queue, run)
         if found["state"] != "dead":
             raise Failure(f"only a dead run can be retried; {run} is {_state(found)}")
-        done = await client.queue(queue).retry([found["id"]])
+        if found.get("is_compensated") and not force:
+            raise Failure(
+                f"{run} has run further steps since its failure, and a retry would not undo them:"
+                " start a new run, or pass --force to continue from the failed step anyway"
+            )
+        done = int(await client.job(queue, found["id"]).retry(force=force))
     cli.out.print_result(f"{done} ready to run", {"queue": queue, "retried": done})
 
 
@@ -132,11 +151,15 @@ async def _children(client: Client, where: list[object], limit: int) -> list[dic
 def _print_timeline(out: Output, run: dict[str, Any]) -> None:
     job = run["job"]
     fields = {
-        "run": run["unique_key"] or run["name"],
+        "run": f"{run['name']}/{run['run_id']}"
+        if "run_id" in run
+        else run["unique_key"] or run["name"],
         "job": run["id"],
         "state": _state(run),
         "parent": run["parent"] and f"job {run['parent']} of {run['parent_queue']}",
         "submitted": show_time(job["submitted_ms"]),
+        "deadline": run.get("deadline_ms") and show_time(run["deadline_ms"]),
+        "status": run["status"] is not None and _format(run["status"]),
         "restarts": run["restarts"],
         "signals": ", ".join(f"{name} ({n} buffered)" for name, n in run["signals"].items()),
         "input": job["payload"],
@@ -145,7 +168,7 @@ def _print_timeline(out: Output, run: dict[str, Any]) -> None:
     out.print_fields((name, value) for name, value in fields.items() if value)
     out.line("")
     for entry in run["entries"]:
-        state = entry["state"].replace("_", " ")
+        state = "interrupted" if entry.get("is_interrupted") else entry["state"].replace("_", " ")
         if entry["attempts"] > 1:
             state += f" after {entry['attempts']} attempts"
         out.line(
@@ -153,6 +176,9 @@ def _print_timeline(out: Output, run: dict[str, Any]) -> None:
         )
         for text in _details(entry):
             out.line("    " + cell(Brief(text, 76), whole=not out.is_interactive))
+        if entry.get("warning"):
+            for line in textwrap.wrap(f"warning: {cell(entry['warning'], whole=True)}", 76):
+                out.line("    " + line)
     jobs.print_attempts(out, job["failures"])
 
 

@@ -28,6 +28,12 @@ export function timeline(view, run) {
   const last = run.more && run.entries.at(-1).number;
   return [
     h("h3", {}, "Timeline"),
+    definitionList([
+      ["run id", run.run_id],
+      ["status", run.status],
+      ["deadline", run.deadline_ms && formatTime(run.deadline_ms)],
+      ["retry", run.is_compensated && "The run has compensated, so only a forced retry continues it."],
+    ]),
     h(
       "ol",
       { class: "timeline", "aria-label": "Timeline" },
@@ -47,7 +53,7 @@ function entryItem(view, run, entry) {
     { key: entry.number, class: "entry" },
     inline(
       h("strong", { class: "breaks" }, entry.name),
-      badge(state, TONES[state]),
+      entry.is_interrupted ? badge("interrupted", "warning") : badge(state, TONES[state]),
       spacer(),
       h(
         "span",
@@ -63,6 +69,7 @@ function entryItem(view, run, entry) {
         entry.kind === "step" ? "next attempt" : "until",
         isWaiting && due && `${formatTime(due)}, ${ago(due)}`,
       ],
+      ["warning", entry.warning],
       ["received", event?.topic],
       ["children", children && childCounts(view, entry)],
     ]),

@@ -258,3 +258,27 @@ def test_erasing_a_value_or_a_child_reaches_only_its_copy() -> None:
     erase(driver, "k")
     assert not tables_with_secret(driver)
     assert select(driver, "result FROM workflow_entries WHERE name = 'a'") == "7"
+
+
+@pytest.mark.parametrize("is_quick", [False, True])
+def test_a_gap_before_the_request_does_not_fail_the_wait_for_its_reply(is_quick: bool) -> None:
+    """Another customer's event was trimmed. A reply from before the step's commit still counts."""
+    run = Worker(driver := Driver())
+    driver.do("publish", "paid", "stranger", b"")
+    driver.do("retention.set", "paid", 1_000, None, None)
+    driver.wall_ms += 3_600_000
+    for _ in range(3):
+        driver.do("retention.trim", 100)
+    driver.do("publish", "paid", "k" if is_quick else "stranger", b"")
+    run.step("request")
+    assert run.wait("paid", "k")[1] == ("completed" if is_quick else "waiting")
+
+
+def test_an_interrupted_wait_gives_its_signal_back() -> None:
+    """It goes ahead of newer signals."""
+    run, source = Worker(driver := Driver()), [["signal", "s", None, None, None]]
+    run.do("wait", "first", source), run.signal(b"older"), run.signal(b"newer")
+    run.do("interrupt", "first", "wait", None, 0, [0, True, True, []])
+    run.do("wait", "second", source)
+    assert b"older" in select(driver, "event FROM workflow_entries WHERE event NOT NULL")
+    assert b"newer" in select(driver, "event FROM workflow_signals")

@@ -382,8 +382,10 @@ async def test_a_run_resumes_from_a_backup(tmp_path: Path) -> None:
     assert calls == [1]
 
 
-async def test_an_event_over_the_workers_quota_is_received_later(tmp_path: Path) -> None:
-    """Its copy is charged, and a refusal does not lose it, even without a look-back."""
+async def test_an_event_over_the_workers_quota_is_received_later(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its copy is charged, and a refusal neither loses it nor uses up an attempt."""
 
     @workflow("quota")
     def flow(run: BlockingRun) -> int:
@@ -400,9 +402,9 @@ async def test_an_event_over_the_workers_quota_is_received_later(tmp_path: Path)
                 for _ in range(2):
                     await suspended(handle)
                     await admin.publish("large", bytes(30_000))
-                await fails(handle, "quota")
+                await until(lambda: "quota" in caplog.text)
                 await admin.tokens.change("worker", quota_bytes=70_000)
-                await handle.retry()
+                await handle.retry()  # only to skip the delay
                 assert await handle.wait(timeout=LONG) == 60_000
 
 
@@ -476,7 +478,7 @@ async def test_grants_veto_rules_and_quotas_cover_journals(tmp_path: Path) -> No
         "jobs.read": lambda run: run.child("c", "blind/n"),
         "frozen-keys": lambda run: run.step("s", put, "own/frozen", "", max_attempts=1),
         "closed-queue": lambda run: run.child("c", "closed/n"),
-        "quota": lambda run: run.step("s", lambda: "x" * 60_000),
+        "quota": lambda run: run.step("s", lambda: "x" * 60_000, max_attempts=1),
     }
 
     @workflow("narrow")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -47,3 +48,24 @@ async def suspended(handle: Any) -> None:
 async def fails(handle: Any, match: str) -> None:
     with pytest.raises(JobFailed, match=match):
         await handle.wait(timeout=LONG)
+
+
+def run_on_asyncio(endpoint: str, function: Any, scenario: Any = None) -> Any:
+    """Run a workflow in an asyncio worker, and return `scenario(handle)` or else its result."""
+
+    async def main() -> Any:
+        async with tremula.open_asyncio_client(endpoint) as client:
+            worker = asyncio.create_task(client.work(address_of(function)[0], function))
+            try:
+                handle = await client.start_workflow(function)
+                return await (scenario(handle) if scenario else handle.wait(timeout=LONG))
+            finally:
+                worker.cancel()
+
+    return asyncio.run(main())
+
+
+async def states(handle: Any) -> dict[str, str]:
+    """Return the state of each entry of a run."""
+    entries = (await handle.timeline())["entries"]
+    return {e["name"]: "interrupted" if e["is_interrupted"] else e["state"] for e in entries}

@@ -48,6 +48,10 @@ class Filters(TypedDict, total=False):
     tenant: str | None
     error: str | None  # a substring of an error
     search: str | None  # an ID, or a substring of a name, key, tenant, tag or error
+    text: str | None  # the same, or a substring of the payload
+    from_ms: int | None  # the earliest time of submission
+    to_ms: int | None  # the latest
+    runs: bool | None  # only workflow runs, or only other jobs
 
 
 class Changes(TypedDict, total=False):
@@ -111,6 +115,17 @@ class JobHandle:
         effect = raises_malformed(signal_job)(self.queue, self.id, name, value)
         await self._requesting.request(effect.name, effect.arguments, **wait)
 
+    async def status(self, kind: Any = Any, **wait: Unpack[TimeoutOptions]) -> Any:
+        """Return what a workflow's run has last passed to `run.set_status`, or None.
+
+        The JSON data is converted to the type `kind`, if one is given.
+        """
+        from tremula.values import typed_json
+
+        run = await self._requesting.request("workflow.show", [self.queue, self.id, 0, 1], **wait)
+        status = self._value(run.get("status"))
+        return None if status is None else raises_malformed(typed_json.decode)(status, kind)
+
     async def timeline(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the state of a workflow's run, with its whole journal as `entries`."""
         entries: Rows = []
@@ -119,7 +134,7 @@ class JobHandle:
             page = await self._requesting.request("workflow.show", args, **wait)
             entries += [{**each, "result": self._value(each["result"])} for each in page["entries"]]
             if not page.pop("more"):
-                return {**page, "entries": entries}
+                return {**page, "status": self._value(page.get("status")), "entries": entries}
 
     async def cancel(
         self,
@@ -136,9 +151,15 @@ class JobHandle:
         args = [self.queue, [self.id], in_ms("grace", grace, grace_ms)]
         return bool(await self._requesting.request("job.cancel", args, **wait))
 
-    async def retry(self, **wait: Unpack[TimeoutOptions]) -> bool:
-        """Run a dead or delayed job now. Return False if it is neither."""
-        return bool(await self._requesting.request("job.retry", [self.queue, [self.id]], **wait))
+    async def retry(self, *, force: bool = False, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Run a dead or delayed job now. Return False if it is neither.
+
+        A workflow's run that has compensated for its failed step repeats it only with `force`.
+        """
+        args: list[object] = [self.queue, [self.id]]
+        if force:  # nodes of release 0.4 do not know this argument
+            args.append(True)
+        return bool(await self._requesting.request("job.retry", args, **wait))
 
     async def change(self, **changes: Unpack[Changes]) -> bool:
         """Change the priority or start time. Return False if the job is not waiting."""
@@ -293,21 +314,21 @@ class Queueing(Requesting):
         **options: Unpack[JobOptions],
     ) -> JobHandle:
         """Start a run of a workflow or of "QUEUE/NAME", or return the one that has this `id`."""
-        from tremula.workflows import starting
+        from tremula.workflows import results, starting
 
         effect = raises_malformed(starting.start_workflow)(target, input, id=id, **options)
-        result_type = raises_malformed(starting.result_type)(target)
+        result_type = raises_malformed(results.result_type)(target)
         job_id, is_new = await self.request(*effect)
         return JobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
 
     async def find_run(self, target: Target, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
         """Return the run of a workflow that has this `id`. Raises Rejected("unknown_job")."""
-        from tremula.workflows import starting
+        from tremula.workflows import results, starting
 
         key = raises_malformed(starting.unique_key_of)(target, id)
         queue, _ = starting.address_of(target)
         found = await self.request("workflow.show", [queue, key, 0, 1], **wait)
-        return JobHandle(self, queue, found["id"], False, starting.result_type(target))
+        return JobHandle(self, queue, found["id"], False, results.result_type(target))
 
     def job(self, queue: str, identity: int) -> JobHandle:
         """Return a handle for a job."""

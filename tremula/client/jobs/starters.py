@@ -10,7 +10,7 @@ from tremula.client.jobs.handle import error_text, log
 from tremula.client.requesting import Requesting
 from tremula.errors import Fenced, TremulaError
 from tremula.handlers.decorators import MARK
-from tremula.workflows.journal import REFUSALS
+from tremula.workflows.attempt import is_temporary
 
 
 async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
@@ -23,7 +23,7 @@ async def start_runs(client: Requesting, queue: str, starter: Any) -> None:
             await group.create(mark.pattern, mode="competing", version=version)
             break
         except TremulaError as error:
-            if isinstance(error, REFUSALS):
+            if not is_temporary(error):
                 raise
             await trio.sleep(1)  # like the worker, wait for the cluster
     async with group.consume(auto_ack=False) as deliveries:

@@ -52,8 +52,7 @@ from tremula.tasks.callables import (
 )
 from tremula.tasks.tracing import Span
 from tremula.values.units import format_duration
-from tremula.workflows.starting import result_type
-from tremula.workflows.steps import encode_result
+from tremula.workflows.results import encode_result, result_type
 
 __all__ = ["Stopped", "on_stop_signal", "work"]
 

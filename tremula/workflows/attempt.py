@@ -1,0 +1,136 @@
+"""One attempt of a run's job: its requests to the cluster, and the reason for which it ends.
+
+Only what the journal records may reach the function as an ordinary exception. Anything else, such
+as a lost lease, unwinds it with `Suspended`: a replay would not take the same `except` branch.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+from tremula import errors
+from tremula.effects import Effect
+from tremula.handlers.exceptions import Refused, Snooze
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
+from tremula.workflows.runtimes.base import Runtime
+from tremula.workflows.types import Suspended
+
+log: Final = logging.getLogger("tremula.jobs")
+
+REFUSALS: Final = (
+    errors.Forbidden,
+    errors.LimitExceeded,
+    errors.Malformed,
+    errors.QuotaExceeded,
+    errors.Rejected,
+    errors.Vetoed,
+)
+"""Errors about the content of a request, unless they are temporary."""
+_TEMPORARY_REASONS: Final = (
+    "unknown_operation",
+    "session_expired",
+    "request_too_old",
+    "result_forgotten",
+)
+POSTPONE_MS: Final = 2_000
+POSTPONE_FOR_SPACE_MS: Final = 300_000  # after a step, which then has to run again
+KEEP_RESULT_S: Final = 30.0  # how long a worker tries to record a step before it gives up its slot
+RESEND_S: Final = 1.0
+
+
+class Attempt:
+    """A worker's lease of a run."""
+
+    def __init__(
+        self, runtime: Runtime, queue: str, job_id: int, token: int, traceparent: str | None
+    ) -> None:
+        self.runtime = runtime
+        self.queue = queue
+        self.job_id = job_id
+        self.traceparent = traceparent
+        self.started_at = runtime.now()
+        self.outcome: Exception | None = None  # for the worker, once the function has unwound
+        self.on_stop: list[Callable[[], None]] = []
+        self._lease = [QUEUE_PREFIX + queue, job_id, token]
+
+    def stop(self, outcome: Exception) -> Suspended:
+        """End the attempt as if it had raised `outcome`. The caller raises the result."""
+        if self.outcome is None:
+            self.outcome = outcome
+            while self.on_stop:
+                self.on_stop.pop()()
+        return Suspended()
+
+    def give_up(self, reason: str) -> Suspended:
+        """Make the run dead, without any cleanup."""
+        return self.stop(Refused(reason or "the workflow gave up"))
+
+    def suspend(self) -> Suspended:
+        """Release the run until one of its entries stops waiting."""
+        return self.stop(Snooze(delay_ms=REDELIVERY_DELAY_MS_MAX))
+
+    def postpone(self, reason: str, delay_ms: int = POSTPONE_MS) -> Suspended:
+        """Release the run because of a temporary condition. The attempt does not count."""
+        log.warning("run %d of queue %s is postponed: %s", self.job_id, self.queue, reason)
+        return self.stop(Snooze(delay_ms=delay_ms))
+
+    def check(self) -> None:
+        """Raise Suspended if the attempt is over."""
+        if self.outcome is not None or self.runtime.is_worker_stopping():
+            raise self.stop(Snooze())
+
+    def ms_since(self, moment: float) -> int:
+        return round((self.runtime.now() - moment) * 1000)
+
+    def units(self, effects: list[Effect], traceparent: str | None = None) -> list[Any]:
+        """Return effects in the form that requests take."""
+        if not effects:
+            return []
+        unit: list[Any] = [self.job_id, [each.to_wire() for each in effects]]
+        traceparent = traceparent or self.traceparent
+        if traceparent:
+            unit.append(traceparent)
+        return [unit]
+
+    async def send(self, request: str, *args: Any) -> Any:
+        """Send a request with the job's fencing token."""
+        return await self.read(request, *self._lease, *args)
+
+    async def read(self, request: str, *args: Any) -> Any:
+        """Send a request, which the function cannot cancel. Raises one of REFUSALS or Suspended."""
+        return await self.runtime.shield(self._request(request, list(args)))
+
+    async def _request(self, request: str, args: list[Any]) -> Any:
+        resend_until = self.runtime.now() + KEEP_RESULT_S
+        while True:
+            self.check()
+            try:
+                return await self.runtime.request(request, args)
+            except errors.TremulaError as error:
+                if error.code in ("fenced", "closed"):
+                    raise self.stop(Snooze()) from None
+                if error.code == "journal_full":
+                    raise self.give_up(error.message()) from None
+                if not is_temporary(error):
+                    raise
+                if request != "workflow.step":
+                    raise self.postpone(error.message()) from None
+                if self.runtime.now() >= resend_until:
+                    lacks_space = isinstance(error, errors.DiskFull | errors.QuotaExceeded)
+                    delay_ms = POSTPONE_FOR_SPACE_MS if lacks_space else POSTPONE_MS
+                    raise self.postpone(error.message(), delay_ms) from None
+            await self.runtime.sleep(RESEND_S)
+
+
+def is_temporary(error: errors.TremulaError) -> bool:
+    """Check whether the same request may succeed later."""
+    if isinstance(error, errors.Vetoed):
+        return error.is_temporary
+    if isinstance(error, errors.QuotaExceeded):
+        return error.request_bytes <= error.quota_bytes
+    if isinstance(error, errors.Rejected):
+        return error.reason in _TEMPORARY_REASONS
+    return not isinstance(error, REFUSALS)

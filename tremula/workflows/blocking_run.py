@@ -1,0 +1,164 @@
+"""The first argument of a sync workflow function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import wraps
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
+
+from tremula.jobs.options import JobOptions
+from tremula.workflows.pending import Pending, finish
+from tremula.workflows.run import Run
+from tremula.workflows.starting import UntypedTarget
+from tremula.workflows.types import StepFailed, StepOptions, WithEffects, Workflow
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Input = TypeVar("Input")
+Arguments = TypeVarTuple("Arguments")
+
+
+def _blocking(
+    method: Callable[Concatenate[Run, P], Pending[T]],
+) -> Callable[Concatenate[BlockingRun, P], T]:
+    @wraps(method)
+    def call(self: BlockingRun, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return finish(method(self._run, *args, **kwargs))
+
+    return call
+
+
+class BlockingRun:
+    """A run of a sync workflow. It has the methods of `Run`, without `await`."""
+
+    def __init__(self, run: Run) -> None:
+        self.id = run.id
+        """See `Run.id`."""
+        self.job_id = run.job_id
+        """See `Run.job_id`."""
+        self.context = run.context
+        """See `Run.context`."""
+        self._run = run
+
+    now = _blocking(Run.now)
+    sleep = _blocking(Run.sleep)
+    sleep_until = _blocking(Run.sleep_until)
+    first = _blocking(Run.first)
+    wait_for = _blocking(Run.wait_for)
+    wait_for_key = _blocking(Run.wait_for_key)
+    wait_for_signal = _blocking(Run.wait_for_signal)
+    gather = _blocking(Run.gather)
+    patched = _blocking(Run.patched)
+    restart = _blocking(Run.restart)
+
+    def set_status(self, status: object) -> None:
+        """See `Run.set_status`."""
+        self._run.set_status(status)
+
+    # `_blocking` would keep only the first overload of the other methods.
+
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[[*Arguments], WithEffects[T]],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
+    ) -> T: ...
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[[*Arguments], T],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
+    ) -> T: ...
+    def step(  # type: ignore[misc]  # as in `Run`
+        self, name: str, function: Callable[..., Any], /, *args: Any, **options: Any
+    ) -> Any:
+        """See `Run.step`."""
+        return finish(self._run.step(name, function, *args, **options))
+
+    @overload
+    def child(
+        self,
+        name: str,
+        target: Workflow[Input, T],
+        input: Input = ...,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> T: ...
+    @overload
+    def child(
+        self,
+        name: str,
+        target: UntypedTarget,
+        input: object = ...,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Any: ...
+    def child(
+        self,
+        name: str,
+        target: Any,
+        input: object = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Any:
+        """See `Run.child`."""
+        return finish(self._run.child(name, target, input, id=id, **options))
+
+    @overload
+    def map(
+        self,
+        name: str,
+        target: Workflow[Input, T],
+        inputs: Iterable[Input],
+        *,
+        id: Callable[[Input], str] | None = None,
+        return_exceptions: Literal[False] = False,
+        **options: Unpack[JobOptions],
+    ) -> list[T]: ...
+    @overload
+    def map(
+        self,
+        name: str,
+        target: Workflow[Input, T],
+        inputs: Iterable[Input],
+        *,
+        id: Callable[[Input], str] | None = None,
+        return_exceptions: bool,
+        **options: Unpack[JobOptions],
+    ) -> list[T | StepFailed]: ...
+    @overload
+    def map(
+        self,
+        name: str,
+        target: UntypedTarget,
+        inputs: Iterable[Input],
+        *,
+        id: Callable[[Input], str] | None = None,
+        return_exceptions: bool = False,
+        **options: Unpack[JobOptions],
+    ) -> list[Any]: ...
+    def map(
+        self,
+        name: str,
+        target: Any,
+        inputs: Iterable[Any],
+        *,
+        id: Callable[[Any], str] | None = None,
+        return_exceptions: bool = False,
+        **options: Unpack[JobOptions],
+    ) -> Any:
+        """See `Run.map`."""
+        return finish(
+            self._run.map(
+                name, target, inputs, id=id, return_exceptions=return_exceptions, **options
+            )
+        )

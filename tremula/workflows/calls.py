@@ -1,0 +1,80 @@
+"""What all calls of a workflow function share: steps, waits and children."""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from typing import Any
+
+from tremula.values import typed_json
+from tremula.workflows.attempt import REFUSALS
+from tremula.workflows.entries import Entry
+from tremula.workflows.journal import Journal
+from tremula.workflows.runtimes.base import RunningStep
+from tremula.workflows.types import StepFailed
+
+
+class Call(ABC):
+    """One call of a method of the run. It corresponds to one entry of the journal."""
+
+    has_side_effects = False
+
+    def __init__(self, journal: Journal, name: str, kind: str, fingerprint: int = 0) -> None:
+        self.journal = journal
+        self.attempt = journal.attempt
+        self.name = name  # with its count, if the name is repeated
+        self.kind = kind
+        self.fingerprint = fingerprint
+        self.is_cleanup = sys.exception() is not None  # it was made in `except` or `finally`
+        self.task: Any = None  # that awaits it
+        self.is_in_branch = False  # that task is not the function's own
+        self.is_cancellable = False  # a cancellation of the run discards what it is recording
+        self.running: RunningStep | None = None
+        self.started_at: float | None = None  # of a step's attempt that is not recorded yet
+
+    @property
+    def entry(self) -> Entry | None:
+        return self.journal.entries.get(self.name)
+
+    def is_registered(self, entry: Entry) -> bool:
+        """Check whether a waiting entry is all that this call needs."""
+        return True
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Do the next part of the call's work, and record it."""
+
+    async def record_cancellation(self) -> None:
+        """Record the call in a cancelled run, where the cluster does not carry it out."""
+        await self.start()
+
+    @abstractmethod
+    async def result(self, entry: Entry) -> Any:
+        """Return or raise the outcome as it is stored, so that a replay sees the same."""
+
+    def result_without_cancellation(self, entry: Entry) -> Any:
+        """Return or raise the outcome of an interrupted call that is no longer being cancelled."""
+        raise StepFailed(self.name, entry.error or "")
+
+    async def record(self, request: str, *args: Any, last: tuple[Any, ...] = ()) -> Entry:
+        """Write the call's entry. Its details go between `args` and `last`. Hot path."""
+        journal = self.journal
+        receipts = journal.take_receipts()
+        if journal.has_details:
+            details = [self.fingerprint, self.is_in_branch, self.is_cancellable, receipts]
+            args = (*args, details, *last)
+        try:
+            number, state = await self.attempt.send(request, *args)
+        except REFUSALS:
+            journal.receipts += receipts
+            raise
+        entry = Entry(self.name, self.kind, number, state, fingerprint=self.fingerprint)
+        journal.entries[self.name] = entry
+        return entry
+
+    def decode(self, what: str, data: Any, hint: Any) -> Any:
+        """Convert stored data to its type. A mismatch keeps the run for a corrected deploy."""
+        try:
+            return typed_json.decode(data, hint)
+        except Exception as error:  # the validators of models may raise anything
+            raise self.attempt.give_up(f"{what} does not fit its annotation: {error}") from None

@@ -1,0 +1,79 @@
+"""Decide which calls the cancellation of a run interrupts: one in each of its branches."""
+
+from __future__ import annotations
+
+from itertools import takewhile
+from typing import Any
+
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import CANCELLED, Entry
+from tremula.workflows.journal import Journal
+from tremula.workflows.types import LookAhead
+
+
+class Cancellation:
+    """How far a run's cancellation has come in this attempt."""
+
+    def __init__(self, journal: Journal, look_ahead: LookAhead) -> None:
+        self._journal = journal
+        self._runtime = journal.attempt.runtime
+        self._look_ahead = look_ahead
+        self._is_requested = journal.begun.is_cancelled
+        self._is_reached = False  # a call has found its entry cancelled
+        self._is_raised = False
+        self._unaware_tasks: set[Any] = set()  # existed then, and have not received it since
+        recorded = journal.replay.recorded
+        self._earlier = {e.name for e in takewhile(lambda e: e.state != CANCELLED, recorded)}
+        self._was_recorded = len(self._earlier) < len(recorded)
+
+    @property
+    def is_spreading(self) -> bool:
+        """Whether the worker knows of it, and the function does not yet."""
+        return (self._is_requested or self._is_reached) and not self._is_raised
+
+    @property
+    def was_missed(self) -> bool:
+        """Whether the journal has it, and no call has raised it."""
+        return self._was_recorded and not self._is_raised
+
+    def on_requested(self) -> None:
+        self._is_requested = not self._was_recorded  # a replay finds the right place itself
+
+    def on_reached(self) -> None:
+        self._is_reached = True
+
+    def on_raised(self, call: Call, root: Any) -> None:
+        """Let a branch, and the tasks to which the exception may propagate, clean up."""
+        if not self._is_raised:
+            self._is_raised = True
+            self._unaware_tasks = set(self._runtime.all_tasks())
+        self._unaware_tasks -= {root, call.task, *self._runtime.ancestors(call.task)}
+
+    async def start_or_cancel(self, call: Call) -> None:
+        """Start a call that has no outcome, or record that the cancellation interrupts it."""
+        if call.is_cleanup or not await self._interrupts(call):
+            call.is_cancellable = not (call.is_cleanup or self._was_recorded or self._is_raised)
+            await call.start()
+        elif self._journal.has_details or not (self._was_recorded or self._is_reached):
+            call.is_cancellable = True
+            await call.record_cancellation()
+        else:  # Entry version 11 records a cancellation once. A replay comes here again.
+            self._journal.entries[call.name] = Entry(call.name, call.kind, 0, CANCELLED)
+
+    async def _interrupts(self, call: Call) -> bool:
+        if self._is_raised:
+            return call.task in self._unaware_tasks
+        if self.is_spreading:
+            return True
+        if not self._was_recorded or call.entry is not None:
+            return False
+        # A deploy has added this call. Raising before the recorded calls would skip their cleanup,
+        # and going on after them would continue a cancelled run.
+        missing = self._earlier & self._journal.replay.unreached.keys()
+        if not missing:
+            return True
+        cancelled = {each.name for each in self._journal.replay.recorded if each.state == CANCELLED}
+        comes_later = await self._look_ahead(missing | cancelled)
+        if comes_later is None:
+            return call.kind in ("wait", "sleep")
+        return not comes_later

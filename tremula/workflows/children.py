@@ -1,0 +1,117 @@
+"""Start the children of a run, and return their results."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from tremula.effects import Effect
+from tremula.events.event import ERASED_TEXT
+from tremula.jobs.validation import JOB_OPTIONS_SINCE_12
+from tremula.limits.workflows import CHILDREN_STARTED_MAX
+from tremula.workflows import fingerprints
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import COMPLETED, WAITING, Entry
+from tremula.workflows.journal import Journal
+from tremula.workflows.types import StepFailed
+
+PAGE_BYTES: Final = 512 * 1024  # of the children in one request, unless the first is larger
+_NEW_OPTIONS: Final = ("unique_key", *JOB_OPTIONS_SINCE_12)
+
+
+class ChildrenCall(Call):
+    """A call of `run.map` or `run.gather`."""
+
+    has_side_effects = True
+
+    def __init__(
+        self,
+        journal: Journal,
+        name: str,
+        jobs: list[Effect],
+        result_type: Any,
+        *,
+        return_exceptions: bool = False,
+    ) -> None:
+        super().__init__(journal, name, "children", fingerprints.of_children(jobs))
+        self.jobs = jobs
+        self._result_type = result_type
+        self._return_exceptions = return_exceptions
+
+    def is_registered(self, entry: Entry) -> bool:
+        return entry.children is not None and entry.children["started"] == entry.children["total"]
+
+    async def start(self) -> None:
+        """Start the next page of children."""
+        entry = self.entry
+        started = entry.children["started"] if entry is not None and entry.children else 0
+        page = _fit_into_request(self.jobs[started : started + CHILDREN_STARTED_MAX])
+        if any(map(_has_new_option, page)):
+            self.journal.require_details("an option of this child")
+        total = len(self.jobs)
+        units = self.attempt.units(page)
+        entry = await self.record("workflow.spawn", units, self.name, started, total)
+        entry.children = {"started": started + len(page), "total": total}
+        if entry.state != WAITING:
+            await self.journal.reload(self.name)
+
+    async def result(self, entry: Entry) -> Any:
+        if entry.children is None:  # none has started
+            raise StepFailed(self.name, entry.error or "")
+        children = await self._read_children(entry.number, entry.children["total"])
+        results = [self._result_of(child) for child in children]
+        if not self._return_exceptions:
+            for result in results:
+                if isinstance(result, StepFailed):
+                    raise result
+        return results
+
+    async def _read_children(self, number: int, total: int) -> list[Any]:
+        attempt = self.attempt
+        children: list[Any] = []
+        while len(children) < total:
+            after = children[-1]["id"] if children else 0
+            page = await attempt.read(
+                "workflow.children", attempt.queue, attempt.job_id, number, after
+            )
+            if not page:
+                raise attempt.give_up("another worker has restarted the run")
+            children += page
+        return children
+
+    def _result_of(self, child: dict[str, Any]) -> Any:
+        label = f"job {child['id']}"
+        error = child["error"]
+        if child["state"] != COMPLETED:
+            reason = f": {error}" if error else ""
+            return StepFailed(self.name, f"{label} is {child['state']}{reason}")
+        if error == ERASED_TEXT:
+            raise self.attempt.give_up(f"the result of {label} was erased")
+        if error is not None:
+            reason = f"the result of {label} needs the grant jobs.read for its queue"
+            raise self.attempt.give_up(reason)
+        if not isinstance(child["result"], str):
+            return child["result"]
+        return self.decode(f"the result of {label}", json.loads(child["result"]), self._result_type)
+
+
+class ChildCall(ChildrenCall):
+    """A call of `run.child`."""
+
+    async def result(self, entry: Entry) -> Any:
+        results = await super().result(entry)
+        return results[0]
+
+
+def _fit_into_request(jobs: list[Effect]) -> list[Effect]:
+    size = 0
+    for position, job in enumerate(jobs):
+        size += job.size_bytes
+        if position and size > PAGE_BYTES:
+            return jobs[:position]
+    return jobs
+
+
+def _has_new_option(job: Effect) -> bool:
+    options = job.arguments[-1]
+    return isinstance(options, dict) and not options.keys().isdisjoint(_NEW_OPTIONS)

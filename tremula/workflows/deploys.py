@@ -1,0 +1,89 @@
+"""Match the code of a workflow with a journal that other code has written."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import replace
+
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import CANCELLED, COMPLETED, READY, TIMED_OUT, WAITING, Entry
+from tremula.workflows.journal import Journal
+from tremula.workflows.replay import PATCH_PREFIX
+from tremula.workflows.types import LookAhead, On
+from tremula.workflows.waits import WaitCall, sources_of, withdraw
+
+
+class PatchCall(Call):
+    """A call of `run.patched`. All calls with one name share an entry, and so the answer."""
+
+    def __init__(self, journal: Journal, name: str, look_ahead: LookAhead) -> None:
+        super().__init__(journal, PATCH_PREFIX + name, "step")
+        self.is_cleanup = True  # so that any cancellation is left to the next call
+        self._look_ahead = look_ahead
+
+    async def start(self) -> None:
+        result = json.dumps(not await self._has_passed())
+        await self.record("workflow.step", [], self.name, self.is_cleanup, 0, result, None, None)
+        await self.journal.reload(self.name)  # another branch may have recorded it first
+
+    async def _has_passed(self) -> bool:
+        """Check whether an earlier attempt has recorded a call that comes after this one."""
+        replay = self.journal.replay
+        if not replay.unreached:
+            return False
+        if replay.recorded[-1].name in replay.unreached:
+            return True
+        # The others are either still to come, or were removed by an earlier deploy.
+        comes_later = await self._look_ahead(set(replay.unreached))
+        return self.is_in_branch if comes_later is None else comes_later
+
+    async def result(self, entry: Entry) -> bool:
+        return entry.result == "true"
+
+
+async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhead) -> bool:
+    """Give a new wait the entry of one that it replaces, and return whether there is one."""
+    journal = call.journal
+    replay = journal.replay
+    for entry in list(replay.unreached.values()):
+        if not _can_replace(call, entry):
+            continue
+        if replay.was_received(entry) and not replay.is_ahead_of(entry, (call.task, root)):
+            continue  # the run has used this outcome at an earlier point
+        if await look_ahead({entry.name}):
+            continue  # the code still has that wait
+        if entry.name not in replay.unreached:
+            continue  # another branch has taken it meanwhile
+        journal.require_details(f'replacing the wait "{entry.name}"')
+        replay.reach(entry.name, call.task)
+        await call.attempt.send("workflow.rename", entry.name, call.name)
+        replay.rename(entry.name, call.name)
+        journal.entries[call.name] = replace(journal.entries.pop(entry.name), name=call.name)
+        return True
+    return False
+
+
+def _can_replace(call: WaitCall, entry: Entry) -> bool:
+    sources = sources_of(entry)
+    if not any(on in call.sources for on in sources):
+        return False
+    if entry.state == COMPLETED and entry.source is not None:
+        return sources[entry.source] in call.sources
+    if entry.state == TIMED_OUT or entry.is_interrupted:
+        return call.timeout_ms is not None
+    return entry.state in (WAITING, READY, CANCELLED)
+
+
+async def release_signals(journal: Journal, names: Iterable[str], wanted: set[On] | None) -> None:
+    """Withdraw those of these waits that would keep a wanted signal, or any, from the function."""
+    if not journal.has_details:
+        return
+    for name in reversed(list(names)):  # each signal goes back to the front of the buffer
+        entry = journal.entries[name]
+        signals = {on for on in sources_of(entry) if on.kind == "signal"}
+        if wanted is not None:
+            signals &= wanted
+        may_hold_one = signals and entry.state in (WAITING, COMPLETED)
+        if may_hold_one and not journal.replay.was_received(entry):
+            await withdraw(journal, name)

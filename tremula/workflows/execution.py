@@ -1,0 +1,200 @@
+"""Carry out the calls of a workflow function: from the journal if it has them, or else for real."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from outcome import Outcome
+
+from tremula.effects import Effect
+from tremula.handlers.exceptions import Snooze
+from tremula.limits.workflows import RESTART_SOURCES_MAX
+from tremula.tasks.callables import errors_in
+from tremula.workflows import deploys
+from tremula.workflows.attempt import REFUSALS
+from tremula.workflows.calls import Call
+from tremula.workflows.cancellation import Cancellation
+from tremula.workflows.children import ChildrenCall
+from tremula.workflows.entries import CANCELLED, WAITING, Entry
+from tremula.workflows.failures import CallHistory
+from tremula.workflows.journal import Journal
+from tremula.workflows.names import CallNames
+from tremula.workflows.pending import Pending, PendingCall, PendingCondition
+from tremula.workflows.runtimes.base import LoopRuntime
+from tremula.workflows.scheduler import Scheduler
+from tremula.workflows.task_scheduler import TaskScheduler
+from tremula.workflows.types import LookAhead, RunCancelled
+from tremula.workflows.waits import WaitCall
+
+_OTHER_ARGUMENTS: Final = (
+    "a replay has passed other arguments than the recorded call had. Sort sets, and get times and"
+    " random values from steps"
+)
+
+
+class Execution:
+    """One call of the workflow function."""
+
+    def __init__(self, journal: Journal, look_ahead: LookAhead, *, strict_replay: bool) -> None:
+        self.journal = journal
+        self.attempt = journal.attempt
+        self.names = CallNames(self.attempt)
+        self.history = CallHistory()
+        self.cancellation = Cancellation(journal, look_ahead)
+        self.unawaited: dict[str, None] = {}
+        self._runtime = self.attempt.runtime
+        self._look_ahead = look_ahead
+        self._strict_replay = strict_replay
+        self._root: Any = None  # the function's own task
+        self.scheduler: Scheduler
+        if isinstance(self._runtime, LoopRuntime):
+            self.scheduler = TaskScheduler(journal, self.cancellation, self._runtime)
+        else:
+            self.scheduler = Scheduler(journal, self.cancellation)
+
+    async def run(self, function: Callable[[], Awaitable[Any]]) -> Outcome[Any]:
+        async def main() -> Any:
+            self._root = self._runtime.current_task()
+            return await function()
+
+        return await self.scheduler.run(main)
+
+    def submit(self, call: Call) -> Pending[Any]:
+        """Return the awaitable for a call."""
+        entry = call.entry
+        if entry is not None and entry.kind != call.kind:
+            raise self.attempt.give_up(
+                f'"{call.name}" is of kind {entry.kind} in the journal, and {call.kind} in the'
+                " code: rename it, then retry the run"
+            )
+        return PendingCall(self._perform(call), self._expect_await(call.name))
+
+    def patched(self, name: str) -> Pending[bool]:
+        self.names.validate(name)
+        call = deploys.PatchCall(self.journal, name, self._look_ahead)
+        return PendingCondition(self._decide_patch(call), self._expect_await(call.name))
+
+    def restart(self, submission: Effect) -> Pending[NoReturn]:
+        self.names.validate("run.restart")
+        return PendingCall(self._restart(submission), self._expect_await("run.restart"))
+
+    def _expect_await(self, name: str) -> Callable[[], object]:
+        self.unawaited[name] = None
+        return partial(self.unawaited.pop, name, None)
+
+    def _open(self, call: Call) -> None:
+        self.attempt.check()
+        call.task = self._runtime.current_task()
+        call.is_in_branch = call.task is not self._root
+        self.journal.replay.reach(call.name, call.task)
+        self.scheduler.open(call)
+
+    async def _perform(self, call: Call) -> Any:
+        """Return or raise the outcome of a call. Hot path."""
+        if isinstance(call, ChildrenCall) and not call.jobs and call.entry is None:
+            return []
+        self._open(call)
+        self.history.opened(call)
+        has_raised = True
+        try:
+            entry = call.entry
+            if entry is not None and entry.fingerprint not in (None, call.fingerprint):
+                await self._report_other_arguments(call)
+            if entry is None or not entry.has_ended:
+                entry = await self._work_until_ended(call)
+            result = await self._receive(call, entry)
+            has_raised = False
+            return result
+        except REFUSALS as error:
+            raise self.attempt.give_up(f'"{call.name}" was refused: {error.message()}') from None
+        finally:
+            self.history.closed(call)
+            self.scheduler.close(call, has_raised=has_raised)
+
+    async def _report_other_arguments(self, call: Call) -> None:
+        self.journal.warn(call.name, _OTHER_ARGUMENTS)
+        if self._strict_replay:
+            await self.journal.send_notes()
+            raise self.attempt.give_up(f'"{call.name}": {_OTHER_ARGUMENTS}')
+
+    async def _work_until_ended(self, call: Call) -> Entry:
+        # A branch finishes its compensation although a sibling's exception cancels it.
+        is_compensation = call.has_side_effects and call.is_cleanup and sys.exception() is not None
+        try:
+            if is_compensation and not self._runtime.has_timeout():
+                return await self._runtime.shield(self._work(call))
+            return await self._work(call)
+        except BaseException as error:
+            is_cancelled = any(
+                isinstance(each, self._runtime.cancelled_errors) for each in errors_in(error)
+            )
+            if is_cancelled:
+                self.scheduler.interruptions.add(call)
+            raise
+
+    async def _work(self, call: Call) -> Entry:
+        while True:
+            entry = call.entry
+            if entry is not None and entry.has_ended:
+                return entry
+            if entry is not None and entry.state == WAITING and call.is_registered(entry):
+                await self.scheduler.wait_for_cluster(call)
+                continue
+            await self.scheduler.wait_for_start(call)
+            if entry is not None or not await self._adopt_entry(call):
+                await self.cancellation.start_or_cancel(call)
+
+    async def _adopt_entry(self, call: Call) -> bool:
+        if not isinstance(call, WaitCall):
+            return False
+        return await deploys.adopt_replaced_wait(call, self._root, self._look_ahead)
+
+    async def _receive(self, call: Call, entry: Entry) -> Any:
+        """Pass an outcome to the function. It takes precedence over a cancellation of the task."""
+        if entry.is_interrupted:
+            try:
+                await self.scheduler.wait_for_interruption(call)
+            finally:
+                await self._take_turn(call)
+            return call.result_without_cancellation(entry)
+        if entry.state == CANCELLED:
+            self.cancellation.on_reached()
+            await self._take_turn(call)
+            self.cancellation.on_raised(call, self._root)
+            raise RunCancelled
+        await self._take_turn(call)
+        return await call.result(entry)
+
+    async def _take_turn(self, call: Call) -> None:
+        await self.scheduler.wait_for_turn(call)
+        self.journal.receive(call.name)
+
+    async def _decide_patch(self, call: Call) -> bool:
+        self._open(call)
+        try:
+            if call.entry is None or call.entry.result is None:
+                # Shielded, because a replay returns the answer without a chance to be cancelled.
+                await self._runtime.shield(self.scheduler.wait_for_start(call))
+                await call.start()
+            return bool(await call.result(self.journal.entries[call.name]))
+        except REFUSALS as error:
+            raise self.attempt.give_up(f"run.patched was refused: {error.message()}") from None
+        finally:
+            self.scheduler.close(call, has_raised=False)
+
+    async def _restart(self, submission: Effect) -> NoReturn:
+        journal = self.journal
+        await self.scheduler.wait_for_restart()
+        sources = [[on.kind, on.name, on.of_key, at, at] for on, at in journal.cursors.items()]
+        try:
+            await self.scheduler.interruptions.record()
+            await deploys.release_signals(journal, journal.entries, wanted=None)
+            await journal.send_notes()
+            units = self.attempt.units([submission])
+            await self.attempt.send("workflow.restart", units, sources[-RESTART_SOURCES_MAX:])
+        except REFUSALS as error:
+            raise self.attempt.give_up(f'"run.restart" was refused: {error.message()}') from None
+        raise self.attempt.stop(Snooze())

@@ -1,0 +1,92 @@
+"""End a run whose function has raised, and tell the cluster what a retry should repeat."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import dropwhile, takewhile
+from typing import Final
+
+from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.lazy_imports import trio
+from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.tasks.callables import errors_in
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import COMPLETED
+from tremula.workflows.journal import Journal
+from tremula.workflows.types import RunCancelled, StepFailed
+
+_COMPENSATED: Final = ' ("{}" has run since, so only a forced retry repeats it)'
+
+
+class CallHistory:
+    """The calls that the function has made in this attempt, whether replayed or new."""
+
+    def __init__(self) -> None:
+        self._opened: list[Call] = []
+        self._closed: dict[Call, int] = {}  # in order, with the number of calls opened by then
+
+    def opened(self, call: Call) -> None:
+        self._opened.append(call)
+
+    def closed(self, call: Call) -> None:
+        self._closed[call] = len(self._opened)
+
+    def culprits(self, errors: list[BaseException]) -> list[Call]:
+        """Return the calls that have led to these errors, and those that they have interrupted."""
+        causes = [cause for error in errors for cause in _causes(error)]
+        failed = {cause.step for cause in causes if isinstance(cause, StepFailed)}
+        if failed:
+            since = dropwhile(lambda call: call.name not in failed, self._closed)
+            return [call for call in since if call.name in failed or _is_interrupted(call)]
+        latest: Iterator[Call] = reversed(self._closed)
+        if any(isinstance(cause, TimeoutError | trio.TooSlowError) for cause in causes):
+            latest = dropwhile(lambda call: not _is_interrupted(call), latest)
+        return list(takewhile(_is_interrupted, latest))[::-1]
+
+    def compensation_for(self, failed: Call) -> Call | None:
+        """Return the first step or child with which the function has reacted to a failure."""
+        opened = self._closed[failed]
+        siblings = {call.task for call in self._opened[:opened] if call.is_in_branch}
+        siblings.discard(failed.task)
+        for call in self._opened[opened:]:
+            has_run = call.has_side_effects and call.entry and call.entry.state == COMPLETED
+            if has_run and (call.is_cleanup or call.task not in siblings):
+                return call
+        return None
+
+
+def _is_interrupted(call: Call) -> bool:
+    return call.entry is not None and call.entry.is_interrupted
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error and what led to it, back to the nearest failed steps."""
+    yield error
+    if isinstance(error, Exception) and not isinstance(error, StepFailed):
+        for cause in errors_in(error.__cause__ or error.__context__):
+            yield from _causes(cause)
+
+
+async def abort(journal: Journal, history: CallHistory, errors: list[BaseException]) -> None:
+    """Stop the attempt if the journal explains these errors. Others fail it like any job's."""
+    attempt = journal.attempt
+    if all(isinstance(each, RunCancelled) for each in errors):
+        await attempt.send("workflow.abort", [])
+        raise attempt.stop(Snooze())
+
+    culprits = history.culprits(errors)
+    compensation = history.compensation_for(culprits[0]) if culprits else None
+    names = [call.name for call in culprits][:ENTRIES_WAITING_MAX]
+    if names and journal.has_details:
+        await attempt.send("workflow.abort", names, compensation is not None)
+    elif names and compensation is None:
+        await attempt.send("workflow.abort", names)
+
+    final = [str(each) for each in errors if isinstance(each, StepFailed | GiveUp)]
+    if final:
+        advice = "" if compensation is None else _COMPENSATED.format(compensation.name)
+        raise attempt.give_up("; ".join(final) + advice)
+    ordinary = [each for each in errors if isinstance(each, Exception)]
+    if len(ordinary) < len(errors):  # a worker would take the others for its own exit
+        cancelled = RuntimeError("the function awaited a task that was cancelled")
+        raise attempt.stop(ordinary[0] if ordinary else cancelled)

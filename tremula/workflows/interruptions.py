@@ -1,0 +1,72 @@
+"""Record the calls whose task the function has cancelled, as a task group or a timeout does.
+
+The cancellation propagates at once. The record follows before anything new starts, so a replay
+that reaches the compensation knows that the call must not start again.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import INTERRUPTED_ERROR
+from tremula.workflows.journal import Journal
+
+GRACE_S: Final = 10.0  # how long a run waits for a step that it has left behind
+_THREAD_POLL_S: Final = 0.02
+TIMER_WARNING: Final = (
+    "a timer of asyncio or trio is not durable: it does not wake a suspended run, and each replay"
+    " waits for it again. Pass timeout= to the step or wait, or use run.sleep"
+)
+
+
+class _Interruption(NamedTuple):
+    call: Call
+    position: int
+    at: float
+
+
+class Interruptions:
+    """The interrupted calls that are not recorded yet."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._attempt = journal.attempt
+        self.pending: list[_Interruption] = []
+
+    def add(self, call: Call) -> None:
+        if call.running is not None:
+            call.running.stop()
+        position = self._journal.replay.receive(call.name) or 0
+        self.pending.append(_Interruption(call, position, self._attempt.runtime.now()))
+
+    def forget_unstarted(self) -> None:
+        """Keep only the steps that were running. Waits and children stay as they are when the
+        function ends, so that a retry of a dead run can continue them."""
+        self.pending = [each for each in self.pending if each.call.running is not None]
+
+    async def record(self) -> None:
+        """Record them all, and wait for the threads of sync steps, which cannot be cancelled."""
+        recorded = []
+        while self.pending:
+            await self._record(self.pending[0])
+            recorded.append(self.pending.pop(0))
+        runtime = self._attempt.runtime
+        for call, _, at in recorded:
+            thread = None if call.running is None else call.running.thread
+            while thread is not None and not thread.done() and runtime.now() < at + GRACE_S:
+                await runtime.sleep(_THREAD_POLL_S)
+
+    async def _record(self, interruption: _Interruption) -> None:
+        call, position, at = interruption
+        took_ms = None if call.started_at is None else self._attempt.ms_since(call.started_at)
+        if self._journal.has_details:
+            self._journal.receipts.insert(0, (call.name, position))
+            after_ms = round((at - self._attempt.started_at) * 1000)
+            entry = await call.record("workflow.interrupt", call.name, call.kind, took_ms, after_ms)
+        elif call.kind == "step":  # entry version 11 can record only this much, as a failure
+            arguments = (call.name, True, took_ms or 0, None, INTERRUPTED_ERROR)
+            entry = await call.record("workflow.step", [], *arguments)
+        else:
+            return
+        entry.error = INTERRUPTED_ERROR

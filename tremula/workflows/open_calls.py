@@ -1,0 +1,86 @@
+"""The calls that the tasks of an async workflow are awaiting, by what each of them needs next."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections import defaultdict
+from collections.abc import KeysView
+from enum import IntEnum, auto
+from math import inf
+
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import CANCELLED
+from tremula.workflows.runtimes.base import Event, LoopRuntime
+
+
+class Stage(IntEnum):
+    """What a call is doing. Its task is blocked unless it is BUSY or RETURNING."""
+
+    NEW = auto()  # wants to start work
+    BUSY = auto()  # runs a step, or sends a request
+    WAITING = auto()  # for the cluster
+    INTERRUPTED = auto()  # was cancelled in an earlier attempt, and waits for that to happen again
+    ENDED = auto()  # has an outcome, and waits for its turn
+    RETURNING = auto()  # has got its turn
+
+
+class OpenCalls:
+    """Blocks and resumes calls."""
+
+    def __init__(self, runtime: LoopRuntime) -> None:
+        self._runtime = runtime
+        self._stages: dict[Call, Stage] = {}
+        self._by_stage: dict[Stage, dict[Call, None]] = defaultdict(dict)
+        self._events: dict[Call, Event] = {}
+        self._ended: list[tuple[tuple[float, ...], Call]] = []  # a heap
+        self._arrivals = itertools.count()
+
+    def __getitem__(self, stage: Stage) -> KeysView[Call]:
+        return self._by_stage[stage].keys()
+
+    @property
+    def all(self) -> KeysView[Call]:
+        return self._stages.keys()
+
+    def move(self, call: Call, stage: Stage) -> None:
+        """Put a call into a stage, and resume it if it is blocked."""
+        self.remove(call)
+        self._stages[call] = stage
+        self._by_stage[stage][call] = None
+
+    def remove(self, call: Call) -> None:
+        if call in self._stages:
+            del self._by_stage[self._stages.pop(call)][call]
+        if call in self._events:
+            self._events.pop(call).set()
+
+    def block(self, call: Call, stage: Stage) -> Event:
+        """Put a call into a stage, and return the event that resumes it."""
+        self.move(call, stage)
+        if stage is Stage.ENDED:
+            heapq.heappush(self._ended, ((*_order_of(call), next(self._arrivals)), call))
+        self._events[call] = self._runtime.new_event()
+        return self._events[call]
+
+    def first_ended(self) -> Call | None:
+        """Return the call whose outcome is due first."""
+        while self._ended:
+            _, call = self._ended[0]
+            if self._stages.get(call) is Stage.ENDED:
+                return call
+            heapq.heappop(self._ended)
+        return None
+
+
+def is_new_cancellation(call: Call) -> bool:
+    """Check whether a call's outcome is a cancellation that the function has never received."""
+    entry = call.entry
+    return entry is not None and entry.state == CANCELLED and entry.position is None
+
+
+def _order_of(call: Call) -> tuple[float, ...]:
+    """Sort outcomes as they were received before, then by age, with new cancellations last."""
+    entry = call.entry
+    assert entry is not None, "it has ended"
+    return (entry.position or inf, is_new_cancellation(call), entry.ended_ms or inf, entry.number)

@@ -1,0 +1,67 @@
+"""How far the function has come through the entries of earlier attempts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import Final
+
+from tremula.workflows.entries import RESTART_ENTRY, Entry
+
+PATCH_PREFIX: Final = "#patched "
+
+
+class Replay:
+    """Tracks the recorded calls that the function has reached, and the outcomes it has received."""
+
+    def __init__(self, entries: Iterable[Entry]) -> None:
+        self.recorded = [
+            entry for entry in entries if not entry.name.startswith((RESTART_ENTRY, PATCH_PREFIX))
+        ]
+        self.unreached = {entry.name: entry for entry in self.recorded}
+        self._furthest: dict[object, int] = {}  # the highest number that each task has reached
+        order = sorted((entry.position, entry.name) for entry in self.recorded if entry.position)
+        names = [name for _, name in order]
+        self._predecessors = {name: before for before, name in pairwise([None, *names])}
+        self._last_position = order[-1][0] if order else 0
+        self._received: set[str | None] = {None}
+
+    def reach(self, name: str, task: object) -> None:
+        entry = self.unreached.pop(name, None)
+        if entry is not None:
+            self._furthest[task] = max(entry.number, self._furthest.get(task, 0))
+
+    def is_ahead_of(self, entry: Entry, tasks: Iterable[object]) -> bool:
+        """Check whether an entry is newer than all that these tasks have reached."""
+        return all(entry.number > self._furthest.get(task, 0) for task in tasks)
+
+    def receive(self, name: str) -> int | None:
+        """Note a received outcome, and return its position unless it already has one."""
+        self._received.add(name)
+        if name in self._predecessors:
+            return None
+        self._last_position += 1
+        return self._last_position
+
+    def is_next(self, name: str | None) -> bool:
+        """Check whether no recorded outcome precedes that of an entry, or of a new call."""
+        if name in self._predecessors:
+            return self._predecessors[name] in self._received
+        return not self.unreached
+
+    def was_received(self, entry: Entry) -> bool:
+        """Check whether the function has received an entry's outcome, in any attempt."""
+        if entry.position is not None or entry.name in self._received:
+            return True
+        if entry.fingerprint is not None or not entry.has_ended or not self.recorded:
+            return False
+        # Release 0.4 kept no receipts, but an entry that started afterwards is evidence.
+        legacy = (each for each in reversed(self.recorded) if each.fingerprint is None)
+        last = next(legacy, entry)
+        return last.number > entry.number and last.started_ms >= (entry.ended_ms or 0)
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Let another call take the place of an entry in the order."""
+        if name in self._predecessors:
+            self._predecessors[new_name] = self._predecessors[name]
+            self._received.add(name)

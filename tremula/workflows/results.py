@@ -1,0 +1,63 @@
+"""Convert what a step, a child or a workflow returns to its stored form."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, get_args, get_origin
+
+from tremula.effects import Effect, are_effects, as_list
+from tremula.handlers.exceptions import GiveUp
+from tremula.jobs.options import as_json
+from tremula.limits.events import RESULT_BYTES_MAX
+from tremula.values import typed_json
+from tremula.workflows.types import WithEffects
+
+
+def result_type(function: Callable[..., Any] | str) -> Any:
+    """Return the annotated type of a function's result, without any effects."""
+    if isinstance(function, str):
+        return Any
+    return _stored_type(typed_json.annotation(function, "return"))
+
+
+def _stored_type(hint: Any) -> Any:
+    kind = get_origin(hint) or hint
+    arguments = get_args(hint)
+    if kind is WithEffects or hasattr(kind, "__await__"):
+        return _stored_type(arguments[-1]) if arguments else Any
+    for each in arguments:  # of a union
+        if get_origin(each) is WithEffects:
+            return _stored_type(each) | hint
+    return hint
+
+
+def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
+    """Return a result as JSON, and the effects. Raises GiveUp if they cannot be stored."""
+    effects: list[Effect] = []
+    if isinstance(returned, WithEffects):
+        effects = list(as_list(returned.effects))
+        returned = returned.result
+        if not are_effects(effects):
+            raise GiveUp("the result cannot be stored: expected WithEffects(result, effects)")
+    elif are_effects(returned) and returned:
+        return None, list(as_list(returned))
+    if returned is None:
+        return None, effects
+    return encode_result(returned, hint), effects
+
+
+def encode_result(returned: Any, hint: Any) -> str:
+    """Return the result of a step or a child as JSON. Raises GiveUp if it cannot be stored."""
+    try:
+        return limited_json(typed_json.encode_as(returned, hint))
+    except (TypeError, ValueError) as error:
+        raise GiveUp(f"the result cannot be stored: {error}") from None
+
+
+def limited_json(data: object) -> str:
+    """Return data as JSON. Raises ValueError if it is too large for the journal."""
+    text = as_json(data)
+    size = len(text.encode())
+    if size > RESULT_BYTES_MAX:
+        raise ValueError(f"{size} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
+    return text

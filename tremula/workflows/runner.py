@@ -1,0 +1,110 @@
+"""Run one attempt of a workflow's job. The worker settles it by what this returns or raises."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import outcome
+
+from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.tasks.callables import errors_in
+from tremula.values import typed_json
+from tremula.workflows import dry_run, failures, results
+from tremula.workflows.attempt import Attempt
+from tremula.workflows.blocking_run import BlockingRun
+from tremula.workflows.execution import Execution
+from tremula.workflows.journal import Journal
+from tremula.workflows.run import Run
+from tremula.workflows.runtimes.base import LoopRuntime, Runtime
+from tremula.workflows.starting import Definition
+from tremula.workflows.types import RunCancelled, Suspended
+
+
+class LeasedRun(NamedTuple):
+    """A run's job, as a worker has got it."""
+
+    context: Any
+    queue: str
+    name: str
+    job_id: int
+    begun: Sequence[Any] | None  # the result of `workflow.begin`, if the fetch has included it
+    claimed_origin: int | None  # see `Journal`
+
+
+async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) -> Any:
+    context = job.context
+    attempt = Attempt(runtime, job.queue, job.job_id, context.fencing_token, context.traceparent)
+    try:
+        begun = job.begun or await attempt.send("workflow.begin")
+        journal = Journal(attempt, begun, job.claimed_origin)
+        await journal.load()
+        if definition.deadline_ms is not None and not journal.has_deadline:
+            journal.require_details("a deadline")
+            await attempt.send("workflow.note", [], [], None, definition.deadline_ms)
+        return await _execute(definition, job, journal)
+    except Suspended:
+        assert attempt.outcome is not None, "`stop` has set it"
+        raise attempt.outcome from None
+    finally:
+        attempt.stop(Snooze())  # for tasks that outlive the function
+
+
+async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> Any:
+    attempt = journal.attempt
+    look_ahead = partial(dry_run.look_ahead, partial(_call_function, definition, job), journal)
+    execution = Execution(journal, look_ahead, strict_replay=definition.strict_replay)
+    ended = await execution.run(partial(_complete, definition, job, execution))
+    errors = list(errors_in(ended.error)) if isinstance(ended, outcome.Error) else []
+    expected = (Exception, RunCancelled, attempt.runtime.cancelled_errors)
+    if all(isinstance(each, expected) for each in errors):  # otherwise the attempt is stopping
+        attempt.check()
+        execution.scheduler.interruptions.forget_unstarted()
+        await execution.scheduler.interruptions.record()
+        await journal.send_notes(with_receipts=bool(errors))
+        if errors:
+            await failures.abort(journal, execution.history, errors)
+    return ended.unwrap()
+
+
+async def _complete(definition: Definition, job: LeasedRun, execution: Execution) -> Any:
+    """Call the function, and return the result or the effects of its job."""
+    returned = await _call_function(definition, job, execution)
+    execution.attempt.check()  # the function may have swallowed Suspended
+    if execution.cancellation.was_missed:
+        raise RunCancelled  # a deploy has left no call that could raise it
+    if execution.unawaited:
+        name = next(iter(execution.unawaited))
+        raise GiveUp(f'"{name}" did not run: put await before its call')
+    result, effects = results.split(returned, results.result_type(definition.function))
+    if result is None:
+        return effects or None
+    if effects:
+        run = Run(execution, definition, job.name, job.context)
+        await run.step("run.effects", lambda: effects, max_attempts=1)
+    return json.loads(result)
+
+
+async def _call_function(definition: Definition, job: LeasedRun, execution: Execution) -> Any:
+    run = Run(execution, definition, job.name, job.context)
+    inputs = _decode_inputs(definition, job, execution.attempt)
+    if isinstance(execution.attempt.runtime, LoopRuntime):
+        return await definition.function(run, *inputs)
+    return definition.function(BlockingRun(run), *inputs)
+
+
+def _decode_inputs(definition: Definition, job: LeasedRun, attempt: Attempt) -> list[Any]:
+    """Return the input, or nothing if the function takes none or should use its default."""
+    parameter = definition.parameter
+    if parameter is None:
+        return []
+    content = job.context.content()
+    if content in (None, b"") and parameter.default is not parameter.empty:
+        return []
+    hint = typed_json.annotation(definition.function, parameter.name)
+    try:
+        return [typed_json.decode(content, hint)]
+    except Exception as error:  # the validators of models may raise anything
+        raise attempt.give_up(f"the input does not fit its annotation: {error}") from None

@@ -1,0 +1,179 @@
+"""The interface of a runtime, and the threads of sync steps."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from concurrent.futures import Future
+from contextvars import copy_context
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import outcome
+
+from tremula.lazy_imports import trio
+
+T = TypeVar("T")
+Request = Callable[[str, list[Any]], Any]
+
+
+class StepStopped(Exception):
+    """An async step was cancelled together with its run."""
+
+    def __str__(self) -> str:
+        return "the run was cancelled"
+
+
+class RunningStep:
+    """One attempt of a step, which can be asked to stop."""
+
+    def __init__(self, function: Callable[[], Any], timeout_ms: int | None) -> None:
+        self.function = function
+        self.timeout_s = None if timeout_ms is None else timeout_ms / 1000
+        self.should_stop = False
+        self.cancel: Callable[[], object] | None = None  # while an async function runs
+        self.thread: Future[Any] | None = None
+
+    def stop(self) -> None:
+        """Cancel an async function. A sync one can only notice `should_stop`."""
+        if not self.should_stop and self.cancel is not None:
+            self.cancel()
+        self.should_stop = True
+
+    def start_in_thread(self) -> Future[Any]:
+        self.thread = start_thread(self.function)
+        return self.thread
+
+    def error_for_early_end(self) -> Exception:
+        """Return the error of an attempt that was stopped or has timed out."""
+        if self.should_stop:
+            return StepStopped()
+        self.should_stop = True
+        return TimeoutError(f"the step did not end within its timeout of {self.timeout_s:g} s")
+
+
+class Runtime(ABC):
+    """Where one attempt of a run executes."""
+
+    cancelled_errors: tuple[type[BaseException], ...] = ()
+    """What a cancelled task raises."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+
+    @abstractmethod
+    def now(self) -> float:
+        """Return the monotonic time in seconds."""
+
+    @abstractmethod
+    def current_task(self) -> Any: ...
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    async def run_step(self, step: RunningStep) -> Any:
+        """Call a step's function, and return its result."""
+
+    async def request(self, name: str, args: list[Any]) -> Any:
+        return await self._request(name, args)
+
+    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        """Finish `work` even if the function cancels this task, which its next await notices."""
+        return await work
+
+    def is_worker_stopping(self) -> bool:
+        """Check whether the worker, as opposed to the function, has cancelled the attempt."""
+        return False
+
+    def has_timeout(self) -> bool:
+        """Check whether a timer of the function may cancel the current task."""
+        return False
+
+    def all_tasks(self) -> Iterable[Any]:
+        """Return the function's tasks, and perhaps others."""
+        return ()
+
+    def ancestors(self, task: Any) -> Iterable[Any]:
+        """Return the tasks that wait for a task, directly or through others."""
+        return ()
+
+
+class Event(Protocol):
+    """What the events of trio and asyncio have in common."""
+
+    def set(self) -> None: ...
+    def is_set(self) -> bool: ...
+    async def wait(self) -> object: ...
+
+
+class TaskRole(Enum):
+    """How a task relates to the workflow function."""
+
+    AWAITED = auto()
+    BACKGROUND = auto()  # nothing awaits it at the moment
+    ORPHAN = auto()  # its `gather` has raised the exception of a sibling
+
+
+class LoopRuntime(Runtime):
+    """An event loop, on which the function can start tasks.
+
+    The function gets a task of its own, `root`. The worker's task supervises it, so a cancellation
+    by the worker is never mistaken for one by the function's own timeouts and task groups.
+    """
+
+    root: Any = None
+
+    @abstractmethod
+    async def supervise(
+        self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
+    ) -> None:
+        """Run `main` in the root task. If `supervisor` ends first, cancel it and wait for it."""
+
+    @abstractmethod
+    def new_event(self) -> Event: ...
+
+    @abstractmethod
+    async def wait(self, event: Event, timeout_s: float) -> None:
+        """Wait for an event, or return at the timeout."""
+
+    @abstractmethod
+    def is_cancel_pending(self) -> bool:
+        """Check whether the current task will be cancelled at its next await."""
+
+    @abstractmethod
+    def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
+        """Return when the first timer is due that the function has set outside of steps."""
+
+    def note_timeout(self) -> None:
+        """Remember the timeout around the current task's wait, for `next_timer`."""
+
+    # Only asyncio lets a task outlive the code that waits for it.
+
+    def role_of(self, task: Any) -> TaskRole:
+        return TaskRole.AWAITED
+
+    def cancel(self, task: Any) -> None:
+        """Cancel a task that the function has left behind."""
+
+    def discard_result(self, task: Any) -> None:
+        """Keep the loop from reporting the exception with which a task is about to unwind."""
+
+
+def start_thread(function: Callable[[], T]) -> Future[T]:
+    """Start a function in a daemon thread, which is abandoned if the caller stops waiting."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def deliver(result: outcome.Outcome[T]) -> None:
+        try:
+            future.set_result(result.unwrap())
+        except StopIteration as error:  # an asyncio future refuses it, and would never complete
+            replacement = RuntimeError("the step raised StopIteration")
+            future.set_exception(replacement.with_traceback(error.__traceback__))
+        except BaseException as error:
+            future.set_exception(error)
+
+    trio.lowlevel.start_thread_soon(partial(copy_context().run, function), deliver)
+    return future

@@ -1,0 +1,94 @@
+"""Run a sync workflow in a thread. Its coroutines never yield, so they need no event loop."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import wait
+from contextvars import ContextVar
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+import outcome
+
+from tremula.lazy_imports import trio
+from tremula.tasks.callables import NotRun, call_blocking
+from tremula.workflows.pending import finish
+from tremula.workflows.runtimes.base import Request, RunningStep, Runtime, start_thread
+
+T = TypeVar("T")
+
+CALL_IN_LOOP: ContextVar[Callable[[Callable[[], Awaitable[Any]]], Any]] = ContextVar("call_in_loop")
+"""Set in the thread of `take_turns`, where the simulator's external calls need it too."""
+
+
+class BlockingRuntime(Runtime):
+    """See `Runtime`."""
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def current_task(self) -> Any:
+        return threading.current_thread()
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 (there is no loop to block)
+
+    async def request(self, name: str, args: list[Any]) -> Any:
+        return self._request(name, args)
+
+    async def run_step(self, step: RunningStep) -> Any:
+        function = step.function
+        if step.timeout_s is not None:
+            thread = step.start_in_thread()
+            if not wait([thread], step.timeout_s).done:
+                raise step.error_for_early_end()
+            function = thread.result
+        result = call_blocking(lambda _: function(), None)
+        if inspect.iscoroutine(result):
+            result.close()
+        if inspect.isawaitable(result):
+            raise NotRun("a sync workflow cannot run an async step: define it with async def")
+        return result
+
+
+class _TurnTakingRuntime(BlockingRuntime):
+    """Sends requests and sleeps in the loop. Its time passes only while it sleeps."""
+
+    _slept_s = 0.0
+
+    def now(self) -> float:
+        return self._slept_s
+
+    async def sleep(self, seconds: float) -> None:
+        CALL_IN_LOOP.get()(partial(trio.sleep, seconds))
+        self._slept_s += seconds
+
+    async def request(self, name: str, args: list[Any]) -> Any:
+        return CALL_IN_LOOP.get()(partial(self._request, name, args))
+
+
+async def take_turns(main: Callable[[Runtime], Coroutine[Any, Any, T]], request: Request) -> T:
+    """Run a sync workflow for a node that calls handlers in its own loop, as a simulated one does.
+
+    The loop stands still while the thread runs, and sends its requests, so this is deterministic.
+    """
+    calls: SimpleQueue[Callable[[], Awaitable[Any]] | None] = SimpleQueue()
+    responses: SimpleQueue[outcome.Outcome[Any]] = SimpleQueue()
+
+    def call_in_loop(function: Callable[[], Awaitable[Any]]) -> Any:
+        calls.put(function)
+        return responses.get().unwrap()
+
+    def run() -> T:
+        CALL_IN_LOOP.set(call_in_loop)
+        return finish(main(_TurnTakingRuntime(request)))
+
+    thread = start_thread(run)
+    thread.add_done_callback(lambda _: calls.put(None))
+    while (call := calls.get()) is not None:
+        responses.put(await outcome.acapture(call))
+    return thread.result()

@@ -1,0 +1,174 @@
+"""Run an async workflow under asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from tremula.tasks.callables import is_async, resolve
+from tremula.workflows.runtimes import asyncio_introspection as introspection
+from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep, TaskRole
+
+T = TypeVar("T")
+
+_FUNCTION_OF: Final[ContextVar[AsyncioRuntime | None]] = ContextVar("function_of", default=None)
+"""The runtime whose workflow function is executing. None in steps and in shielded work."""
+
+
+class AsyncioRuntime(LoopRuntime):
+    """See `LoopRuntime`."""
+
+    cancelled_errors = (asyncio.CancelledError,)
+
+    def __init__(self, request: Request) -> None:
+        super().__init__(request)
+        self._loop = asyncio.get_running_loop()
+        self._supervisor = self.current_task()
+        self._shielded: dict[asyncio.Task[Any], None] = {}
+        # The tasks whose cancellation `shield` has held back, with their count of cancellations.
+        self._deferred: dict[asyncio.Task[Any], int] = {}
+
+    def now(self) -> float:
+        return self._loop.time()
+
+    def current_task(self) -> asyncio.Task[Any]:
+        task = asyncio.current_task()
+        assert task is not None, "workflow code runs in tasks"
+        return task
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def new_event(self) -> Event:
+        return asyncio.Event()
+
+    async def wait(self, event: Event, timeout_s: float) -> None:
+        # `asyncio.timeout` would cancel the supervisor, which `is_worker_stopping` would see.
+        timer = self._loop.call_later(timeout_s, event.set)
+        try:
+            await event.wait()
+        finally:
+            timer.cancel()
+
+    async def supervise(
+        self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
+    ) -> None:
+        async def run_root() -> None:
+            self.root = self.current_task()
+            await main()
+
+        root = self._loop.create_task(run_root(), context=_context_for(self))
+        try:
+            await supervisor
+        finally:
+            for task in self._shielded:
+                task.cancel()
+            if root.cancel():
+                await asyncio.wait([root])
+
+    def is_worker_stopping(self) -> bool:
+        # `asyncio.run` cancels all tasks at once, so the supervisor may not have noticed yet.
+        return self._supervisor.cancelling() > 0
+
+    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        if _FUNCTION_OF.get() is not self:
+            return await work
+        task = self.current_task()
+        inner = self._loop.create_task(work, context=_context_for(None))
+        self._shielded[inner] = None
+        cancellations = 0
+        while True:
+            try:
+                await asyncio.wait([inner])
+                break
+            except asyncio.CancelledError:
+                cancellations = cancellations or task.cancelling()
+        del self._shielded[inner]
+        if cancellations:
+            self._deferred[task] = cancellations
+            self._loop.call_soon(self._cancel_again, task)
+        return inner.result()
+
+    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
+        """Repeat a cancellation, unless the timeout or task group that caused it has exited."""
+        if task.cancelling() >= self._deferred.pop(task) and not task.done():
+            task.uncancel()
+            task.cancel()
+
+    def is_cancel_pending(self) -> bool:
+        return self.current_task() in self._deferred
+
+    async def run_step(self, step: RunningStep) -> Any:
+        task = self.current_task()
+        cancellations = task.cancelling()
+        token = _FUNCTION_OF.set(None)
+        try:
+            async with asyncio.timeout(step.timeout_s) as timeout:
+                if is_async(step.function):
+                    returned = step.function()
+                else:
+                    returned = await asyncio.wrap_future(step.start_in_thread())
+                step.cancel = partial(_expire, timeout)
+                if step.should_stop:
+                    step.cancel()
+                return await resolve(returned)
+        except asyncio.CancelledError as error:
+            if task.cancelling() > cancellations:
+                raise
+            if not timeout.expired():  # Python 3.11.2 leaves this to us in a cancelled task
+                raise RuntimeError("the step awaited a task that was cancelled") from error
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+        finally:
+            step.cancel = None
+            _FUNCTION_OF.reset(token)
+        raise step.error_for_early_end()
+
+    def has_timeout(self) -> bool:
+        return self.next_timer(()) is not None
+
+    def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
+        return min(introspection.timers(_FUNCTION_OF, self), default=None)
+
+    def all_tasks(self) -> Iterable[Any]:
+        return asyncio.all_tasks()
+
+    def ancestors(self, task: Any) -> Iterator[Any]:
+        """Futures between the tasks are included."""
+        pending = [task]
+        seen = {task}
+        while pending:
+            for waiter in introspection.waiters_of(pending.pop()):
+                if waiter not in seen:
+                    seen.add(waiter)
+                    pending.append(waiter)
+                    yield waiter
+
+    def role_of(self, task: Any) -> TaskRole:
+        ancestors = [task, *self.ancestors(task)]
+        if self.root in ancestors:
+            return TaskRole.AWAITED
+        if any(map(introspection.is_failed_gather, ancestors)):
+            return TaskRole.ORPHAN
+        return TaskRole.BACKGROUND
+
+    def cancel(self, task: Any) -> None:
+        task.cancel()
+
+    def discard_result(self, task: Any) -> None:
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
+def _context_for(runtime: AsyncioRuntime | None) -> Context:
+    context = copy_context()
+    context.run(_FUNCTION_OF.set, runtime)
+    return context
+
+
+def _expire(timeout: asyncio.Timeout) -> None:
+    if not timeout.expired():
+        timeout.reschedule(0)

@@ -1,0 +1,73 @@
+"""Decide when a call may start, when it gets its outcome, and when the run is suspended."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+import outcome
+
+from tremula.workflows import deploys
+from tremula.workflows.calls import Call
+from tremula.workflows.cancellation import Cancellation
+from tremula.workflows.interruptions import Interruptions
+from tremula.workflows.journal import Journal
+from tremula.workflows.pending import finish
+from tremula.workflows.types import Suspended
+from tremula.workflows.waits import WaitCall
+
+POLL_S: Final = 0.5  # how often a run that is in memory checks for its waits and a cancellation
+
+
+class Scheduler:
+    """The scheduler of a sync workflow, which makes one call at a time. See `TaskScheduler`."""
+
+    def __init__(self, journal: Journal, cancellation: Cancellation) -> None:
+        self.interruptions = Interruptions(journal)
+        self._journal = journal
+        self._attempt = journal.attempt
+        self._cancellation = cancellation
+        self._polled_at = self._attempt.started_at
+
+    async def run(self, function: Callable[[], Awaitable[Any]]) -> outcome.Outcome[Any]:
+        """Call the workflow function, and return how it has ended once no call is open."""
+        return await outcome.acapture(function)
+
+    def open(self, call: Call) -> None:
+        """Note that a task has begun to await a call."""
+
+    def close(self, call: Call, *, has_raised: bool) -> None:
+        """Note that a call returns to the function."""
+
+    async def wait_for_start(self, call: Call) -> None:
+        """Wait until a call may start new work."""
+        await self._journal.send_notes()
+
+    async def wait_for_cluster(self, call: Call) -> None:
+        """Wait until a call's entry has stopped waiting, or suspend the run."""
+        raise await self._suspend([call])
+
+    async def wait_for_interruption(self, call: Call) -> None:
+        """Wait until a call is cancelled as the journal says. Return if that does not happen."""
+
+    async def wait_for_turn(self, call: Call) -> None:
+        """Wait until the function may receive a call's outcome. This cannot be cancelled."""
+
+    async def wait_for_restart(self) -> None:
+        """Wait until no step is running, and let nothing else start."""
+
+    def check_cancellation(self, call: Call) -> None:
+        """Stop a running step if the run is cancelled. The step itself calls this."""
+        now = self._attempt.runtime.now()
+        if call.is_cancellable and call.running is not None and now >= self._polled_at + POLL_S:
+            self._polled_at = now
+            if finish(self._journal.poll([])):
+                call.running.stop()
+
+    async def _suspend(self, waiting: Iterable[Call]) -> Suspended:
+        journal = self._journal
+        if journal.replay.unreached:
+            wanted = {on for call in waiting if isinstance(call, WaitCall) for on in call.sources}
+            await deploys.release_signals(journal, journal.replay.unreached, wanted)
+        await journal.send_notes(with_receipts=True)
+        return self._attempt.suspend()

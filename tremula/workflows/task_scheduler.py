@@ -1,0 +1,328 @@
+"""The scheduler of an async workflow, whose tasks make calls concurrently.
+
+The calls block, and the worker's task resumes them by these rules, of which the first wins:
+
+1. The function receives one outcome at a time, in the order of the earlier attempts.
+2. Branches that a failed `gather`, or the end of the function, has left behind are cancelled.
+3. New calls start once those branches have ended and all interruptions are recorded.
+4. If only waits are left, the run is suspended.
+
+Between two decisions the tasks get a few rounds of the event loop to react. A function without
+tasks of its own needs only the last rule, so its other calls do not block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Any, Final
+
+import outcome
+
+from tremula.handlers.exceptions import Snooze
+from tremula.workflows.attempt import REFUSALS
+from tremula.workflows.calls import Call
+from tremula.workflows.cancellation import Cancellation
+from tremula.workflows.entries import WAITING
+from tremula.workflows.interruptions import GRACE_S, TIMER_WARNING
+from tremula.workflows.journal import Journal
+from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation
+from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole
+from tremula.workflows.scheduler import POLL_S, Scheduler
+from tremula.workflows.types import Suspended
+
+RESULT_ROUNDS: Final = 4  # of the event loop, in which a result reaches a task that waits for it
+SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested task groups
+TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer of the event loop
+INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
+UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
+
+
+class TaskScheduler(Scheduler):
+    """See the module, and `Scheduler` for the public methods."""
+
+    def __init__(self, journal: Journal, cancellation: Cancellation, runtime: LoopRuntime) -> None:
+        super().__init__(journal, cancellation)
+        self._runtime = runtime
+        self._calls = OpenCalls(runtime)
+        self._has_branches = any(entry.is_in_branch for entry in journal.replay.recorded)
+        self._has_seen_exception = False  # without one there are no orphans
+        self._wakeup = runtime.new_event()
+        self._changed_at = runtime.now()
+        self._quiet_rounds = 0  # since the last change
+        self._rounds_due = 0  # before the next decision
+        self._restart: Event | None = None
+        self._grace_ends_at = inf  # for running steps, once the function ends or restarts
+        self._result: outcome.Outcome[Any] | None = None
+        self._attempt.on_stop.append(self._unwind)
+
+    # --- in the function's tasks ---
+
+    def open(self, call: Call) -> None:
+        self._has_branches |= call.is_in_branch
+        self._has_seen_exception |= call.is_cleanup
+        self._calls.move(call, Stage.BUSY)
+
+    def close(self, call: Call, *, has_raised: bool) -> None:
+        self._calls.remove(call)
+        self._has_seen_exception |= has_raised
+        if self._has_branches:
+            self._note_change(SETTLE_ROUNDS if has_raised else RESULT_ROUNDS)
+
+    async def wait_for_start(self, call: Call) -> None:
+        if self._has_branches or self._has_unrecorded() or self._runtime.is_cancel_pending():
+            await self._resumed(self._block(call, Stage.NEW))
+
+    async def wait_for_cluster(self, call: Call) -> None:
+        self._runtime.note_timeout()
+        await self._resumed(self._block(call, Stage.WAITING))
+
+    async def wait_for_interruption(self, call: Call) -> None:
+        self._runtime.note_timeout()
+        await self._resumed(self._block(call, Stage.INTERRUPTED))
+
+    async def wait_for_turn(self, call: Call) -> None:
+        if self._has_branches:
+            await self._runtime.shield(self._resumed(self._block(call, Stage.ENDED)))
+
+    async def wait_for_restart(self) -> None:
+        if self._restart is None:
+            self._restart = self._runtime.new_event()
+        self._grace_ends_at = self._runtime.now() + GRACE_S
+        self._note_change(1)
+        try:
+            await self._resumed(self._restart)
+        except BaseException:
+            self._restart = None
+            raise
+
+    def check_cancellation(self, call: Call) -> None:
+        """The worker's task does the polling."""
+
+    def _block(self, call: Call, stage: Stage) -> Event:
+        self._attempt.check()
+        self._note_change(1)
+        return self._calls.block(call, stage)
+
+    async def _resumed(self, event: Event) -> None:
+        await event.wait()
+        if self._runtime.is_cancel_pending():  # it came after the event, and must still win
+            await self._runtime.sleep(0)
+        self._attempt.check()
+
+    def _note_change(self, rounds: int) -> None:
+        self._rounds_due = max(self._rounds_due, rounds)
+        self._quiet_rounds = 0
+        self._changed_at = self._runtime.now()
+        self._wakeup.set()
+
+    def _unwind(self) -> None:
+        """Resume every call, which then raises Suspended."""
+        for call in list(self._calls.all):
+            if call.running is not None:
+                call.running.stop()
+            self._runtime.discard_result(call.task)
+            self._calls.remove(call)
+        if self._restart is not None:
+            self._restart.set()
+        self._wakeup.set()
+
+    # --- in the worker's task ---
+
+    async def run(self, function: Callable[[], Awaitable[Any]]) -> outcome.Outcome[Any]:
+        async def main() -> None:
+            self._result = await outcome.acapture(function)
+            self._grace_ends_at = self._runtime.now() + GRACE_S
+            self._note_change(0)
+
+        await self._runtime.supervise(main, self._supervise())
+        self._attempt.check()
+        assert self._result is not None, "the attempt was not stopped"
+        return self._result
+
+    async def _supervise(self) -> None:
+        try:
+            await self._make_decisions()
+        except REFUSALS as error:
+            self._attempt.give_up(f"a write to the journal was refused: {error.message()}")
+        except Suspended:
+            pass
+        except BaseException:
+            self._attempt.stop(Snooze())
+            raise
+        # The function may be blocked on a task that has unwound, through a lock or a queue.
+        cancel_at = self._runtime.now() + UNWIND_S
+        while self._result is None and self._runtime.now() < cancel_at:
+            await self._sleep_until(cancel_at)
+
+    async def _make_decisions(self) -> None:
+        while True:
+            while self._rounds_due:
+                self._rounds_due -= 1
+                self._quiet_rounds += 1
+                await self._runtime.sleep(0)
+            self._attempt.check()
+            if self._result is not None and not self._calls.all:
+                return
+            if self._runtime.now() >= self._polled_at + POLL_S:
+                await self._poll()
+            elif not await self._decide():
+                await self._sleep_until(self._polled_at + POLL_S)
+
+    async def _sleep_until(self, moment: float) -> None:
+        self._wakeup = self._runtime.new_event()
+        await self._runtime.wait(self._wakeup, moment - self._runtime.now())
+
+    async def _poll(self) -> None:
+        """Resume the waits that have ended, and notice a cancellation of the run."""
+        waiting = self._calls[Stage.WAITING]
+        if self._calls.all and await self._journal.poll([call.name for call in waiting]):
+            self._cancellation.on_requested()
+        self._polled_at = self._runtime.now()
+        for call in list(waiting):
+            if self._journal.entries[call.name].state != WAITING:
+                self._resume(call, Stage.BUSY)
+
+    def _resume(self, call: Call, stage: Stage) -> None:
+        self._calls.move(call, stage)
+        self._note_change(0)
+
+    async def _decide(self) -> bool:
+        """Apply the first rule that fits. Return False if there is nothing to do but wait."""
+        calls = self._calls
+        replay = self._journal.replay
+        if calls[Stage.RETURNING] or (not calls.all and self._restart is None):
+            return False
+        if self._cancellation.is_spreading:
+            self._stop_running_steps()
+        for call in calls[Stage.INTERRUPTED]:
+            if self._journal.entries[call.name].position and replay.is_next(call.name):
+                return self._settle() or self._await_interruption(call)
+        ended = calls.first_ended()
+        if not replay.is_next(None if ended is None else ended.name) and self._settle():
+            return True  # a task may be on its way to an earlier entry
+        if ended is not None and not is_new_cancellation(ended):
+            self._resume(ended, Stage.RETURNING)
+            return True
+        if ended is not None:
+            return await self._spread_cancellation(ended)
+        if self._restart is not None:
+            if not calls[Stage.BUSY] or self._runtime.now() >= self._grace_ends_at:
+                self._restart.set()
+            return False
+        roles = self._roles()
+        if self._cancel_orphans(roles):
+            return True
+        startable = self._startable(roles)
+        is_active = self._result is None or startable or calls[Stage.WAITING]
+        if is_active and self._has_unrecorded():
+            await self._record_pending()
+            return True
+        for call in startable:
+            self._resume(call, Stage.BUSY)
+        if calls[Stage.BUSY]:
+            return False
+        return self._settle() or await self._handle_idle()
+
+    def _settle(self) -> bool:
+        """Let the tasks run until they are surely blocked. Return False if they have."""
+        self._rounds_due = max(0, SETTLE_ROUNDS - self._quiet_rounds)
+        return self._rounds_due > 0
+
+    def _has_unrecorded(self) -> bool:
+        return bool(self.interruptions.pending) or self._journal.has_notes
+
+    async def _record_pending(self) -> None:
+        await self.interruptions.record()
+        await self._journal.send_notes()
+
+    def _stop_running_steps(self) -> None:
+        for call in self._calls[Stage.BUSY]:
+            if call.is_cancellable and call.running is not None:
+                call.running.stop()
+
+    async def _spread_cancellation(self, cancelled: Call) -> bool:
+        """Raise a cancellation only once every branch has it, or a task group would hide it."""
+        calls = self._calls
+        if self._cancellation.is_spreading:
+            for call in list(calls[Stage.NEW]):
+                if not call.is_cleanup:
+                    self._resume(call, Stage.BUSY)
+            if any(not call.is_cleanup for call in calls[Stage.BUSY]):
+                return False
+            if calls[Stage.WAITING]:
+                changed_at = self._changed_at
+                waiting = len(calls[Stage.WAITING])
+                await self._poll()
+                if len(calls[Stage.WAITING]) != waiting or self._changed_at != changed_at:
+                    return True
+        self._resume(cancelled, Stage.RETURNING)
+        return True
+
+    def _await_interruption(self, call: Call) -> bool:
+        """Wait for the cancellation of a task for as long as it took the first time."""
+        if self._role_of(call) is TaskRole.ORPHAN:
+            self._cancel(call)
+            return True
+        if self._runtime.next_timer([call.task]) is not None:
+            self._journal.warn(call.name, TIMER_WARNING)
+        entry = self._journal.entries[call.name]
+        took_ms = entry.interrupted_after_ms or (entry.ended_ms or 0) - entry.started_ms
+        if self._runtime.now() < self._changed_at + took_ms / 1000 + INTERRUPTION_MARGIN_S:
+            return False
+        self._resume(call, Stage.BUSY)
+        return True
+
+    def _role_of(self, call: Call) -> TaskRole:
+        return self._runtime.role_of(call.task) if self._result is None else TaskRole.ORPHAN
+
+    def _roles(self) -> dict[Call, TaskRole]:
+        """Return the calls that the function is not waiting for, if that matters now."""
+        matters = self._calls[Stage.NEW] or not self._calls[Stage.BUSY]
+        if self._result is None and not (self._has_seen_exception and matters):
+            return {}
+        roles = {call: self._role_of(call) for call in self._calls.all}
+        return {call: role for call, role in roles.items() if role is not TaskRole.AWAITED}
+
+    def _cancel_orphans(self, roles: dict[Call, TaskRole]) -> bool:
+        """Cancel the orphans, except for cleanup and running steps. Return False if none."""
+        is_overdue = self._result is not None and self._runtime.now() >= self._grace_ends_at
+        has_cancelled = False
+        for call, role in roles.items():
+            if role is not TaskRole.ORPHAN or call.is_cleanup:
+                continue
+            if call in self._calls[Stage.BUSY]:
+                if not is_overdue or call.running is None or call.running.should_stop:
+                    continue
+                call.running.should_stop = True
+            self._cancel(call)
+            has_cancelled = True
+        return has_cancelled
+
+    def _cancel(self, call: Call) -> None:
+        self._runtime.cancel(call.task)
+        self._note_change(RESULT_ROUNDS)
+
+    def _startable(self, roles: dict[Call, TaskRole]) -> list[Call]:
+        """Return the new calls that no work of an abandoned branch could follow."""
+        new = self._calls[Stage.NEW]
+        if TaskRole.ORPHAN in roles.values():
+            return [call for call in new if roles.get(call) is TaskRole.ORPHAN]
+        if any(call.running is not None for call in roles):  # in the background
+            return [call for call in new if call in roles or not call.is_cleanup]
+        return list(new)
+
+    async def _handle_idle(self) -> bool:
+        """Suspend a run whose calls are all blocked, unless a timer is about to unblock one."""
+        waiting = list(self._calls[Stage.WAITING])
+        if not waiting:
+            return any(map(self._await_interruption, list(self._calls[Stage.INTERRUPTED])))
+        timer = self._runtime.next_timer(call.task for call in self._calls.all)
+        if timer is not None:
+            for call in waiting:
+                self._journal.warn(call.name, TIMER_WARNING)
+            # Children may need the worker's slot.
+            has_children = any(call.kind == "children" for call in waiting)
+            if timer <= self._changed_at + TIMER_HOLD_S and not has_children:
+                return self._journal.has_notes
+        raise await self._suspend(waiting)
