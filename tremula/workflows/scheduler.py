@@ -31,7 +31,8 @@ class Scheduler:
 
     async def run(self, function: Callable[[], Awaitable[Any]]) -> outcome.Outcome[Any]:
         """Call the workflow function, and return how it has ended once no call is open."""
-        return await outcome.acapture(function)
+        ended: outcome.Outcome[Any] = await outcome.acapture(function)
+        return ended
 
     def open(self, call: Call) -> None:
         """Note that a task has begun to await a call."""
