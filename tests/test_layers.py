@@ -98,7 +98,6 @@ TYPE_ONLY_IMPORTS = {"cluster/core/raft/consensus.py": {"random"}}  # the genera
 NOT_USED_BY_APPLY = {
     # creates the database file
     ("cluster.core.machine.state", "cluster.core.system.private_files"),
-    ("tremula.protocol", "tremula.net.tls"),  # two constants
 }
 
 # All that the Raft package may import from the rest: no state machine, server or node.
@@ -108,6 +107,7 @@ RAFT_DEPENDENCIES = (
     "tremula.net.dialer",
     "tremula.net.byte_session",
     "tremula.net.channel",
+    "tremula.net.plaintext",
     "tremula.net.tls",
     "tremula.net.keepalive",
     "cluster.core.system.private_files",

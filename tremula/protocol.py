@@ -26,7 +26,7 @@ from tremula.errors import (
     VersionMismatch,
     from_wire,
 )
-from tremula.net.tls import ALERT, SPEAKS_TLS
+from tremula.net.plaintext import ALERT, SPEAKS_TLS
 from tremula.requests import REQUESTS
 from tremula.values.traceparent import validate_traceparent
 

@@ -22,7 +22,8 @@ from cluster.core.raft.peers import (
 )
 from tests.raft.ensemble import member
 from tremula.net.identity import Kind
-from tremula.net.tls import SPEAKS_TLS, Subject
+from tremula.net.plaintext import SPEAKS_TLS
+from tremula.net.tls import Subject
 from tremula.net.tls_errors import plaintext_response
 
 CLUSTER = "c1"

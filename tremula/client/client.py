@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import re
 import socket
-import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from copy import copy
@@ -67,6 +66,8 @@ from tremula.tasks import tracing
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them
+    import ssl
+
     from tremula.client.collection import Collection
     from tremula.client.erasure import Erasures
     from tremula.client.indexes import Codec, Index

@@ -16,7 +16,7 @@ from tremula.client.options import ClientOptions
 from tremula.client.token_source import TokenSource
 from tremula.errors import Overloaded, TremulaError, Unauthorized
 from tremula.net.address import Address, parse_address
-from tremula.net.tls import SPEAKS_TLS
+from tremula.net.plaintext import SPEAKS_TLS
 from tremula.protocol import ProtocolViolation, client_greeting
 from tremula.version import VERSION
 

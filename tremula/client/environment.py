@@ -9,14 +9,16 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from ssl import SSLContext
-from typing import Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from tremula.client.connector import LOCAL_ENDPOINTS, Endpoint, Endpoints, parse_endpoints
 from tremula.client.options import ClientOptions
 from tremula.client.token_source import read_token
-from tremula.net.tls import client_context
 from tremula.values.units import parse_seconds
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -78,7 +80,11 @@ def load_tls(
     ca, certificate, key = ca or _path(CA), certificate or _path(CERTIFICATE), key or _path(KEY)
     if ca is None and (certificate or key):
         raise ValueError(f"--certificate and --key-file require --ca ({CERTIFICATE}, {KEY}, {CA})")
-    return client_context(ca, certificate, key) if ca else None
+    if ca is None:
+        return None
+    from tremula.net.tls import client_context  # slow to import
+
+    return client_context(ca, certificate, key)
 
 
 def with_token(options: ClientOptions, token_file: Path | None = None) -> ClientOptions:

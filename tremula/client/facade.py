@@ -10,7 +10,6 @@ from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
 from tremula.client.client import Client
@@ -29,6 +28,10 @@ from tremula.client.proxy import Proxy, SharedAttribute, SharedIterator, SharedM
 from tremula.client.publishing import Meta, trace_of
 from tremula.client.results import Event
 from tremula.client.subscription import Start, Subscription
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
 
 S_co = TypeVar("S_co", covariant=True)
 

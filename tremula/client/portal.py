@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tremula.client import forks
@@ -28,6 +27,8 @@ from tremula.lazy_imports import trio
 from tremula.tasks import tracing
 
 if TYPE_CHECKING:
+    from ssl import SSLContext
+
     from tremula.net.dialer import Dialer
 
 T = TypeVar("T")

@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 import trio
 
-from tremula.net.channel import TcpChannel, TlsChannel
+from tremula.net.channel import TcpChannel
 from tremula.net.keepalive import SilenceDetector
 from tremula.net.tls import Subject, identify
+from tremula.net.tls_channel import TlsChannel
 
 Spawn = Callable[[Callable[[], Awaitable[None]]], None]
 

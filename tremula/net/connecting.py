@@ -16,6 +16,8 @@ from itertools import chain, cycle, zip_longest
 from math import inf
 from typing import Any, Final, NamedTuple
 
+import idna
+
 from tremula.lazy_imports import trio
 
 ATTEMPT_EVERY_S: Final = 0.25
@@ -175,9 +177,9 @@ def needs_name_server(host: str) -> bool:
     return not (host == "localhost" or ":" in host or host.replace(".", "").isdecimal())
 
 
-def _encoded(host: str) -> bytes | str:
+def _encoded(host: str) -> bytes:
     # For a str, Python loads its IDNA tables, which is 5 % of a short command's run time.
-    return host.encode() if host.isascii() else host
+    return host.encode() if host.isascii() else idna.encode(host, uts46=True)
 
 
 def _interleave(found: Sequence[tuple[Any, ...]]) -> list[Address]:

@@ -7,14 +7,10 @@ import ssl
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
 from tremula.net.identity import CertificateError, Kind, key_id_of
 from tremula.net.reloading import Reloader, ReloadingContext
-
-# A TLS port responds to plaintext with an unencrypted alert, which starts with this byte.
-ALERT: Final = 0x15  # RFC 8446, section 5.1
-SPEAKS_TLS: Final = "this port speaks TLS, but the connection is in plaintext"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,13 +1,14 @@
 """Translate OpenSSL's handshake errors into their likely causes.
 
 A plaintext client on a TLS port cannot read an encrypted alert. It gets an unencrypted one, which
-our clients and peers recognize (`tls.ALERT`), or an error page if it speaks HTTP.
+our clients and peers recognize (`plaintext.ALERT`), or an error page if it speaks HTTP.
 """
 
 import ssl
 from typing import Final
 
-from tremula.net.tls import ALERT, SPEAKS_TLS, unverified_hosts
+from tremula.net.plaintext import ALERT, SPEAKS_TLS
+from tremula.net.tls import unverified_hosts
 
 HOSTS_SHOWN_MAX: Final = 10
 

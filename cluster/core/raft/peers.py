@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from cluster.core.raft.membership import Membership, is_member_text
-from tremula.net.tls import ALERT, SPEAKS_TLS, Subject
+from tremula.net.plaintext import ALERT, SPEAKS_TLS
+from tremula.net.tls import Subject
 
 MAGIC = "tremula-peer"
 VERSION = 1

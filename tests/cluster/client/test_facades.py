@@ -363,7 +363,7 @@ def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
     unused = {
         "asyncio", "pydantic", "uuid", "cluster", "hooks", "pubsub", "tremula.client.collection",
         "tremula.client.competing", "tremula.client.partitioned", "tremula.handlers",
-        "tremula.jobs", "tremula.outbox", "tremula.workflows",
+        "tremula.jobs", "tremula.outbox", "tremula.workflows", "ssl", "trio",
     }  # fmt: skip
     assert imported & unused == set()
     assert sum(name.startswith("tremula") for name in imported) <= 105

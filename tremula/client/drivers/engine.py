@@ -15,7 +15,7 @@ from contextlib import closing
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tremula import protocol
 from tremula.client.connector import ATTEMPT_ERRORS, Affinity, Connector
@@ -29,12 +29,15 @@ from tremula.net.channel import (
     CONNECT_TIMEOUT_S,
     SEND_BUFFER_BYTES_MAX,
     TcpChannel,
-    TlsChannel,
     configure,
 )
 
+if TYPE_CHECKING:
+    from tremula.net.tls_channel import TlsChannel
+
+    Channel = TcpChannel | TlsChannel[TcpChannel]
+
 T = TypeVar("T")
-Channel = TcpChannel | TlsChannel[TcpChannel]
 
 FRESH_S: Final = 0.001
 """A call that follows a step so closely does not check first whether the node has hung up."""
@@ -197,6 +200,8 @@ class Engine:
         tcp.on_close = self._unwatch
         self._tcp = self._channel = tcp
         if self._tls is not None:
+            from tremula.net.tls_channel import TlsChannel  # slow to import
+
             tls = TlsChannel(tcp, self._tls, False, self._server_name or host)
             while not tls.continue_handshake(tcp.receive_nowait()):
                 yield _before(deadline, _wait_for(tcp, inf))
