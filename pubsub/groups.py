@@ -15,11 +15,14 @@ from pubsub import history, log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import losses, membership, purging, replays, sleeping
 from pubsub.group_state import (
+    backoff,
     competing_tables,
     dead_letter_copies,
+    deadlines,
     group_settings,
     job_tables,
     leasing_groups,
+    rates,
 )
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import Settings
@@ -47,6 +50,9 @@ SCHEMA: Final = (
     + losses.SCHEMA
     + sleeping.SCHEMA
     + job_tables.SCHEMA
+    + backoff.SCHEMA
+    + deadlines.SCHEMA
+    + rates.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
     *tables.TABLES_BY_GROUP,

@@ -37,9 +37,6 @@ class JobExtension:
         """Check whether a started job counts toward its concurrency key while it is not running."""
         return False
 
-    def set_deadline(self, job_id: int, duration_ms: int) -> None:
-        """Cancel a new job unless it ends within this time."""
-
     def on_forced_retry(self, job_id: int) -> None:
         """Note that an operator retries a dead job with `force`."""
 

@@ -273,6 +273,7 @@ class QueueDefinition(jobs.QueueLimits, total=False):
     backoff: list[Duration] | Duration
     rate: Annotated[str, Doc("A rate limit such as `100/1m`.")]
     keep: Duration
+    backoff_max: Duration
 
 
 class JobContent(TypedDict, total=False):
@@ -292,6 +293,11 @@ class _JobOptions(jobs.UntaggedJobOptions, total=False):
     backoff: list[Duration] | Duration
     max_age: Duration
     deadline: Duration
+    expires: Duration
+    backoff_max: Duration
+    rate: Annotated[str, Doc("A rate limit for each `rate_key`, such as `10/1m`.")]
+    debounce: Duration
+    debounce_max: Duration
 
 
 class JobSubmission(JobContent, _JobOptions):

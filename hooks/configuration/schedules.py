@@ -12,7 +12,7 @@ from hooks.limits import SCHEDULES_MAX, HookLimits
 from hooks.schedules.firing import LATEST, MISSED
 from hooks.schedules.timing import TimingError, parse, suggest_zone
 from tremula import effects
-from tremula.jobs.options import split_target
+from tremula.jobs.options import parse_job_options, split_target
 
 JSON: Final = "application/json"
 _TIMING_FIELDS: Final = {
@@ -45,6 +45,14 @@ def _job(value: object, reader: TableReader) -> tuple[str, str]:
     return split_target(str(value))
 
 
+@parser("table")
+def _job_options(value: object, reader: TableReader) -> dict[str, Any]:
+    if not isinstance(value, dict):
+        raise ValueError('expected a table such as { expires = "1h" }')
+    parse_job_options(value, "", b"")
+    return value
+
+
 _KEYS: Final = {
     "name": Key(resource_name, "The unique name of the schedule.", MISSING),
     "when": Key(
@@ -62,6 +70,7 @@ _KEYS: Final = {
     "publish": Key(user_topic, "Publish an event. Set exactly one of `publish`, `put` and `job`."),
     "put": Key(string, "Write this key."),
     "job": Key(_job, "Submit a job, given as `QUEUE/NAME`."),
+    "job_options": Key(_job_options, 'The options of the job, such as `{ expires = "1h" }`.'),
     "key": Key(string, "The key of the event or job."),
     "payload": Key(_payload, "The payload or value. Anything but a string is encoded as JSON."),
     "content_type": Key(
@@ -90,6 +99,8 @@ SCHEDULES: Final = TableArray("[[schedules]]", _KEYS, parse_schedule, lambda lim
 
 def _check_action(reader: TableReader) -> None:
     actions = [key for key in ("publish", "put", "job") if key in reader.table]
+    if "job_options" in reader.table and "job" not in actions:
+        reader.problem("job_options", "requires job")
     if len(actions) > 1:
         reader.problem(actions[1], "set only one of publish, put and job")
     elif not actions:
@@ -125,7 +136,8 @@ def _build_effect(values: Mapping[str, Any]) -> effects.Effect:
     )
     if "job" in values:
         queue, name = values["job"]
-        return effects.submit(queue, name, payload, content_type=kind, key=values.get("key"))
+        options = {"key": values.get("key"), **values.get("job_options", {})}
+        return effects.submit(queue, name, payload, content_type=kind, **options)
     return effects.publish(values["publish"], payload, key=values.get("key"), content_type=kind)
 
 

@@ -85,6 +85,8 @@ CREATE INDEX IF NOT EXISTS jobs_started ON jobs(group_id, limit_key)
     WHERE limit_key IS NOT NULL AND started_ms NOT NULL AND ended_ms IS NULL;
 CREATE INDEX IF NOT EXISTS jobs_held ON jobs(group_id, held_by, priority, turn, id)
     WHERE held_by IS NOT NULL;
+CREATE INDEX IF NOT EXISTS jobs_key_turns ON jobs(group_id, order_key, tenant, priority, turn)
+    WHERE order_key IS NOT NULL AND tenant IS NOT NULL AND state IN (1, 2);
 CREATE TABLE IF NOT EXISTS job_contents(
     id INTEGER PRIMARY KEY,
     content BLOB NOT NULL            -- msgpack [payload, content type, headers, policy, meta]
@@ -97,6 +99,13 @@ CREATE TABLE IF NOT EXISTS job_ready_times(
     id INTEGER PRIMARY KEY,          -- of a job that was delayed or retried
     ready_ms INTEGER NOT NULL        -- when it last became ready, on the wall clock
 ) STRICT;
+CREATE TABLE IF NOT EXISTS job_debounces(
+    id INTEGER PRIMARY KEY,
+    latest_ms INTEGER NOT NULL       -- on the steady clock: duplicates do not delay it beyond this
+) STRICT;
+CREATE TRIGGER IF NOT EXISTS job_debounces_deleted AFTER DELETE ON jobs BEGIN
+    DELETE FROM job_debounces WHERE id = old.id;
+END;
 CREATE TABLE IF NOT EXISTS job_tags(
     tag TEXT NOT NULL,
     id INTEGER NOT NULL,
@@ -131,7 +140,7 @@ CREATE TABLE IF NOT EXISTS job_moves(
     PRIMARY KEY(id, queue)
 ) STRICT, WITHOUT ROWID;
 """
-TABLES_BY_GROUP: Final = ("job_queues", "job_turns")
+TABLES_BY_GROUP: Final = ("job_queues", "job_turns", "job_backoffs", "job_buckets")
 TABLES_BY_JOB: Final = (
     "job_contents", "job_summaries", "job_ready_times", "job_tags", "job_notes", "job_failures",
     "job_moves", "jobs",
@@ -159,7 +168,7 @@ class Job(NamedTuple):
     order_key: str | None
     limit_key: str | None
     limit_jobs: int
-    held_by: str | None
+    held_by: str | None  # =ORDER_KEY, #LIMIT_KEY, ~BUCKET of a rate, or "expired"
     unique_key: str | None
     submitted_ms: int
     started_ms: int | None
@@ -229,7 +238,7 @@ class Content(NamedTuple):
     payload: bytes
     content_type: str | None
     headers: dict[str, str] | None
-    policy: dict[str, Any]  # the given timeout_ms, max_attempts, backoff_ms, max_age_ms, unique_ms
+    policy: dict[str, Any]  # the given options of POLICY, and unique_ms
     meta: Meta | None  # of the submission
 
 

@@ -12,13 +12,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import fairness, group_tables
+from pubsub.group_state import backoff, deadlines, fairness, group_tables, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_tables import Job
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
+from tremula.jobs.backoff import own_backoff
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import INTEGER_MAX, JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
@@ -36,6 +37,7 @@ LOSS_EXPLAINED_SINCE: Final = 10
 """From this entry version, the error of a lost attempt names its likely causes."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
+_RATE_HOLD_COST: Final = 3  # in scanned jobs
 _KEYED: Final = ""
 """Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
 _TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
@@ -118,10 +120,13 @@ class Queue(CompetingGroup):
             while claims.jobs_left > leave and self._examined < JOBS_SCANNED_MAX:
                 rows: list[Any] = execute(
                     "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs, name,"
-                    " coalesce(ready_ms, submitted_ms)"
+                    " coalesce(ready_ms, submitted_ms),"
+                    " CASE WHEN (SELECT cancel_ms FROM job_deadlines AS d"
+                    f"  WHERE d.id = jobs.id AND kind = {deadlines.EXPIRY}) <= ? THEN 'expired'"
+                    "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END"
                     " FROM jobs LEFT JOIN job_ready_times USING(id)"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
-                    (self.id, priority, claims.jobs_left - leave),
+                    (self._apply.steady_ms, self.id, priority, claims.jobs_left - leave),
                 ).fetchall()
                 if not rows:
                     break
@@ -134,20 +139,29 @@ class Queue(CompetingGroup):
         plain: list[tuple[int, int]] = []
         now_ms = self._apply.wall_ms
         queue = self.queue
-        for job_id, attempt, size_bytes, order_key, limit_key, limit_jobs, name, ready_ms in rows:
+        for row in rows:
+            job_id, attempt, size_bytes, order_key, limit_key, limit, name, ready_ms, check = row
             if size_bytes > claims.bytes_left and claims.events:
                 claims.jobs_left = 0
                 break
+            if check == "expired":
+                self._hold_expired(job_id, order_key, limit_key)
+                continue
             keyed = None
             if order_key is not None or limit_key is not None:
-                blocking_key = self._blocking_key(job_id, order_key, limit_key, limit_jobs)
+                blocking_key = self._blocking_key(job_id, order_key, limit_key, limit)
                 if blocking_key is not None:
                     self._hold(job_id, blocking_key, limit_key)
                     continue
-                self._start([(now_ms, job_id)])
                 keyed = _KEYED
-            else:
+            if check == "rate" and not rates.charge_or_hold(self._apply, job_id):
+                self.release_keys(None, limit_key)
+                self._examined += _RATE_HOLD_COST
+                continue
+            if keyed is None:
                 plain.append((now_ms, job_id))
+            else:
+                self._start([(now_ms, job_id)])
             claims.add((job_id, attempt + 1, size_bytes, keyed))
             self._apply.job_statistics.record_start(queue, name, ready_ms, now_ms)
         self._start(plain)
@@ -198,6 +212,13 @@ class Queue(CompetingGroup):
         )
         if limit_key is not None and key[0] == "=":
             self.release_keys(None, limit_key)  # this job cannot use its slot, so wake the next one
+
+    def _hold_expired(self, job_id: int, order_key: str | None, limit_key: str | None) -> None:
+        """Set a job aside until the timer cancels it. After an outage, a claim can come first."""
+        self._apply.connection.execute(
+            "UPDATE jobs SET state = ?, held_by = 'expired' WHERE id = ?", (HELD, job_id)
+        )
+        self.release_keys(order_key, limit_key)
 
     def release_keys(self, order_key: str | None, limit_key: str | None) -> None:
         """Make the next held job of each key ready, because the key may now be free."""
@@ -251,8 +272,10 @@ class Queue(CompetingGroup):
             self._end([job.id], CANCELLED)
             return
         if delay_ms is None:
-            backoff = policy.get("backoff_ms", self.settings.backoff_ms)
-            delay_ms = backoff[min(job.attempt, len(backoff)) - 1] if backoff else 0
+            delays = own_backoff(policy) or backoff.of_queue(
+                self._apply.connection, self.id, self.settings.backoff_ms
+            )
+            delay_ms = delays.delay_ms(job.id, job.attempt)
         attempts_max = policy.get("max_attempts", self.settings.max_deliveries)
         if job.attempt >= attempts_max or self._exceeds_max_age(job, policy, delay_ms):
             self._dead_letter_job(job, error)
@@ -323,12 +346,14 @@ class Queue(CompetingGroup):
         )
         if job.limit_key is not None and self._apply.jobs.keeps_slot(job.id, job.limit_key):
             connection.execute("UPDATE jobs SET started_ms = NULL WHERE id = ?", (job.id,))
+        deadlines.remove_expiry(self._apply, job.id)
         self.make_ready(job)
         self.dead_held -= 1
         return True
 
     def cancel(self, job: Job) -> None:
         """Cancel a job that is not running."""
+        rates.withdraw(self._apply, job.id)
         self._end([job.id], CANCELLED)
 
     def reschedule(self, job: Job, delay_ms: int) -> None:
@@ -336,6 +361,8 @@ class Queue(CompetingGroup):
 
         A failed job stays first for its key.
         """
+        rates.withdraw(self._apply, job.id)
+        deadlines.move_expiry(self._apply, job.id, delay_ms)
         self._schedule(job, delay_ms, job.attempt)
         if not job.attempt:
             self._apply.connection.execute("UPDATE jobs SET leads = 0 WHERE id = ?", (job.id,))
@@ -357,16 +384,20 @@ class Queue(CompetingGroup):
             self._apply.connection.execute(
                 "UPDATE jobs SET priority = ? WHERE id = ?", (job.priority, job.id)
             )
+            rates.reorder(self._apply, job.id)
         if delay_ms is not None:
             self.reschedule(job, delay_ms)
         return True
 
     def make_ready(self, job: Job) -> None:
-        """Make a job available to workers."""
-        turn = fairness.next_turn(self._apply.connection, self.id, job.priority, job.tenant)
-        self._apply.connection.execute(
-            "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?", (READY, turn, job.id)
-        )
+        """Make a job available to workers, unless its rate holds it."""
+        # A job with an order key joins its rate's line in a claim, once it is first of its key.
+        if job.order_key is not None or rates.admit_or_hold(self._apply, job.id):
+            turn = fairness.next_turn(self._apply, self.id, job.priority, job.tenant, job.order_key)
+            self._apply.connection.execute(
+                "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?",
+                (READY, turn, job.id),
+            )
         if self._apply.version >= READY_TIME_SINCE:
             self._apply.connection.execute(
                 "INSERT OR REPLACE INTO job_ready_times VALUES(?, ?)", (job.id, self._apply.wall_ms)
@@ -384,6 +415,7 @@ class Queue(CompetingGroup):
             "UPDATE jobs SET state = ?, due_ms = ?, attempt = ?, held_by = NULL WHERE id = ?",
             (SCHEDULED, due_ms, attempt, job.id),
         )
+        deadlines.resume_expiry(self._apply, job.id)
         if delay_ms == 0:
             self.make_ready(job)
         self.release_keys(None, job.limit_key)
@@ -455,9 +487,13 @@ class Queue(CompetingGroup):
         return job
 
     def store_job_failure(self, job: Job, error: str) -> None:
-        """Add an error to a job's history, with the log of its last attempt."""
+        """Count a failed attempt, and store its error."""
         statistics = self._apply.job_statistics
         statistics.record_failure(self.queue, job.name, job.started_ms, self._apply.wall_ms)
+        self.store_error(job, error)
+
+    def store_error(self, job: Job, error: str) -> None:
+        """Add an error to a job's history, with the log of its last attempt."""
         execute = self._apply.connection.execute
         log, last = execute(
             "SELECT (SELECT log FROM job_notes WHERE id = ?1), coalesce(max(number), 0)"

@@ -7,8 +7,8 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases
+from pubsub.group_state import deadlines, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state import leasing_groups
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
 from pubsub.jobs.queues import unknown_queue
@@ -20,6 +20,7 @@ from tremula.limits.events import (
     JOB_LOG_BYTES_MAX,
     JOBS_CHANGED_MAX,
     JOBS_DUE_MAX,
+    JOBS_OVERDUE_MAX,
     LEASE_MS_MAX,
 )
 from tremula.values.arguments import is_count, malformed
@@ -31,16 +32,41 @@ SHORTENED_TOGETHER_SINCE: Final = 10
 
 
 def process_due(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
-    """Apply `job.due [up_to_steady_ms]`: make due jobs ready, and delete expired job records.
+    """Apply `job.due [up_to_steady_ms]`: cancel overdue jobs, make due ones ready, delete old ones.
 
     Returns how many jobs it handled, a bounded number. `next_due` shows whether more are due.
     """
     if not is_count(up_to_steady_ms):
         return malformed("job.due: expected a non-negative integer")
+    steady_ms = min(up_to_steady_ms, apply.steady_ms)
+    return (
+        _cancel_overdue(apply, steady_ms)
+        + _start_or_delete(apply, steady_ms)
+        + rates.admit_due(apply, steady_ms, JOBS_DUE_MAX)
+    )
+
+
+def _cancel_overdue(apply: Apply, steady_ms: int) -> int:
+    overdue = deadlines.take_overdue(apply, steady_ms, JOBS_OVERDUE_MAX)
+    for job_id, kind in overdue:
+        found = load_job(apply, job_id)
+        assert found is not None, "the row is deleted with its job"
+        queue, job = found
+        if job.ended_ms is not None or (kind == deadlines.EXPIRY and job.state == RUNNING):
+            continue
+        queue.store_error(job, deadlines.ERRORS[kind])
+        if kind == deadlines.EXPIRY:
+            queue.cancel(job)  # a run that has not begun has nothing to clean up
+        else:
+            cancel_one(apply, queue, job)
+    return len(overdue)
+
+
+def _start_or_delete(apply: Apply, steady_ms: int) -> int:
     rows: list[Any] = apply.connection.execute(
         f"SELECT group_id, {tables.COLUMNS} FROM jobs WHERE due_ms <= ? ORDER BY due_ms, id"
         " LIMIT ?",
-        (min(up_to_steady_ms, apply.steady_ms), JOBS_DUE_MAX),
+        (steady_ms, JOBS_DUE_MAX),
     ).fetchall()
     rows = rows[: len(tables.deletable([Job(*row[1:]) for row in rows], apply.version))]
     queues: dict[int, Queue] = {}
@@ -60,8 +86,9 @@ def process_due(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
 
 def next_due(connection: apsw.Connection) -> int | None:
     """Return when the next job is due, on the steady clock."""
-    value = connection.execute("SELECT min(due_ms) FROM jobs WHERE due_ms IS NOT NULL").get
-    return None if value is None else int(value)
+    job_ms = connection.execute("SELECT min(due_ms) FROM jobs WHERE due_ms IS NOT NULL").get
+    times = (job_ms, deadlines.next_due(connection), rates.next_due(connection))
+    return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
 
 def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:

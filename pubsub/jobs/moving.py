@@ -6,7 +6,7 @@ They keep their ids and related rows, and a lookup through the old queue still f
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import fairness
+from pubsub.group_state import fairness, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
@@ -61,10 +61,11 @@ def move(apply: Apply, queue: Any, job_ids: Any, to: Any) -> int | Rejection:
 
 def _move(apply: Apply, source: Queue, target: Queue, job: Job) -> None:
     execute = apply.connection.execute
+    rates.withdraw(apply, job.id)
     state = READY if job.state == HELD else job.state
     turn = 0
     if state == READY:
-        turn = fairness.next_turn(apply.connection, target.id, job.priority, job.tenant)
+        turn = fairness.next_turn(apply, target.id, job.priority, job.tenant, job.order_key)
     execute(  # A failed job stays first for its key, unless the target has such a job already.
         "UPDATE jobs SET group_id = ?1, state = ?2, turn = ?3, held_by = NULL, leads = leads AND"
         " NOT EXISTS(SELECT 1 FROM jobs WHERE group_id = ?1 AND order_key = ?4 AND leads = 1)"

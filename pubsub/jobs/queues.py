@@ -6,12 +6,13 @@ import apsw
 
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.group_state import group_settings
+from pubsub.group_state import backoff, group_settings
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import JOBS, Settings
 from tremula.events.topics import did_you_mean, validate_name
+from tremula.jobs.backoff import DEFAULT_DELAYS_MS
 from tremula.jobs.states import NAMES, RUNNING
-from tremula.jobs.validation import QUEUE_OPTIONS, QUEUE_PREFIX, validate_options
+from tremula.jobs.validation import QUEUE_PREFIX, queue_options_at, validate_options
 from tremula.limits.events import (
     IN_FLIGHT_MAX,
     JOBS_BYTES_MAX,
@@ -25,7 +26,7 @@ from tremula.values.rejection import Rejection
 KEEP_MS: Final = 3_600_000
 LOSSES_MAX: Final = 3  # Sidekiq gives up after three, Kafka's share groups after five
 _SETTINGS: Final = Settings(
-    JOBS, protected=False, max_deliveries=5, backoff_ms=(1_000, 10_000, 60_000, 600_000),
+    JOBS, protected=False, max_deliveries=5, backoff_ms=DEFAULT_DELAYS_MS,
     max_in_flight=IN_FLIGHT_MAX,
 )  # fmt: skip
 _PATTERN: Final = "hooks.job"
@@ -64,6 +65,8 @@ def open_queue(apply: Apply, queue: Any) -> int | Rejection:
     apply.connection.execute(
         "INSERT INTO job_queues VALUES(?, 0, 0, 0, 0, ?, ?, 1, 0, 0)", (row.id, KEEP_MS, LOSSES_MAX)
     )
+    if apply.version >= backoff.JITTER_SINCE:
+        backoff.define(apply.connection, row.id, {"backoff_ms": None})
     return row.id
 
 
@@ -73,7 +76,7 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
     Only the named options change, and nil restores a default.
     """
     options = {} if options is None else options
-    if problem := validate_options(options, QUEUE_OPTIONS):
+    if problem := validate_options(options, queue_options_at(apply.version)):
         return malformed(f"queue.define: {problem}")
     group_id = open_queue(apply, queue)
     if isinstance(group_id, Rejection):
@@ -89,7 +92,7 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
             changed = tuple(changed) if isinstance(changed, list) else changed
             named: dict[str, Any] = {shared: changed}
             settings = settings._replace(**named)
-        else:
+        elif name in _QUEUE_ONLY_OPTIONS:
             # Only a new rate refills the rate limit; earlier entries refill it for any option.
             is_rate, is_old = name.startswith("rate_"), apply.version < _IDEMPOTENT_SINCE
             apply.connection.execute(
@@ -98,6 +101,8 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
                 (defaults[name] if value is None else value, group_id, is_old, is_rate),
             )
     group_settings.store(apply.connection, group_id, settings)
+    if apply.version >= backoff.JITTER_SINCE:
+        backoff.define(apply.connection, group_id, options)
     return True
 
 
@@ -130,6 +135,8 @@ def _listing(
     for group_id, name, jobs, size, ended, dead, claimed, running, *own, paused, workers in rows:
         settings = group_settings.load(connection, group_id)
         shared = {each: getattr(settings, setting) for each, setting in _GROUP_OPTIONS.items()}
+        if max_ms := backoff.of_queue(connection, group_id, settings.backoff_ms).max_ms:
+            shared |= {"backoff_ms": settings.backoff_ms[:1], "backoff_max_ms": max_ms}
         found.append({
             "queue": name.removeprefix(QUEUE_PREFIX),
             "paused": bool(paused), "workers": workers,

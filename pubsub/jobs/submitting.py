@@ -3,11 +3,11 @@
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import fairness, leasing_groups
+from pubsub.group_state import deadlines, fairness, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Content, Job
 from pubsub.group_state.queue import Queue
-from pubsub.jobs.changes import cancel_one
+from pubsub.jobs.changes import cancel_one, load_job
 from pubsub.jobs.queues import is_full, open_queue
 from tremula.events.event import JOB_SUBMITTED, expand_meta
 from tremula.jobs import unique_keys
@@ -17,6 +17,7 @@ from tremula.jobs.validation import (
     POLICY,
     REFUSE,
     REPLACE,
+    RESCHEDULE,
     RETURN,
     job_options_at,
     validate_options,
@@ -31,6 +32,9 @@ WINDOW_KEPT_SINCE: Final = 10
 EARLIER_KEYS_SINCE: Final = 10
 """From this entry version, a derived key also finds the job that an earlier client submitted
 with the same bytes. Those clients did not normalize JSON."""
+KEPT_WHEN_FULL_SINCE: Final = 12
+"""From this entry version, a duplicate that a full queue refuses cancels no job."""
+DEBOUNCE_MAX_FACTOR: Final = 10  # the default of `debounce_max`, as for handlers
 
 
 def submit(
@@ -64,17 +68,26 @@ def submit(
     may_be_derived = unique_key is not None and unique_keys.has_derived_form(unique_key, name)
     if known is None and may_be_derived and apply.version >= EARLIER_KEYS_SINCE:
         known = _find_duplicate(apply, group_id, unique_keys.key_of_bytes(name, payload), unique_ms)
-    if known is not None:
-        result = _resolve_duplicate(
-            apply, group_id, known, delay_ms, options.get("if_exists") or RETURN
-        )
+    if_exists: str | None = options.get("if_exists") or RETURN
+    latest_ms = None
+    if options.get("debounce_ms") is not None:
+        if_exists, latest_ms = _debounce(apply, known, options)
+        delay_ms = min(options["debounce_ms"], latest_ms - apply.steady_ms)
+    if known is not None and if_exists is not None:
+        needs_space = if_exists in (REPLACE, CANCEL) and apply.version >= KEPT_WHEN_FULL_SINCE
+        if needs_space and is_full(apply.connection, group_id, 1, len(payload)):
+            return _reject_full(queue)
+        result = _resolve_duplicate(apply, group_id, known, delay_ms, if_exists)
         if result is not None:
             return result
     policy = {each: options[each] for each in POLICY if options.get(each) is not None}
     if options.get("unique_ms") is not None and apply.version >= WINDOW_KEPT_SINCE:
         policy["unique_ms"] = options["unique_ms"]
     content = Content(payload, content_type, headers, policy, apply.meta)
-    return _insert(apply, group_id, (queue, name), delay_ms, options, content)
+    result = _insert(apply, group_id, (queue, name), delay_ms, options, content)
+    if latest_ms is not None and not isinstance(result, Rejection):
+        apply.connection.execute("INSERT INTO job_debounces VALUES(?, ?)", (result[0], latest_ms))
+    return result
 
 
 def _insert(
@@ -87,8 +100,7 @@ def _insert(
 ) -> list[Any] | Rejection:
     execute = apply.connection.execute
     if is_full(apply.connection, group_id, 1, len(content.payload)):
-        detail = f'queue "{names[0]}" is full: {JOBS_MAX} jobs or {JOBS_BYTES_MAX} bytes'
-        return Rejection("limit_exceeded", detail)
+        return _reject_full(names[0])
     queue, name = names
     job_id = apply.revision + 1
     apply.emit(JOB_SUBMITTED, str(job_id), (queue, job_id, name), apply.meta)
@@ -98,14 +110,17 @@ def _insert(
     priority = rank_of(options.get("priority") or _NORMAL)
     _, correlation, _, hops, _ = expand_meta(apply.meta)
     tenant = options.get("tenant")
-    turn = 0 if delay_ms else fairness.next_turn(apply.connection, group_id, priority, tenant)
+    state, turn = SCHEDULED, 0
+    if not delay_ms and options.get("rate_ms") is None:
+        state = READY
+        turn = fairness.next_turn(apply, group_id, priority, tenant, options.get("key"))
     execute(
         "INSERT INTO jobs(id, group_id, name, state, priority, turn, due_ms, size_bytes, tenant,"
         " order_key, limit_key, limit_jobs, unique_key, correlation, hops, submitted_ms, attempt,"
         " losses, is_cancelling, leads)"
         " VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0, 0, 0, 0)",
         (
-            job_id, group_id, name, SCHEDULED if delay_ms else READY, priority, turn,
+            job_id, group_id, name, state, priority, turn,
             apply.steady_ms + delay_ms if delay_ms else None, size_bytes, tenant,
             options.get("key"), options.get("concurrency_key"), options.get("concurrency") or 1,
             options.get("unique_key"), correlation, hops, apply.wall_ms,
@@ -119,11 +134,49 @@ def _insert(
         "UPDATE job_queues SET jobs = jobs + 1, bytes = bytes + ? WHERE group_id = ?",
         (size_bytes, group_id),
     )
-    if options.get("deadline_ms") is not None:
-        apply.jobs.set_deadline(job_id, options["deadline_ms"])
+    if options:
+        _set_limits(apply, job_id, name, delay_ms, options)
     if content.headers:
         apply.jobs.on_submitted(job_id, content.headers)
     return [job_id, True]
+
+
+def _set_limits(
+    apply: Apply, job_id: int, name: str, delay_ms: int, options: dict[str, Any]
+) -> None:
+    """Store the deadline, the expiry and the rate of a new job."""
+    if options.get("deadline_ms") is not None:
+        deadlines.set_deadline(apply, job_id, options["deadline_ms"])
+    if options.get("expires_ms") is not None:
+        deadlines.set_expiry(apply, job_id, delay_ms, options["expires_ms"])
+    if options.get("rate_ms") is not None:
+        key = options.get("rate_key") or options.get("tenant") or name
+        rates.set_rate(apply, job_id, key, options["rate_jobs"], options["rate_ms"])
+        if not delay_ms:
+            found = load_job(apply, job_id)
+            assert found is not None, "just written"
+            queue, job = found
+            queue.make_ready(job)
+
+
+def _debounce(apply: Apply, known: Job | None, options: dict[str, Any]) -> tuple[str | None, int]:
+    """Return the `if_exists` for a debounced submission, and its latest start on the steady clock.
+
+    With None, the existing job stays as it is, and the new one begins another period.
+    """
+    if_exists = options.get("if_exists") or REPLACE
+    longest_ms = options.get("debounce_max_ms") or DEBOUNCE_MAX_FACTOR * options["debounce_ms"]
+    own_latest_ms = apply.steady_ms + longest_ms
+    if known is None or known.started_ms is not None:
+        return None, own_latest_ms
+    query = "SELECT latest_ms FROM job_debounces WHERE id = ?"
+    latest_ms = apply.connection.execute(query, (known.id,)).get
+    if latest_ms is None:  # it was submitted without `debounce`
+        return None, own_latest_ms
+    if latest_ms > apply.steady_ms:
+        return if_exists, latest_ms
+    # It keeps its place in the queue, or it would never start while there is a backlog.
+    return (RETURN if if_exists == RESCHEDULE else None), own_latest_ms
 
 
 def _find_duplicate(
@@ -181,3 +234,8 @@ def _resolve_duplicate(
 def _delay_ms(apply: Apply, options: dict[str, Any]) -> int:
     at_ms, delay_ms = options.get("at_ms"), options.get("delay_ms")
     return max(0, at_ms - apply.wall_ms) if at_ms is not None else delay_ms or 0
+
+
+def _reject_full(queue: str) -> Rejection:
+    detail = f'queue "{queue}" is full: {JOBS_MAX} jobs or {JOBS_BYTES_MAX} bytes'
+    return Rejection("limit_exceeded", detail)

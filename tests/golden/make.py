@@ -104,6 +104,7 @@ async def make(target: Path) -> None:
                 await make_time(client)
                 await make_schedules(client)
                 await make_jobs(client)
+                await make_job_options(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -223,6 +224,14 @@ async def make_jobs(client: Client) -> None:
     await client.request("job.note", ["mail", "w", jobs[2], token, 50, "half of it"])
     await client.queue("urgent").define()
     assert await (await client.submit("mail", "send.6", {})).move("urgent")
+
+
+async def make_job_options(client: Client) -> None:
+    """Format 12: create a queue with exponential backoff, and jobs with each timed option."""
+    await client.queue("timed").define(backoff="2s", backoff_max="1h")
+    for _ in range(2):
+        await client.submit("timed", "call", tenant="acme", rate="1/1d", expires_ms=DECADE_MS)
+    await client.submit("timed", "index", debounce="300d", deadline_ms=DECADE_MS)
 
 
 async def make_run(client: Client) -> None:

@@ -25,6 +25,7 @@ from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, log, retention_rules
 from pubsub.consumer_groups import dead_letters
+from pubsub.group_state import deadlines
 from pubsub.jobs import listing
 from pubsub.publishing import delayed, replies
 from tests.cluster.entries import Driver
@@ -106,6 +107,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_retries_and_alarms(machine)
     check_erasures_and_limits(machine, events)
     check_runs(machine)
+    check_job_options(machine)
     storage.close()
     raft_log.close()
     directory.close()
@@ -173,6 +175,23 @@ def check_jobs(machine: Machine) -> None:
     found_by_old = listing.show(machine.connection, "mail", moved[0]["id"])
     assert isinstance(found_by_old, dict)
     assert found_by_old["queue"] == "urgent"
+
+
+def check_job_options(machine: Machine) -> None:
+    """Format 12 has exponential backoff, a rate, expiries, a deadline and a debounced job."""
+    if machine.entry_version < 12:
+        return
+    rows = machine.connection.execute(
+        "SELECT max_ms, held_by, is_admitted, kind, latest_ms NOT NULL FROM jobs"
+        " JOIN job_backoffs USING(group_id) JOIN job_deadlines USING(id)"
+        " LEFT JOIN job_rates USING(id) LEFT JOIN job_debounces USING(id)"
+        " WHERE max_ms NOT NULL ORDER BY id"
+    )
+    assert rows.fetchall() == [
+        (3_600_000, None, 1, deadlines.EXPIRY, 0),
+        (3_600_000, "~acme 1/86400000ms", 0, deadlines.EXPIRY, 0),
+        (3_600_000, None, None, deadlines.DEADLINE, 1),
+    ]
 
 
 def check_access(machine: Machine) -> None:

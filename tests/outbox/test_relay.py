@@ -34,6 +34,7 @@ from tremula import (
     Client,
     LockLost,
     QuotaExceeded,
+    Rejected,
     Vetoed,
     effects,
     open_client,
@@ -390,6 +391,7 @@ def test_new_effects_wait_for_the_end_of_an_upgrade(url: str, tmp_path: Path) ->
     with transaction(url) as connection:
         outbox.publish_later(connection, "a", "later", delay="1ms")
         outbox.submit(connection, "mail", "send", priority=5)
+        outbox.submit(connection, "timed", "send", expires="1h")
         outbox.submit(connection, "mail", "send")
         outbox.start_workflow(connection, "orders/order", id="1")
         outbox.signal_workflow(connection, "orders/order", "1", "paid")
@@ -399,13 +401,15 @@ def test_new_effects_wait_for_the_end_of_an_upgrade(url: str, tmp_path: Path) ->
         open_client(endpoint := str(cluster.endpoint("a"))) as client,
         outbox.Relay(client, url) as relay,
     ):
-        until_sync(lambda: relay.delivered == 2 and status(url)[::2] == (3, 1))
+        until_sync(lambda: relay.delivered == 2 and status(url)[::2] == (4, 1))
+        with pytest.raises(Rejected, match="cluster upgrade confirm"):
+            client.submit("mail", "send", rate="1/s")
         result = CliRunner().invoke(
             app, ["upgrade", "confirm", "--yes"], env={"TREMULA_ENDPOINTS": endpoint}
         )
         assert result.exit_code == 0, result.output
         until_sync(lambda: status(url) == (0, 0, 1))
-    assert relay.delivered == 5
+    assert relay.delivered == 6
 
 
 @only_sqlite

@@ -16,7 +16,7 @@ from hooks.jobs.workers import Workers
 from hooks.schedules import file_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
-from pubsub.group_state import fairness
+from pubsub.group_state import deadlines, fairness, rates
 from pubsub.group_state.competing_tables import CompetingGroup
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import changes, moving, removing, submitting
@@ -26,6 +26,7 @@ from tests.simulation.webhook_mutants import QUIET
 from tremula.client.jobs import JobHandle
 from tremula.client.jobs.worker import Work
 from tremula.jobs import unique_keys
+from tremula.jobs.backoff import Backoff
 
 JOBS = {"workloads": ("jobs",)}
 EVENT_JOBS = {"workloads": ("event_jobs",)}
@@ -108,7 +109,7 @@ JOB_MUTANTS = [
     Mutant(the_first_file_without_it_ends_a_schedule, "and active is None", pinned=FILES),
     Mutant(
         edit("a_concurrency_key_admits_one_more", Queue._blocking_key,
-             "running >= limit_jobs", "running > limit_jobs"),
+             ">= limit_jobs", "> limit_jobs"),
         "of its concurrency key are running", pinned=QUEUES,
     ),
     Mutant(
@@ -172,8 +173,48 @@ JOB_MUTANTS = [
         "expected .*'dead'", pinned=QUEUES,
     ),
     Mutant(
-        edit("backoff_starts_at_its_second_pause", Queue.record_failure,
-             "min(job.attempt,", "min(job.attempt + 1,"),
+        edit("backoff_starts_at_its_second_pause", Backoff.delay_ms,
+             "min(attempt,", "min(attempt + 1,"),
+        "due_ms", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("an_expired_job_starts", Queue._claim_some,
+             'check == "expired"', "False"),
+        "it has expired", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("expiry_ignores_the_delay", deadlines.set_expiry,
+             " + delay_ms", ""),
+        "job states|could start|started before", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_deadline_spares_a_running_job", changes._cancel_overdue,
+             "kind == deadlines.EXPIRY and ", ""),
+        "the job events of job.due", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("backoff_does_not_double", Backoff.delay_ms,
+             " << (attempt - 1)", ""),
+        "due_ms", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_given_backoff_has_jitter", Backoff.delay_ms,
+             "if self.is_default", "if True"),
+        "due_ms", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_start_takes_no_token", rates.charge_or_hold,
+             "take_token()", "wake()"),
+        "its rate is used up", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_rate_admits_jobs_late", rates._Bucket.wake,
+             "(1))", "(1) + 500)"),
+        "the timer of job.due", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("debouncing_has_no_maximum", submitting._debounce,
+             "if_exists, latest_ms", "if_exists, own_latest_ms"),
         "due_ms", pinned=QUEUES,
     ),
     Mutant(

@@ -30,7 +30,7 @@ EVENT_HEADER: Final = "workflow-event"
 
 
 class JobOptions(TypedDict, total=False):
-    """The options of a job; see docs/guides/jobs.md."""
+    """The options of a job; see docs/guides/job-options.md."""
 
     priority: Literal["critical", "high", "normal", "low"] | int
     delay: Duration | None
@@ -51,10 +51,20 @@ class JobOptions(TypedDict, total=False):
     max_attempts: int | None
     backoff: Duration | Iterable[Duration] | None
     backoff_ms: Iterable[int] | None
+    backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
+    backoff_max_ms: int | None
     max_age: Duration | None
     max_age_ms: int | None
     deadline: Duration | None  # after its submission; it is then cancelled
     deadline_ms: int | None
+    expires: Duration | None  # after it is due; it is then cancelled if it waits
+    expires_ms: int | None
+    rate: str | None  # such as "10/1m"
+    rate_key: str | None  # by default the tenant, or else the job's name
+    debounce: Duration | None
+    debounce_ms: int | None
+    debounce_max: Duration | None
+    debounce_max_ms: int | None
 
 
 class QueueOptions(TypedDict, total=False):
@@ -65,6 +75,8 @@ class QueueOptions(TypedDict, total=False):
     max_attempts: int | None
     backoff: Duration | Iterable[Duration] | None
     backoff_ms: Iterable[int] | None
+    backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
+    backoff_max_ms: int | None
     concurrency: int | None
     rate: str | None
     keep: Duration | None
@@ -72,17 +84,44 @@ class QueueOptions(TypedDict, total=False):
     losses_max: int | None
 
 
-_DURATIONS: Final = ("delay", "unique", "timeout", "max_age", "deadline", "lease", "keep")
+_DURATIONS: Final = (
+    "delay", "unique", "timeout", "backoff_max", "max_age", "deadline", "expires", "debounce",
+    "debounce_max", "lease", "keep",
+)  # fmt: skip
+_LISTS: Final = {
+    "backoff": 'a duration such as "10s", or a list of them',
+    "backoff_ms": "a list of integers",
+    "tags": "a list of strings",
+}
+_ALSO_OVERRIDES: Final = {
+    "delay": ("at", "debounce", "debounce_max"),
+    "at": ("delay", "debounce", "debounce_max"),
+    "debounce": ("delay", "at", "debounce_max"),
+    "backoff": ("backoff_max",),
+}
+
+
+def merge_job_options(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a call, with the defaults that they do not override."""
+    names = {name.removesuffix("_ms") for name in given}
+    overridden = names.union(*(_ALSO_OVERRIDES.get(name, ()) for name in names))
+    kept = {name: defaults[name] for name in defaults if name.removesuffix("_ms") not in overridden}
+    return {**kept, **given}
 
 
 def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:
     """Validate and convert a job's options. Raises ValueError."""
     given = {option: value for option, value in given.items() if value is not None}
     unique = format_timedeltas(given.get("unique"))  # a zero timedelta is false, unlike "0s"
-    if unique and "unique_key" not in given:
+    is_debounced = "debounce" in given or "debounce_ms" in given
+    if (unique or is_debounced) and "unique_key" not in given:
         from tremula.jobs.unique_keys import derive_key  # rarely needed
 
         given["unique_key"] = derive_key(name, payload)
+        if is_debounced:  # duplicates have the same payload, so all callers can share one job
+            given.setdefault("if_exists", "reschedule")
+    if "rate" in given:
+        given |= _rate(given.pop("rate"))
     if isinstance(unique, bool):
         del given["unique"]
     at = given.pop("at", None)
@@ -127,6 +166,8 @@ def as_json(value: object) -> str:
 def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, value in given.items():
+        if name in _LISTS and not isinstance(value, Iterable | Duration | None):
+            raise ValueError(f"{name}: expected {_LISTS[name]}, got {value!r}")
         if name in _DURATIONS and f"{name}_ms" in known:
             options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
         elif name == "backoff":

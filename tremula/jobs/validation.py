@@ -23,8 +23,17 @@ QUEUE_PREFIX: Final = "job."
 """The consumer group of queue "mail" is "job.mail"."""
 RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL = "return", "refuse", "replace", "reschedule", "cancel"
 NUMERIC_PRIORITY_SINCE: Final = 11
-POLICY: Final = ("timeout_ms", "max_attempts", "backoff_ms", "max_age_ms")
-"""The job options that are stored with the content, for workers and for retry decisions."""
+POLICY: Final = (
+    "timeout_ms",
+    "max_attempts",
+    "backoff_ms",
+    "backoff_max_ms",
+    "max_age_ms",
+    "expires_ms",
+    "rate_jobs",
+    "rate_ms",
+)
+"""The job options that are stored with the content, for workers, retries and display."""
 
 
 class Option(NamedTuple):
@@ -93,13 +102,23 @@ JOB_OPTIONS: Final[dict[str, Option]] = {
     "backoff_ms": _BACKOFF,
     "max_age_ms": _count(1, JOB_KEEP_MS_MAX),
     "deadline_ms": _count(1, DELAY_MS_MAX),
+    "expires_ms": _count(1, DELAY_MS_MAX),
+    "backoff_max_ms": _count(1, REDELIVERY_DELAY_MS_MAX),
+    "rate_jobs": _count(1, IN_FLIGHT_MAX),
+    "rate_ms": _count(1, JOB_KEEP_MS_MAX),
+    "rate_key": _KEY,
+    "debounce_ms": _count(1, JOB_KEEP_MS_MAX),
+    "debounce_max_ms": _count(1, DELAY_MS_MAX),
 }
-JOB_OPTIONS_SINCE_12: Final = ("deadline_ms",)
+JOB_OPTIONS_SINCE_12: Final = (
+    "deadline_ms", "expires_ms", "backoff_max_ms", "rate_jobs", "rate_ms", "rate_key",
+    "debounce_ms", "debounce_max_ms",
+)  # fmt: skip
 _JOB_OPTIONS_11: Final = {
     name: option for name, option in JOB_OPTIONS.items() if name not in JOB_OPTIONS_SINCE_12
 }
 _EARLIER_JOB_OPTIONS: Final = _JOB_OPTIONS_11 | {"priority": _choice(*PRIORITIES)}
-QUEUE_OPTIONS: Final[dict[str, Option]] = {
+_QUEUE_OPTIONS_11: Final[dict[str, Option]] = {
     "lease_ms": _count(LEASE_MS_MIN, LEASE_MS_MAX),
     "max_attempts": _count(1, DELIVERIES_MAX),
     "backoff_ms": _BACKOFF,
@@ -109,6 +128,11 @@ QUEUE_OPTIONS: Final[dict[str, Option]] = {
     "rate_jobs": _count(1, IN_FLIGHT_MAX),
     "rate_ms": _count(0, JOB_KEEP_MS_MAX),
 }
+QUEUE_OPTIONS: Final = _QUEUE_OPTIONS_11 | {"backoff_max_ms": JOB_OPTIONS["backoff_max_ms"]}
+_REFUSED_BEFORE_12: Final = (
+    *(f'job.submit: there is no option "{name}"' for name in JOB_OPTIONS_SINCE_12),
+    'queue.define: there is no option "backoff_max_ms"',
+)
 
 
 def job_options_at(version: int) -> dict[str, Option]:
@@ -116,6 +140,26 @@ def job_options_at(version: int) -> dict[str, Option]:
     if version >= 12:
         return JOB_OPTIONS
     return _JOB_OPTIONS_11 if version >= NUMERIC_PRIORITY_SINCE else _EARLIER_JOB_OPTIONS
+
+
+def queue_options_at(version: int) -> dict[str, Option]:
+    """Return the options that a queue may have in an entry of this version."""
+    return QUEUE_OPTIONS if version >= 12 else _QUEUE_OPTIONS_11
+
+
+def upgrade_advice(detail: str) -> str | None:
+    """Reword the rejection of an option that is too new for the cluster, or return None.
+
+    The state machine cannot say this itself: it stores the text, as the earlier release does.
+    """
+    for refusal in _REFUSED_BEFORE_12:
+        context, found, _ = detail.partition(refusal)
+        if found:
+            return (
+                f"{context}{refusal} until the upgrade is confirmed: upgrade all members, and run"
+                " `cluster upgrade confirm`"
+            )
+    return None
 
 
 def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:
@@ -131,9 +175,45 @@ def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:
             return f"{name}: expected {option.expected}"
     if options.get("delay_ms") is not None and options.get("at_ms") is not None:
         return "set either delay_ms or at_ms, not both"
-    is_job = known is not QUEUE_OPTIONS
+    is_job = "concurrency_key" in known
     if is_job and options.get("concurrency_key") is None and "concurrency" in options:
         return "concurrency requires a concurrency_key"
     if options.get("unique_key") is None and {"unique_ms", "if_exists"} & options.keys():
         return "unique_ms and if_exists require a unique_key"
+    if options.keys().isdisjoint(JOB_OPTIONS_SINCE_12):
+        return None
+    given = {name: value for name, value in options.items() if value is not None}
+    if not is_job:
+        return _backoff_problem(given)
+    return _backoff_problem(given) or _rate_problem(given) or _debounce_problem(given)
+
+
+def _backoff_problem(options: dict[str, Any]) -> str | None:
+    if "backoff_max_ms" not in options or "backoff_ms" not in options:
+        return None
+    delays_ms = options["backoff_ms"]
+    if len(delays_ms) != 1 or not 0 < delays_ms[0] <= options["backoff_max_ms"]:
+        return "with backoff_max, backoff is the first delay: one duration from 1ms to backoff_max"
+    return None
+
+
+def _rate_problem(options: dict[str, Any]) -> str | None:
+    if ("rate_jobs" in options) != ("rate_ms" in options):
+        return "set both rate_jobs and rate_ms, or neither"
+    if "rate_key" in options and "rate_ms" not in options:
+        return "rate_key requires a rate"
+    return None
+
+
+def _debounce_problem(options: dict[str, Any]) -> str | None:
+    if "debounce_ms" not in options:
+        return "debounce_max requires debounce" if "debounce_max_ms" in options else None
+    if "unique_key" not in options:
+        return "debounce requires a unique_key"
+    if options.keys() & {"delay_ms", "at_ms", "unique_ms"}:
+        return "debounce cannot be combined with delay, at, a unique period or the id of a run"
+    if options.get("if_exists", REPLACE) not in (REPLACE, RESCHEDULE):
+        return f"with debounce, if_exists must be {REPLACE} or {RESCHEDULE}"
+    if options.get("debounce_max_ms", DELAY_MS_MAX) < options["debounce_ms"]:
+        return "debounce_max must be at least debounce"
     return None

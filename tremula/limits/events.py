@@ -115,6 +115,7 @@ JOBS_BYTES_MAX: Final = 4 * 1024 * 1024 * 1024  # of their contents
 JOBS_FINISHED_MAX: Final = 1_000_000  # finished jobs per queue; any more are deleted immediately
 JOBS_SCANNED_MAX: Final = 2_000  # scanned by one claim, including held jobs
 JOBS_DUE_MAX: Final = 500  # made ready or deleted by one command
+JOBS_OVERDUE_MAX: Final = 100  # cancelled by one command for their `expires` or `deadline`
 JOBS_DELETED_BYTES_MAX: Final = 16 * 1024 * 1024  # of the jobs that one command deletes
 JOBS_CHANGED_MAX: Final = 1_000  # by one operator command
 JOBS_FOUND_MAX: Final = 100_000  # ids in one response

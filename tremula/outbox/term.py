@@ -22,6 +22,7 @@ from tremula import errors
 from tremula.client.blocking import BlockingClient
 from tremula.client.client import Client
 from tremula.client.locks.facade import BlockingHeldLock
+from tremula.jobs.validation import upgrade_advice
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
 from tremula.outbox.errors import OutboxError
 from tremula.outbox.postponed import Postponed
@@ -158,7 +159,7 @@ class Term:
         if reason not in self._refused:
             _confirm(self._send([]))  # raises if the cluster refuses the relay, and not the row
         is_full = isinstance(error, errors.Rejected) and error.reason == "limit_exceeded"
-        if isinstance(error, errors.Rejected) and error.detail in _NEEDS_UPGRADE:
+        if isinstance(error, errors.Rejected) and _needs_upgrade(error.detail):
             reason = "the cluster uses an older format; see `cluster upgrade status`"
         elif not (is_full or is_unavailable):
             self._refused[reason].append((row_id, nonce))
@@ -197,3 +198,7 @@ def _reason(error: Exception) -> str:
     return (
         "; ".join((str(error), *getattr(error, "__notes__", ()))).encode("unicode_escape").decode()
     )
+
+
+def _needs_upgrade(detail: str) -> bool:
+    return detail in _NEEDS_UPGRADE or upgrade_advice(detail) is not None

@@ -9,6 +9,14 @@ import { aborted, connect, definite, until, withGrants } from "./support.mjs";
 const client = connect();
 
 describe("workers", { concurrency: true }, () => {
+  test("a job takes a rate, a backoff, debouncing and an expiry", async () => {
+    const options = { rate: "2/1m", backoffMax: "1s", debounce: "1ms", expires: "1ms" };
+    const job = await client.submit("timed", "x", null, options);
+    await assert.rejects(job.wait(), /Expired/);
+    const { policy } = await job.info();
+    assert.deepEqual([policy.rate_jobs, policy.backoff_max_ms].map(Number), [2, 1000]);
+  });
+
   test("results and effects are committed, and a bad outcome fails only its job", async () => {
     await using worker = await withGrants(client, "jobs.work:mixed", "keys.write:done/");
     const bad = {

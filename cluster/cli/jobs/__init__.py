@@ -58,6 +58,10 @@ Wait = Annotated[
         "--wait", help="Wait until the job ends, or up to --timeout, and print its result."
     ),
 ]
+BackoffMax = Annotated[
+    int | None,
+    duration_option("--backoff-max", help="Double the --backoff up to this delay, with jitter."),
+]
 _FILTERS = {
     "state": f"Select jobs in this state: {', '.join(NAMES)}.",
     "name": "Select jobs with this name.",
@@ -142,8 +146,36 @@ async def _submit(
     backoff_ms: Annotated[
         Any, durations_option("--backoff", help="Delays between attempts, such as 1s,10s,1m.")
     ] = None,
+    backoff_max_ms: BackoffMax = None,
     max_age_ms: Annotated[
         int | None, duration_option("--max-age", help="Do not retry the job once it is this old.")
+    ] = None,
+    expires_ms: Annotated[
+        int | None,
+        duration_option("--expires", help="Cancel the job if it waits this long after it was due."),
+    ] = None,
+    deadline_ms: Annotated[
+        int | None,
+        duration_option(
+            "--deadline", help="Cancel the job after this time, even if it is running."
+        ),
+    ] = None,
+    rate: Annotated[
+        str | None, typer.Option("--rate", help="Rate limit for each --rate-key, such as 10/1m.")
+    ] = None,
+    rate_key: Annotated[
+        str | None,
+        typer.Option("--rate-key", help="Key of the --rate. Default: the tenant, or the job name."),
+    ] = None,
+    debounce_ms: Annotated[
+        int | None,
+        duration_option(
+            "--debounce", help="Start the job when no duplicate has come for this long."
+        ),
+    ] = None,
+    debounce_max_ms: Annotated[
+        int | None,
+        duration_option("--debounce-max", help="Longest delay. Default: ten times --debounce."),
     ] = None,
     wait: Wait = False,
     break_glass: BreakGlass = None,
@@ -155,7 +187,9 @@ async def _submit(
         "concurrency_key": concurrency_key, "concurrency": concurrency, "unique_key": unique_key,
         "unique": unique, "if_exists": if_exists, "tags": tag, "timeout_ms": time_limit_ms,
         "max_attempts": max_attempts, "backoff_ms": backoff_ms, "max_age_ms": max_age_ms,
-        "tenant": tenant,
+        "tenant": tenant, "backoff_max_ms": backoff_max_ms, "expires_ms": expires_ms,
+        "deadline_ms": deadline_ms, "rate": rate, "rate_key": rate_key, "debounce_ms": debounce_ms,
+        "debounce_max_ms": debounce_max_ms,
     }  # fmt: skip
     options: Any = {option: value for option, value in given.items() if value is not None}
     await submit_job(cli, context, queue, name, data, options, wait=wait, break_glass=break_glass)
@@ -188,6 +222,15 @@ async def submit_job(
     cli.out.print_result(
         f"job {job.id}" if job.is_new else f"job {job.id} (already exists)", fields
     )
+
+
+def format_options(options: Mapping[str, Any]) -> dict[str, object]:
+    """Format the options of a job or a queue for display."""
+    shown = dict(options)
+    if "rate_ms" in shown:
+        rate_jobs, rate_ms = shown.pop("rate_jobs"), shown.pop("rate_ms")
+        shown["rate"] = f"{rate_jobs}/{format_duration(rate_ms)}" if rate_ms else "none"
+    return with_durations(shown)
 
 
 async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
@@ -240,7 +283,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
     def print_text() -> None:
         details = {name: value for name, value in job.items() if value not in (None, [], {}, "")}
         failures, log = details.pop("failures", []), details.pop("log", None)
-        policy = with_durations(details.pop("policy", {}))
+        policy = format_options(details.pop("policy", {}))
         shown = {
             name.removesuffix("_ms"): show_time(value) if name.endswith("_ms") else value
             for name, value in details.items()

@@ -6,16 +6,15 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.jobs import QueueArgument
+from cluster.cli.jobs import BackoffMax, QueueArgument, format_options
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import cells_of
-from cluster.cli.quantities import duration_option, durations_option, show_size, with_durations
+from cluster.cli.quantities import duration_option, durations_option, show_size
 from cluster.cli.session import Cli, Wide, Yes
 from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS
 from tremula.limits.events import JOBS_CHANGED_MAX
-from tremula.values.units import format_duration
 
 COLUMNS = (
     "queue", "waiting", "running", "dead", "ended", "workers", "paused", "claimed", "size",
@@ -51,6 +50,7 @@ async def _set(
         Any,
         durations_option("--backoff", help="Default delays between attempts, such as 1s,10s,1m."),
     ] = None,
+    backoff_max_ms: BackoffMax = None,
     concurrency: Annotated[
         int | None, typer.Option("--concurrency", help="Maximum jobs running at once.")
     ] = None,
@@ -73,6 +73,7 @@ async def _set(
     given = {
         "lease_ms": lease_ms, "max_attempts": max_attempts, "backoff_ms": backoff_ms,
         "concurrency": concurrency, "rate": rate, "keep_ms": keep_ms, "losses_max": losses_max,
+        "backoff_max_ms": backoff_max_ms,
     }  # fmt: skip
     options: Any = {name: value for name, value in given.items() if value is not None}
     if rate == "none":
@@ -86,7 +87,7 @@ async def _set(
     async with cli.client() as client:
         await client.queue(queue).define(**options)
         found = await client.queue(queue).info()
-    cli.out.show(found, lambda: cli.out.print_fields(_options(found["options"]).items()))
+    cli.out.show(found, lambda: cli.out.print_fields(format_options(found["options"]).items()))
 
 
 async def _pause(cli: Cli, queue: QueueArgument) -> None:
@@ -117,14 +118,6 @@ async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
             if jobs_left // JOBS_CHANGED_MAX % 20 == 0:
                 cli.out.note(f"{count_of(jobs_left, 'job')} left")
     cli.out.print_result(f"{queue} is removed", {"queue": queue, "removed": True})
-
-
-def _options(options: dict[str, Any]) -> dict[str, object]:
-    """Format queue options for display."""
-    shown = dict(options)
-    rate_jobs, rate_ms = shown.pop("rate_jobs"), shown.pop("rate_ms")
-    shown["rate"] = f"{rate_jobs}/{format_duration(rate_ms)}" if rate_ms else "none"
-    return with_durations(shown)
 
 
 COMMANDS = {

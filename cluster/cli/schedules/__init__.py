@@ -25,7 +25,8 @@ from hooks.schedules.timing import Timing, dst_remark, from_stored, parse
 from tremula import effects
 from tremula.client import Client
 from tremula.errors import Rejected, TremulaError
-from tremula.jobs.options import split_target
+from tremula.events.topics import did_you_mean
+from tremula.jobs.options import JobOptions, split_target
 from tremula.values.units import format_duration
 
 SLOTS_SHOWN: int = 5
@@ -57,6 +58,14 @@ async def _add(
     key: Annotated[
         str | None, typer.Option("--key", help="Ordering key of the event or job.")
     ] = None,
+    job_options: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--job-option",
+            metavar="NAME=VALUE",
+            help="Option of the job, such as expires=1h or backoff=1s,1m. Repeatable.",
+        ),
+    ] = None,
     zone: Annotated[str, typer.Option("--zone", help="Time zone, such as Europe/Riga.")] = "UTC",
     jitter: Annotated[
         int | None,
@@ -83,6 +92,8 @@ async def _add(
         raise typer.BadParameter(
             "specify exactly one of: --publish TOPIC, --put KEY, --job QUEUE/NAME"
         )
+    if job_options and job is None:
+        raise typer.BadParameter("--job-option requires --job")
     if missed not in MISSED:
         raise typer.BadParameter(f"--missed must be one of {', '.join(MISSED)}")
     timing = _timing(name, when, zone)
@@ -90,7 +101,7 @@ async def _add(
     if publish is not None:
         effect = effects.publish(publish, data, key=key, content_type=content_type_of(data))
     elif job is not None:
-        effect = _submission(job, data, key)
+        effect = _submission(job, data, {"key": key, **dict(map(_job_option, job_options or ()))})
     else:
         effect = effects.put(put or "", data)
     async with cli.client() as client:
@@ -244,9 +255,26 @@ def _format_zone_data(by_node: dict[str, str]) -> str | None:
     return f"{listed}: the leader's version applies"
 
 
-def _submission(job: str, data: bytes, key: str | None) -> effects.Effect:
+def _job_option(text: str) -> tuple[str, object]:
+    """Parse `NAME=VALUE`. The name decides the type, so that a tenant can be called 42."""
+    name, equals, value = text.partition("=")
+    name = name.replace("-", "_")
+    if not equals or name not in JobOptions.__optional_keys__:
+        hint = did_you_mean(name, sorted(JobOptions.__optional_keys__)) if equals else ""
+        raise typer.BadParameter(f"--job-option: expected one like expires=1h, got {text!r}{hint}")
+    if name in ("backoff", "tags"):
+        return name, value.split(",")
+    if (name, value) == ("unique", "true"):
+        return name, True
+    is_numeric = name in ("priority", "concurrency", "max_attempts") or name.endswith("_ms")
+    return name, int(value) if is_numeric and value.removeprefix("-").isdecimal() else value
+
+
+def _submission(job: str, data: bytes, options: dict[str, Any]) -> effects.Effect:
     try:
-        return effects.submit(*split_target(job), data, content_type=content_type_of(data), key=key)
+        return effects.submit(
+            *split_target(job), data, content_type=content_type_of(data), **options
+        )
     except ValueError as problem:
         raise typer.BadParameter(f"--job: {problem}") from None
 

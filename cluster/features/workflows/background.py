@@ -8,7 +8,6 @@ import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.workflows import (
-    deadlines,
     journal,
     lifecycle,
     matching,
@@ -42,9 +41,7 @@ def next_due(connection: apsw.Connection) -> int | None:
     """Return when `workflow.due` has work, on the steady clock."""
     due_ms: int | None = connection.execute(
         "SELECT iif(EXISTS(SELECT 1 FROM workflow_matches) OR EXISTS(SELECT 1 FROM workflow_tasks),"
-        " 0, (SELECT min(due_ms) FROM ("
-        "  SELECT min(due_ms) AS due_ms FROM workflow_entries WHERE due_ms IS NOT NULL"
-        f"  UNION ALL SELECT min(deadline_ms) FROM {deadlines.PENDING})))"
+        " 0, (SELECT min(due_ms) FROM workflow_entries WHERE due_ms IS NOT NULL))"
     ).get
     return due_ms
 
@@ -64,7 +61,7 @@ def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
         entry.revision = apply.base_revision if entry.kind == "wait" else None
         journal.resolve(apply, entry, _STATE_WHEN_DUE[entry.kind])
     # Tasks have their own budget, so that timers cannot starve them.
-    spent = deadlines.cancel_overdue(apply, steady_ms, WORKFLOW_SLICE_MAX // 2)
+    spent = 0
     query = "SELECT * FROM workflow_tasks ORDER BY task, run, number LIMIT 1"
     while spent < WORKFLOW_SLICE_MAX:
         task = apply.execute(query).get

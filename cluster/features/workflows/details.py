@@ -31,12 +31,8 @@ CREATE TABLE IF NOT EXISTS workflow_entry_details(
 ) STRICT, WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS workflow_run_details(
     id INTEGER PRIMARY KEY,          -- of its job
-    deadline_ms INTEGER,             -- on the steady clock
-    is_overdue INTEGER NOT NULL DEFAULT 0,
     status TEXT                      -- JSON
 ) STRICT;
-CREATE INDEX IF NOT EXISTS workflow_deadlines ON workflow_run_details(deadline_ms, id)
-    WHERE deadline_ms IS NOT NULL AND NOT is_overdue;
 CREATE TRIGGER IF NOT EXISTS workflow_details_deleted AFTER DELETE ON jobs BEGIN
     DELETE FROM workflow_run_details WHERE id = old.id;
 END;

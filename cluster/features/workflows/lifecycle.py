@@ -6,7 +6,6 @@ from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.workflows import (
-    deadlines,
     details,
     journal,
     operations,
@@ -87,9 +86,6 @@ class Runs(JobExtension):
         run_id, name = parent
         return limit_key == entries.map_key(run_id, name.partition("#")[0])
 
-    def set_deadline(self, job_id: int, duration_ms: int) -> None:
-        deadlines.set_deadline(self._apply, job_id, duration_ms)
-
     def on_forced_retry(self, job_id: int) -> None:
         retries.force(self._apply, job_id)
 
@@ -113,7 +109,7 @@ def end_child(apply: ApplyContext, job_id: int, state: int, queue: str | None = 
     """Copy a child's outcome into the journal, and fire the join if it is the last. Hot path."""
     run_id, number, recorded, size_bytes, result, error = apply.execute(
         "SELECT run, number, state, size_bytes, (SELECT result FROM job_notes WHERE id = ?1),"
-        " iif(?2 OR (?3 AND (SELECT is_overdue FROM workflow_run_details WHERE id = ?1)),"
+        " iif(?2 OR (?3 AND (SELECT max(is_overdue) FROM job_deadlines WHERE id = ?1)),"
         "  (SELECT error FROM job_failures WHERE id = ?1 ORDER BY number DESC), NULL)"
         " FROM workflow_children AS c JOIN workflow_runs AS r ON r.id = run WHERE c.id = ?1",
         (job_id, state == DEAD, state == CANCELLED),

@@ -10,10 +10,10 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
-from cluster.features.workflows import deadlines, details, journal, origins, retries, table
+from cluster.features.workflows import details, journal, origins, retries, table
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
-from pubsub.group_state import job_tables
+from pubsub.group_state import deadlines, job_tables, rates
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
 from pubsub.group_state.queue import Queue
 from pubsub.jobs.changes import load_job
@@ -43,6 +43,9 @@ def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
         retries.reopen_fatal_entries(apply, run)
     run.is_woken = run.has_died = False
     table.store(apply.connection, run)
+    # These two options apply to the start of a run, and not each time that it resumes.
+    deadlines.remove_expiry(apply, run.id)
+    rates.remove_rate(apply, run.id)
     query = "SELECT unique_key, submitted_ms FROM jobs WHERE id = ?"
     unique_key, submitted_ms = apply.execute(query, (run.id,)).get
     entries = run.next_number - run.first_number

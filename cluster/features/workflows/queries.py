@@ -9,6 +9,7 @@ from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
 from cluster.features.workflows import retries, table
 from cluster.features.workflows.table import Entry
+from pubsub.group_state import deadlines
 from pubsub.group_state.job_tables import Job
 from tremula.errors import Rejected
 from tremula.jobs.states import CANCELLED, NAMES, SCHEDULED
@@ -36,9 +37,10 @@ def timeline(
     )
     offset_ms = context.machine.offset_ms
     entries = [_describe(row, offset_ms) for row in _page(rows)]
-    status, deadline_ms = connection.execute(
-        "SELECT status, deadline_ms + ? FROM workflow_run_details WHERE id = ?", (offset_ms, job.id)
-    ).get or (None, None)
+    status = connection.execute(
+        "SELECT status FROM workflow_run_details WHERE id = ?", (job.id,)
+    ).get
+    deadline_ms = deadlines.deadline_of(connection, job.id, offset_ms)
     waiting = connection.execute(
         f"SELECT number FROM {table.WAITING_ENTRIES} ORDER BY number", (job.id,)
     ).fetchall()

@@ -1,4 +1,4 @@
-"""Which jobs a queue may deliver, and in which order: the options of docs/guides/jobs.md."""
+"""Which jobs a queue may deliver, and in which order: see docs/guides/job-options.md."""
 
 from __future__ import annotations
 
@@ -6,16 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from itertools import takewhile
+from math import inf
 from typing import Any, Final
 
 from simulation.violation import Violation
 
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 DEFAULTS: Final = {
-    "lease_ms": 30_000, "max_attempts": 5, "backoff_ms": [1_000, 10_000, 60_000, 600_000],
+    "lease_ms": 30_000, "max_attempts": 5, "backoff_ms": None, "backoff_max_ms": None,
     "concurrency": 10_000, "keep_ms": 3_600_000, "losses_max": 3, "rate_jobs": 1, "rate_ms": 0,
 }  # fmt: skip
 """The default queue options. Deliberately copied from the docs, not imported from the product."""
+DEFAULT_BACKOFF_MS: Final = (1_000, 10_000, 60_000, 600_000)
 
 
 @dataclass(slots=True)
@@ -42,6 +44,10 @@ class Job:
     progress: int | None = None
     log: str = ""
     former_queues: list[str] = field(default_factory=list)
+    has_started: bool = False
+    expiry_ms: float = inf  # on the steady clock, as the next two
+    deadline_ms: float = inf
+    latest_ms: int | None = None  # debouncing does not delay it beyond this
 
     @property
     def is_finished(self) -> bool:
@@ -50,6 +56,14 @@ class Job:
     def option(self, name: str) -> Any:
         """Return the job's own option, or else that of its queue."""
         return self.options.get(name, self.queue.options.get(name))
+
+    @property
+    def bucket(self) -> tuple[str, int, int] | None:
+        """The key and the rate that it shares with other jobs, if it has a rate."""
+        if "rate_ms" not in self.options:
+            return None
+        key = self.options.get("rate_key", self.options.get("tenant", self.name))
+        return key, self.options["rate_jobs"], self.options["rate_ms"]
 
     def shares(self, other: Job, option: str) -> bool:
         """Return whether both jobs have this option, with the same value."""
@@ -65,6 +79,8 @@ class Queue:
         self.jobs: dict[int, Job] = {}
         self.is_paused = False
         self.started = 0
+        self.steady_ms = 0
+        self._starts: dict[tuple[str, int, int], list[int]] = {}  # their times, by bucket
         self._spent = Fraction(0)  # tokens used from the rate limit's bucket
         self._spent_ms = 0
         self._next_rounds: dict[str, dict[str, int]] = {}  # by priority and tenant
@@ -77,6 +93,8 @@ class Queue:
     def define(self, options: dict[str, Any]) -> None:
         """Change the named options; None stands for the default."""
         rate = self.options["rate_jobs"], self.options["rate_ms"]
+        if "backoff_ms" in options:
+            self.options["backoff_max_ms"] = None
         self.options |= {k: DEFAULTS[k] if value is None else value for k, value in options.items()}
         if rate != (self.options["rate_jobs"], self.options["rate_ms"]):
             self._spent = Fraction(0)
@@ -123,6 +141,9 @@ class Queue:
                 raise Violation(f"job {job.id} started although {reason}")
             self._check_order(job, is_tenth=(self.started + position) % 10 == 9)
             job.state, job.owns_key, job.attempt = "running", True, job.attempt + 1
+            job.has_started = True
+            if job.bucket:
+                self._starts.setdefault(job.bucket, []).append(self.steady_ms)
         self.started += len(jobs)
         self._spent += len(jobs)
         if len(jobs) < min(limits.values()) and (startable := self.first_startable()):
@@ -132,18 +153,33 @@ class Queue:
         """Return the first ready job, or the first of the candidates, that no key blocks.
 
         This omits jobs that compete with a job that has both kinds of key, because the
-        documentation does not say which of them goes first.
+        documentation does not say which of them goes first. It also omits jobs with a rate, which
+        may wait for the timer: `job_views` covers those.
         """
         for job in self.jobs_in_state("ready") if candidates is None else candidates:
             is_shared = job.options.get("concurrency_key") in self._shared_limits
-            if not is_shared and self._blocker(job) is None:
+            if not is_shared and job.bucket is None and self._blocker(job) is None:
                 return job
         return None
+
+    def is_within_rate(self, job: Job) -> bool:
+        """Check that with one more start, no period has more than a burst above the rate."""
+        if job.bucket is None:
+            return True
+        _, rate_jobs, rate_ms = job.bucket
+        return all(
+            count < rate_jobs + (self.steady_ms - start_ms) * rate_jobs // rate_ms
+            for count, start_ms in enumerate(reversed(self._starts.get(job.bucket, [])), 1)
+        )
 
     def _blocker(self, job: Job) -> str | None:
         """Return why a job may not start."""
         if job.state != "ready":
             return f"it is {job.state}"
+        if job.expiry_ms <= self.steady_ms:
+            return "it has expired"
+        if not self.is_within_rate(job):
+            return "its rate is used up"
         if "concurrency_key" in job.options:
             running = [
                 j.id for j in self.jobs_in_state("running") if job.shares(j, "concurrency_key")
@@ -159,7 +195,8 @@ class Queue:
                 return f"job {other.id} of its key has started and is unfinished"
             # a job that already waits for its concurrency key keeps its position
             keeps = "concurrency_key" in job.options and job.ready_order < other.ready_order
-            if other.state == "ready" and other.id < job.id and not keeps:
+            is_waiting = other.state == "ready" and other.expiry_ms > self.steady_ms
+            if is_waiting and other.id < job.id and not keeps:
                 return f"job {other.id} of its key is ahead of it"
         return None
 

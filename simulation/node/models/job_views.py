@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from math import inf
 from typing import Any, Final
 
 import apsw
@@ -47,6 +48,17 @@ def check_reads(connection: apsw.Connection, step: Step, jobs: Collection[Job]) 
             _check_search(connection, job)
     for queue in dict.fromkeys(job.queue for job in jobs):
         _check_queue(connection, queue, step.elapsed_ms)
+
+
+def _check_admissions(connection: apsw.Connection, queue: Queue) -> None:
+    """Check that the timer is due if a rate that has a token holds all of its jobs."""
+    rows = connection.execute("SELECT id FROM jobs WHERE held_by LIKE '~%'")
+    held = {job_id for (job_id,) in rows}
+    ready = queue.jobs_in_state("ready")
+    admitting = {job.bucket for job in ready if job.id not in held}
+    for job in ready:
+        if job.bucket not in admitting and queue.is_within_rate(job):
+            expect_timer(connection, "job.due", queue.steady_ms)
 
 
 def _check_job(connection: apsw.Connection, job: Job, offset_ms: int) -> None:
@@ -109,6 +121,10 @@ def _check_queue(connection: apsw.Connection, queue: Queue, elapsed_ms: int) -> 
     timed = ("scheduled", "completed", "cancelled")
     due_ms = min((job.due_ms for job in queue.jobs.values() if job.state in timed), default=None)
     expect_timer(connection, "job.due", due_ms)
+    waiting = [*queue.jobs_in_state("scheduled"), *queue.jobs_in_state("ready")]
+    cancel_ms = min((min(job.expiry_ms, job.deadline_ms) for job in waiting), default=inf)
+    expect_timer(connection, "job.due", None if cancel_ms == inf else int(cancel_ms))
+    _check_admissions(connection, queue)
     if min(queue.limits(elapsed_ms).values()) and queue.first_startable():
         view = competing.fetch_state(connection, f"job.{queue.name}")
         assert view is not None, "it has a job"

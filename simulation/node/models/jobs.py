@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Any, Final
 
 import apsw
 
 from simulation.node.models import Step, expect, job_views
-from simulation.node.models.dispatch import Job, Queue
+from simulation.node.models.dispatch import DEFAULT_BACKOFF_MS, Job, Queue
 from simulation.node.models.job_leases import Leases, backoff_ms
 from simulation.violation import Violation
+from tremula.jobs import backoff
 
 GRACE_MS: Final = 30_000
 WAITING: Final = ("scheduled", "ready")
@@ -45,6 +47,8 @@ class JobsModel:
         if not (step.nested or step.name.startswith(("job.", "queue.", "group.", "lease."))):
             return
         self._changed, self._events = {}, []
+        for queue in self.queues.values():
+            queue.steady_ms = step.steady_ms
         self._run(step)
         if step.name == "queue.remove" and step.code is None and step.args[0] in self.queues:
             self._remove(step, connection)
@@ -97,6 +101,10 @@ class JobsModel:
             _unique_key_holder(queue, options, step.wall_ms),
             options.get("if_exists", "return"),
         )
+        latest_ms = None
+        if "debounce_ms" in options:
+            if_exists, latest_ms = _debounce(existing, options, step.steady_ms)
+            delay_ms = min(options["debounce_ms"], latest_ms - step.steady_ms)
         what = f"a submission with unique key {options.get('unique_key')} and {if_exists=}"
         expect(what, step.code, "job_exists" if existing and if_exists == "refuse" else None)
         if step.code is not None:
@@ -113,6 +121,9 @@ class JobsModel:
         expect(what, step.result, [step.result[0], True])
         priority = options.get("priority", "normal")
         job = Job(step.result[0], name, payload, options, queue, step.wall_ms, priority)
+        job.latest_ms = latest_ms
+        job.expiry_ms = step.steady_ms + delay_ms + options.get("expires_ms", inf)
+        job.deadline_ms = step.steady_ms + options.get("deadline_ms", inf)
         queue.jobs[job.id] = job
         self._emit("submitted", job)
         self._wait(job, delay_ms, step)
@@ -185,7 +196,7 @@ class JobsModel:
 
     def _fail(self, job: Job, error: str, delay_ms: int | None, step: Step) -> None:
         if delay_ms is None:
-            delay_ms = backoff_ms(job.option("backoff_ms"), job.attempt)
+            delay_ms = _retry_delay_ms(job)
         is_last = job.attempt >= job.option("max_attempts")
         if job.is_cancelling or is_last or _is_too_old(job, step.wall_ms + delay_ms):
             self._dead_letter(job, error, step)
@@ -254,6 +265,7 @@ class JobsModel:
         for job in jobs:
             if job.state == "dead":
                 job.attempt = job.losses = 0
+                job.expiry_ms = inf
             self._wait(job, 0, step)
         _expect_count(step, len(jobs))
 
@@ -310,14 +322,29 @@ class JobsModel:
     def _process_due(self, step: Step) -> None:
         now_ms = min(step.args[0], step.steady_ms)
         for queue in self.queues.values():
+            for job in queue.jobs.values():
+                self._cancel_if_overdue(job, now_ms, step)
             for job in sorted(queue.jobs.values(), key=lambda job: (job.due_ms, job.id)):
                 if job.due_ms <= now_ms and job.state == "scheduled":
                     self._wait(job, 0, step)
                 elif job.due_ms <= now_ms and job.state in ("completed", "cancelled"):
                     del queue.jobs[job.id]
+                    self._changed.pop(job.id, None)
+
+    def _cancel_if_overdue(self, job: Job, now_ms: int, step: Step) -> None:
+        has_expired = job.expiry_ms <= now_ms and job.state in WAITING
+        if has_expired or (job.deadline_ms <= now_ms and not job.is_finished):
+            is_expiry_first = has_expired and job.expiry_ms < job.deadline_ms
+            job.error = "Expired" if is_expiry_first else "DeadlineExceeded"
+            job.log, job.progress = "", None
+            self._cancel(job, GRACE_MS, step)
+        if job.deadline_ms <= now_ms:
+            job.deadline_ms = inf
 
     def _reschedule(self, job: Job, delay_ms: int, step: Step) -> None:
         job.owns_key = job.owns_key and job.attempt > 0  # a failed job keeps its position
+        if job.expiry_ms != inf:
+            job.expiry_ms = step.steady_ms + delay_ms + job.options["expires_ms"]
         self._wait(job, delay_ms, step)
 
     def _wait(self, job: Job, delay_ms: int, step: Step) -> None:
@@ -345,6 +372,34 @@ def _unique_key_holder(queue: Queue, options: dict[str, Any], wall_ms: int) -> J
     unfinished = [job for job in same if not job.is_finished]
     recent = [job for job in same if wall_ms < job.submitted_ms + options.get("unique_ms", 0)]
     return max(unfinished or recent, key=lambda job: job.id, default=None)
+
+
+def _debounce(existing: Job | None, options: dict[str, Any], now_ms: int) -> tuple[str, int]:
+    """Return what happens to the existing job, and the latest start of the submission."""
+    if_exists = options.get("if_exists", "replace")
+    if existing and existing.latest_ms and not existing.has_started:
+        if now_ms < existing.latest_ms:
+            return if_exists, existing.latest_ms
+        if if_exists == "reschedule":
+            return "return", now_ms
+    return "keep", now_ms + options.get("debounce_max_ms", 10 * options["debounce_ms"])
+
+
+def _retry_delay_ms(job: Job) -> int:
+    """Only the amount of jitter comes from the product, because the docs give just its range."""
+    has_own = job.options.keys() & {"backoff_ms", "backoff_max_ms"}
+    options = job.options if has_own else job.queue.options
+    delays_ms, max_ms = options.get("backoff_ms"), options.get("backoff_max_ms")
+    if max_ms is not None:
+        longest_ms = min(max_ms, (delays_ms or DEFAULT_BACKOFF_MS)[0] * 2 ** (job.attempt - 1))
+    elif delays_ms is None:
+        longest_ms = backoff_ms(DEFAULT_BACKOFF_MS, job.attempt)
+    else:
+        return backoff_ms(delays_ms, job.attempt)
+    delay_ms = backoff.with_jitter(longest_ms, job.id, job.attempt)
+    if not longest_ms / 2 <= delay_ms <= longest_ms:
+        raise Violation(f"jitter turns {longest_ms} ms into {delay_ms} ms")
+    return delay_ms
 
 
 def _is_too_old(job: Job, wall_ms: int) -> bool:

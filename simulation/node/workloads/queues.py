@@ -157,7 +157,26 @@ class QueuesClient(RoundsClient[Queues]):
             options["delay_ms"] = random.randrange(1_200)
         elif chance < 0.3:
             options["at_ms"] = max(0, self.world.wall_ms() + random.randrange(-300, 1_200))
+        if queue != FAIR:  # the model's turns do not cover held jobs
+            self._add_timed_option(options, kind)
         return [queue, f"job.{kind}", random.randbytes(2), None, None, options]
+
+    def _add_timed_option(self, options: dict[str, Any], kind: str) -> None:
+        random = self.random
+        match random.choice(("expires", "deadline", "backoff", "rate", "debounce", *[None] * 3)):
+            case "expires":
+                options["expires_ms"] = random.choice((5, 150, 900))
+            case "deadline":
+                options["deadline_ms"] = random.choice((200, 1_500))
+            case "backoff":
+                options |= {"backoff_ms": [40], "backoff_max_ms": 100, "max_attempts": 4}
+            case "rate" if kind != "key":  # a held job keeps its key, as with "both"
+                options |= {"rate_jobs": random.choice((1, 2)), "rate_ms": 400}
+                options["rate_key"] = random.choice(("r", "r", None))
+            case "debounce":
+                options |= {"delay_ms": None, "at_ms": None, "unique_ms": None, "unique_key": "d"}
+                options |= {"debounce_ms": 300, "debounce_max_ms": random.choice((None, 350))}
+                options["if_exists"] = random.choice((None, "reschedule"))
 
     async def _send_command(self, client: Client) -> None:
         random = self.random

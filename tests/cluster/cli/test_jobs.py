@@ -285,3 +285,20 @@ def test_a_schedule_submits_jobs(endpoint: str) -> None:
     details = _run_at(endpoint, "job", "show", "slots", str(job["id"]), "--json").json
     assert (details["name"], details["payload"]) == ("digest", '{"to": "all"}')
     assert details["headers"]["schedule"] == "digest"
+
+
+def test_timed_options_reach_the_job_the_queue_and_the_schedule(endpoint: str) -> None:
+    """A job without a worker ends by its expiry or its deadline."""
+    for flag, error in (("--expires", "Expired"), ("--deadline", "DeadlineExceeded")):
+        assert error in _run_at(endpoint, "job", "submit", "timed", "a", flag, "1ms", "--wait").err
+    flags = ["--rate=2/m", "--rate-key=k", "--backoff-max=1m", "--debounce=1h", "--debounce-max=2h"]
+    job_id = _submit(endpoint, "timed", "b", *flags)
+    assert _submit(endpoint, "timed", "b", *flags) == job_id
+    assert "2/1m" in _run_at(endpoint, "job", "show", "timed", job_id).out
+    queue = _run_at(endpoint, "queue", "set", "timed", "--backoff-max=1m", "--json").json
+    assert queue["options"]["backoff_max_ms"] == 60_000
+    flags = [f"--job-option={each}" for each in ("expires=1s", "tenant=42", "max-attempts=2")]
+    _run_at(endpoint, "schedule", "add", "timed", "@yearly", "--job=timed/c", *flags)
+    with open_client(endpoint) as client:
+        ((_, arguments),) = client.schedules.info("timed")["definition"]["effects"]
+    assert arguments[-1] == {"expires_ms": 1_000, "tenant": "42", "max_attempts": 2}

@@ -20,8 +20,8 @@ WORKER = "w1"
 class Queue:
     """The queue "mail" with one worker, and shortcuts for its operations."""
 
-    def __init__(self, **options: Any) -> None:
-        self.driver = Driver()
+    def __init__(self, version: int = operations.VERSION, /, **options: Any) -> None:
+        self.driver = Driver(version=version)
         assert self.driver.do("queue.define", "mail", options) is True
         self.join(WORKER)
         self.tokens: dict[int, int] = {}

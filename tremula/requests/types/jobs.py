@@ -11,15 +11,20 @@ Priority = Literal["critical", "high", "normal", "low"] | int
 State = Literal["scheduled", "ready", "held", "running", "completed", "dead", "cancelled"]
 Result = Annotated[str | bytes | None, Doc("The job's result. A string contains JSON.")]
 Backoff = Annotated[list[Count], Doc("The delays between attempts. The last one repeats.")]
+BackoffMax = Annotated[Count, Doc("Double the first delay up to this one, with jitter.")]
 
 
 class JobPolicy(TypedDict, total=False):
-    """The timeout and retry options of a job."""
+    """The time limits, the retry options and the rate of a job."""
 
     timeout_ms: Annotated[Count | None, Doc("The time limit of one attempt.")]
     max_attempts: Annotated[Count | None, Doc("Attempts before the job becomes a dead letter.")]
     backoff_ms: Backoff | None
+    backoff_max_ms: BackoffMax | None
     max_age_ms: Annotated[Count | None, Doc("The age after which the job is not retried.")]
+    expires_ms: Annotated[Count | None, Doc("Cancel it if it waits this long after it was due.")]
+    rate_jobs: Annotated[Count | None, Doc("How many jobs per `rate_key` may start in `rate_ms`.")]
+    rate_ms: Count | None
 
 
 @closed
@@ -39,6 +44,9 @@ class UntaggedJobOptions(JobChanges, JobPolicy, total=False):
     concurrency_key: str | None
     concurrency: Annotated[Count | None, Doc("The maximum of running jobs per `concurrency_key`.")]
     tenant: Annotated[str | None, Doc("Tenants take turns.")]
+    rate_key: Annotated[str | None, Doc("Default: the tenant, or else the job's name.")]
+    debounce_ms: Annotated[Count | None, Doc("Start when no duplicate has come for this long.")]
+    debounce_max_ms: Annotated[Count | None, Doc("The longest delay. Default: ten times as long.")]
     unique_key: Annotated[str | None, Doc("Allow only one unfinished job with this key.")]
     unique_ms: Annotated[Count | None, Doc("How long after submission the key stays taken.")]
     if_exists: Annotated[
@@ -92,7 +100,7 @@ class Job(TypedDict):
     order_key: Annotated[str | None, Doc("The option `key`.")]
     limit_key: Annotated[str | None, Doc("The option `concurrency_key`.")]
     limit_jobs: Annotated[int | None, Doc("The option `concurrency`.")]
-    held_by: Annotated[str | None, Doc("The key that keeps it from starting.")]
+    held_by: Annotated[str | None, Doc("The key or rate that keeps it from starting.")]
     unique_key: str | None
     submitted_ms: Time
     started_ms: Time | None
@@ -143,6 +151,7 @@ class QueueLimits(TypedDict, total=False):
     lease_ms: Annotated[Count | None, Doc("A silent worker loses its job after this time.")]
     max_attempts: Annotated[Count | None, Doc("The default for its jobs.")]
     backoff_ms: Backoff | None
+    backoff_max_ms: BackoffMax | None
     concurrency: Annotated[Count | None, Doc("The maximum number of running jobs.")]
     keep_ms: Annotated[Count | None, Doc("How long finished jobs are kept.")]
     losses_max: Annotated[Count | None, Doc("How many workers a job may lose.")]

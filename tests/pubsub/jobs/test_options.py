@@ -1,0 +1,188 @@
+"""Expiry, deadlines, backoff and debouncing in the state machine."""
+
+from typing import Any
+
+import pytest
+
+from hooks.configuration.schedules import parse_schedule
+from hooks.limits import HookLimits
+from pubsub.jobs import changes, queues
+from tests.pubsub.jobs.test_jobs import Queue
+from tremula.jobs.options import merge_job_options, parse_job_options
+from tremula.jobs.validation import JOB_OPTIONS_SINCE_12, upgrade_advice
+
+DEFAULT_MS = [1_000, 10_000, 60_000, 600_000]
+
+
+def retry_delays(queue: Queue, **options: Any) -> list[int]:
+    """Fail a new job four times, and return the delay after each failure."""
+    job_id = queue.submit(**options)
+    delays = []
+    for _ in range(4):
+        assert queue.claim() == [job_id]
+        queue.settle(job_id, "nack")
+        delays.append(queue.show(job_id)["due_ms"] - queue.driver.wall_ms)
+        queue.driver.do("job.retry", "mail", [job_id])
+    queue.run()
+    return delays
+
+
+def has_jitter(delays: list[int], longest: list[int]) -> bool:
+    pairs = zip(delays, longest, strict=True)
+    return delays != longest and all(most / 2 <= delay <= most for delay, most in pairs)
+
+
+def test_the_default_backoff_has_jitter() -> None:
+    """It differs between jobs, and not between replicas."""
+    queue = Queue()
+    first = retry_delays(queue)
+    assert has_jitter(first, DEFAULT_MS)
+    assert retry_delays(queue) != first == retry_delays(Queue())
+
+
+@pytest.mark.parametrize("version", [11, 12])
+def test_a_given_list_stays_exact_until_it_is_reset(version: int) -> None:
+    """That holds even if it equals the default, and if an earlier release stored it."""
+    queue = Queue(version, backoff_ms=DEFAULT_MS)
+    queue.driver.version = 12
+    assert retry_delays(queue) == DEFAULT_MS
+    queue.driver.do("queue.define", "mail", {"backoff_ms": None})
+    assert has_jitter(retry_delays(queue), DEFAULT_MS)
+    assert retry_delays(queue, backoff_ms=DEFAULT_MS) == DEFAULT_MS
+
+
+def test_exponential_backoff_doubles_up_to_its_maximum() -> None:
+    """A job's backoff replaces that of its queue as a whole."""
+    queue = Queue(backoff_ms=[100], backoff_max_ms=300)
+    assert has_jitter(retry_delays(queue), [100, 200, 300, 300])
+    assert has_jitter(retry_delays(queue, backoff_max_ms=9_000), [1_000, 2_000, 4_000, 8_000])
+    assert retry_delays(queue, backoff_ms=[70]) == [70] * 4
+    queue.driver.do("queue.define", "mail", {"backoff_ms": [50]})
+    assert retry_delays(queue) == [50] * 4
+
+
+def test_expiry_counts_from_the_start_time() -> None:
+    """It follows a job that is rescheduled."""
+    queue = Queue()
+    delayed, moved = queue.submit(delay_ms=500, expires_ms=100), queue.submit(expires_ms=100)
+    queue.driver.do("job.change", "mail", [moved], {"delay_ms": 500})
+    queue.later(599)
+    assert queue.state(delayed) == queue.state(moved) == "ready"
+    assert changes.next_due(queue.driver.connection) == queue.driver.wall_ms + 1
+    queue.later(1)
+    assert queue.state(delayed) == queue.state(moved) == "cancelled"
+    assert queue.show(delayed)["failures"][-1]["error"].startswith("Expired")
+
+
+def test_an_expired_job_does_not_start_before_the_timer_fires() -> None:
+    """The next job of its key starts instead."""
+    queue = Queue()
+    first, expired, last = (queue.submit(key="k", expires_ms=ms) for ms in (None, 100, None))
+    assert queue.run(3) == [first]
+    queue.driver.wall_ms += 100
+    assert queue.claim(3) == [last]
+    queue.later(0)
+    assert queue.state(expired) == "cancelled"
+
+
+def test_only_a_deadline_interrupts_an_attempt() -> None:
+    """An expired job is not retried, except by an operator."""
+    queue = Queue()
+    completes, fails, dies = (queue.submit(expires_ms=100) for _ in range(3))
+    overdue = queue.submit(deadline_ms=100)
+    jobs = queue.claim(4)
+    queue.later(100)
+    assert [job for job in jobs if queue.show(job)["is_cancelling"]] == [overdue]
+    queue.settle(completes, "ack")
+    queue.settle(fails, "nack")
+    queue.settle(dies, "dead", "no")
+    queue.driver.do("job.retry", "mail", [dies])
+    queue.later(0)
+    assert (queue.state(completes), queue.state(fails)) == ("completed", "cancelled")
+    assert queue.claim(4) == [dies]
+
+
+@pytest.mark.parametrize("if_exists", ["replace", "reschedule"])
+def test_duplicates_delay_a_debounced_job_up_to_the_maximum(if_exists: str) -> None:
+    """It then keeps its place, and a duplicate of the started job is a new job."""
+    queue = Queue()
+    options: Any = {"unique_key": "k", "debounce_ms": 100, "debounce_max_ms": 240}
+    options["if_exists"] = if_exists
+    for payload in (b"1", b"2", b"3"):
+        assert queue.claim() == []
+        job_id = queue.submit(payload, **options)
+        queue.later(80)
+    queue.submit(**options)
+    assert queue.claim(9) == [job_id]
+    assert queue.show(job_id)["payload"] == (b"3" if if_exists == "replace" else b"1")
+    queue.settle(job_id, "nack")
+    following = queue.submit(**options)
+    queue.later(100)
+    assert queue.claim(9) == [following] != [job_id]
+
+
+def test_a_full_queue_keeps_the_job_that_it_cannot_replace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rejection changes nothing."""
+    monkeypatch.setattr(queues, "JOBS_MAX", 1)
+    queue = Queue()
+    job_id = queue.submit(unique_key="k")
+    assert queue.try_submit(unique_key="k", if_exists="replace").code == "limit_exceeded"
+    assert queue.claim() == [job_id]
+
+
+@pytest.mark.parametrize(("version", "order"), [(11, [0, 2, 1]), (12, [0, 1, 2])])
+def test_a_tenants_job_does_not_overtake_its_key(version: int, order: list[int]) -> None:
+    """The turns are reset while the second job is held. Earlier entries apply as before."""
+    queue = Queue(version)
+    jobs = [queue.submit(key="k", tenant="t") for _ in range(2)]
+    started = queue.claim(9)
+    jobs.append(queue.submit(key="k", tenant="t"))
+    queue.settle(jobs[0], "ack")
+    assert started + queue.run(9) + queue.run(9) == [jobs[number] for number in order]
+
+
+@pytest.mark.parametrize("name", JOB_OPTIONS_SINCE_12)
+def test_earlier_entries_refuse_new_options_as_before(name: str) -> None:
+    """The advice is added outside the state machine."""
+    options: Any = {name: 5}
+    detail = Queue(11).try_submit(**options).detail
+    assert "upgrade" not in detail
+    assert "cluster upgrade confirm" in str(upgrade_advice(detail))
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"backoff": ["1s", "2s"], "backoff_max": "1m"}, "the first delay"),
+        ({"backoff": 5}, "expected a duration"),
+        ({"rate_key": "k"}, "requires a rate"),
+        ({"rate": "fast"}, "expected a rate"),
+        ({"debounce_max": "1s"}, "requires debounce"),
+        ({"debounce": "1s", "delay": "1s"}, "cannot be combined"),
+        ({"debounce": "2s", "debounce_max": "1s"}, "at least debounce"),
+        ({"debounce": "1s", "if_exists": "refuse"}, "replace or reschedule"),
+    ],
+)
+def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
+    """The client says what is wrong."""
+    with pytest.raises(ValueError, match=message):
+        parse_job_options(options, "send", b"")
+
+
+def test_a_call_overrides_the_defaults_that_conflict_with_it() -> None:
+    """Others stay."""
+    defaults = {"debounce": "1s", "timeout": "1s", "backoff_max": "1m", "tenant": "t"}
+    given = {"delay": "0s", "timeout_ms": 5, "backoff": ["1s", "2s"]}
+    assert merge_job_options(defaults, given) == {"tenant": "t", **given}
+
+
+def test_a_schedule_in_a_file_has_job_options() -> None:
+    """A mistake in them is a problem of that file."""
+    table = {"name": "a", "when": "1m", "job": "q/a", "job_options": {"expires": "1s"}}
+    schedule, _ = parse_schedule(table, ("schedules", 0), HookLimits())
+    assert schedule is not None
+    assert schedule.definition["effects"][0][1][-1] == {"expires_ms": 1_000}
+    _, (problem,) = parse_schedule(
+        table | {"job_options": {"tags": 1}}, ("schedules", 0), HookLimits()
+    )
+    assert "a list of strings" in str(problem)
