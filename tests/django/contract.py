@@ -117,6 +117,32 @@ def test_max_attempts_enables_retries(tasks: Any) -> None:
     assert finished(task.enqueue(4)).errors[-1].traceback.endswith("ValueError: attempt 3\n")
 
 
+@pytest.fixture
+def report() -> Any:
+    return import_module("tests.django.project.reports").report
+
+
+def test_a_task_has_job_options(report: Any) -> None:
+    """Those of a call are added to those of the decorator, and survive `using`."""
+    with_options = import_module("tremula.django.options").with_options
+    task = with_options(report, tenant="acme", key="k").using(priority=9)
+    first = finished(task.enqueue(1))
+    assert task.enqueue(1).id == first.id != report.enqueue(2).id
+    (job,) = backend.client.queue("default").list(tenant="acme", key="k", tag="report")
+    assert (job["priority"], first.return_value) == (9, 1)
+
+
+def test_duplicates_in_the_outbox_share_a_result(tasks: Any, report: Any) -> None:
+    """Each id can be read before and after its delivery."""
+    with transaction.atomic():
+        results = [report.enqueue(3) for _ in range(2)]
+        assert [backend.get_result(each.id).status for each in results] == ["READY"] * 2
+    with outbox.Relay(backend.client, os.environ["DATABASE_URL"]):
+        until_sync(lambda: tasks.select.call("count(*) = 0 FROM tremula_outbox"))
+    results.append(report.enqueue(3))
+    assert len({finished(each).finished_at for each in results}) == 1
+
+
 def test_a_timeout_stops_sync_and_async_tasks(tasks: Any, tmp_path: Path) -> None:
     """The coroutine is cancelled, and runs its `finally`."""
     for task in (tasks.hang, tasks.wait_for_removal):

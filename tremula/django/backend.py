@@ -1,7 +1,8 @@
 """The backend for Django's `TASKS` setting, which stores each task as a job.
 
 A result's id is `QUEUE:KEY`, with the job's random unique key: a job in the outbox has no id yet.
-A job that was submitted in another way has the result `QUEUE:JOB_ID`.
+A job that was submitted in another way has the result `QUEUE:JOB_ID`. So does a task with a unique
+key of its own, except in the outbox. There KEY is `UNIQUE_KEY-RANDOM`, and is a tag of the job.
 """
 
 import re
@@ -9,6 +10,7 @@ import secrets
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from hashlib import sha256
 from ssl import SSLContext
 from typing import Any, Final
 
@@ -23,10 +25,11 @@ from tremula.client.options import ClientOptions
 from tremula.django import results
 from tremula.django.framework import BaseTaskBackend, exceptions, signals, task_backends
 from tremula.django.loading import load_task, missing_task
+from tremula.django.options import options_of
 from tremula.effects import submit
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.events.topics import validate_name
-from tremula.jobs.options import parse_job_options
+from tremula.jobs.options import as_json, merge_job_options, parse_job_options
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED
 from tremula.outbox.transactions import commits_at_once, refuse_other_django_transaction
@@ -34,9 +37,9 @@ from tremula.outbox.transactions import commits_at_once, refuse_other_django_tra
 ATTEMPTS: Final = 5  # without the option MAX_ATTEMPTS, for a task that is interrupted
 QUEUE_CHARACTERS_MAX: Final = 38  # Django promises result ids of fewer than 64 characters
 _CONNECTION_OPTIONS: Final = ("ENDPOINTS", "TLS", "TOKEN")
-_JOB_OPTIONS: Final = ("MAX_ATTEMPTS", "BACKOFF", "TIMEOUT")
+_JOB_OPTIONS: Final = ("MAX_ATTEMPTS", "BACKOFF", "BACKOFF_MAX", "TIMEOUT")
 _OPTIONS: Final = (*_CONNECTION_OPTIONS, *_JOB_OPTIONS, "OUTBOX", "QUEUE_PREFIX")
-_RESULT_ID: Final = re.compile(r"(.+):(?:([0-9a-f]{24})|([0-9]{1,18}))")
+_RESULT_ID: Final = re.compile(r"(.+):(?:([0-9a-f]{24}|[0-9a-f]{16}-[0-9a-f]{7})|([0-9]{1,18}))")
 
 # Django creates a backend for each thread or request. A client reopens itself after a fork.
 _clients: dict[str, BlockingClient] = {}
@@ -97,7 +100,7 @@ class TremulaBackend(BaseTaskBackend):
         """Submit a task, or write it to the outbox if that database is in a transaction."""
         self.validate_task(task)
         key, priority = secrets.token_hex(12), int(task.priority)
-        payload = {
+        payload: dict[str, Any] = {
             "id": f"{task.queue_name}:{key}",
             "backend": self.alias,
             "priority": priority,
@@ -106,19 +109,44 @@ class TremulaBackend(BaseTaskBackend):
         }
         result = results.new_result(task, {**payload, "args": args, "kwargs": kwargs})
         payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
-        options = self._job_options()
-        options |= {"priority": priority or None, "at": task.run_after}
-        queue = self.job_queue(task.queue_name)
-        effect = submit(queue, task.module_path, payload, unique_key=key, **options)
         alias = self.options.get("OUTBOX")
         if alias:
             refuse_other_django_transaction(connections[alias])
-        if alias and not commits_at_once(connections[alias]):
-            outbox.add(connections[alias], effect)
+        uses_outbox = alias and not commits_at_once(connections[alias])
+        options = self._submit_options(task, payload)
+        if "unique_key" not in options:
+            options["unique_key"] = key
+        elif uses_outbox:
+            tag = f"{options['unique_key']}-{key[:7]}"
+            options["tags"] = [*options.get("tags", ()), tag]
+            payload["id"] = f"{task.queue_name}:{tag}"
         else:
-            self.client.request(*effect)
+            del payload["id"]
+        if "max_attempts" in options_of(task):  # the worker decides whether to retry an exception
+            payload["max_attempts"] = options.get("max_attempts")
+        effect = submit(self.job_queue(task.queue_name), task.module_path, payload, **options)
+        if uses_outbox:
+            outbox.add(connections[alias], effect)
+            results.set_id(result, payload["id"])
+        else:
+            job_id, _ = self.client.request(*effect)
+            results.set_id(result, payload.get("id", f"{task.queue_name}:{job_id}"))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
+
+    def _submit_options(self, task: Any, payload: dict[str, Any]) -> dict[str, Any]:
+        """Combine the options of the backend and the task. Only arguments make tasks duplicates."""
+        given = merge_job_options(self._job_options(), options_of(task))
+        given["priority"] = payload["priority"] or None
+        if task.run_after:
+            given = merge_job_options(given, {"at": task.run_after})
+        if not options_of(task):
+            return given
+        arguments = as_json([payload["args"], payload["kwargs"]]).encode()
+        options = parse_job_options(given, task.module_path, arguments) or {}
+        if "unique_key" in options:  # it must fit into a result's id
+            options["unique_key"] = sha256(options["unique_key"].encode()).hexdigest()[:16]
+        return options
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current result. Raises TaskResultDoesNotExist."""
@@ -127,7 +155,7 @@ class TremulaBackend(BaseTaskBackend):
         if parts and self.has_queue(parts[1]):
             queue, key, job_id = parts.groups()
             if key:
-                result = self._find(queue, key)
+                result = self._find(queue, key) or self._find_original(queue, key)
             else:
                 result = self._from_cluster(queue, self.job_queue(queue), int(job_id))
         if result is None or result.id != result_id:
@@ -150,20 +178,31 @@ class TremulaBackend(BaseTaskBackend):
         # A relay or a worker may have moved the task since the first read.
         return result or self._from_cluster(queue, own, key)
 
+    def _find_original(self, queue: str, key: str) -> Any:
+        """Find the task of which one from the outbox has turned out to be a duplicate."""
+        unique_key, is_tag, _ = key.partition("-")
+        result = self._from_cluster(queue, self.job_queue(queue), unique_key) if is_tag else None
+        if result is not None:
+            results.set_id(result, f"{queue}:{key}")
+        return result
+
     def _from_cluster(self, queue: str, job_queue: str, key_or_id: str | int) -> Any:
         try:
             if isinstance(key_or_id, int):
                 ids = [key_or_id]
             else:
-                ids = [job["id"] for job in self.client.queue(job_queue).list(unique_key=key_or_id)]
+                field = "tag" if "-" in key_or_id else "unique_key"
+                ids = self.client.request("job.find", [job_queue, {field: key_or_id}])
             if not ids:
                 return None
-            job = self.client.job(job_queue, ids[0]).info()
+            job = self.client.job(job_queue, ids[-1]).info()
         except Rejected as error:
             if error.code not in ("unknown_queue", "unknown_job"):
                 raise
             return None
         result = self._decode(queue, job["id"], job["name"], job["payload"])
+        if isinstance(key_or_id, int) and "-" in result.id.rpartition(":")[2]:
+            results.set_id(result, f"{queue}:{key_or_id}")  # as a duplicate's caller knows it
         results.add_attempts(result, job)
         return result
 
@@ -179,7 +218,7 @@ class TremulaBackend(BaseTaskBackend):
     def _from_outbox(self, queue: str, key: str) -> Any:
         with connections[self.options["OUTBOX"]].cursor() as cursor:
             query = "SELECT effect, error FROM tremula_outbox WHERE effect LIKE %s"
-            cursor.execute(query, [f'%"unique_key":"{key}"%'])
+            cursor.execute(query, [f'%"{key}"]%' if "-" in key else f'%"unique_key":"{key}"%'])
             effect, error = cursor.fetchone() or (None, None)
         if effect is None:
             return None

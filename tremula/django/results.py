@@ -13,6 +13,7 @@ from typing import Any, Final
 from django.conf import settings
 
 from tremula.django.framework import base
+from tremula.django.options import options_of, with_options
 from tremula.limits.events import ERROR_BYTES_MAX, NAME_BYTES_MAX
 from tremula.values.encoding import shorten
 
@@ -65,6 +66,10 @@ def initial_result(
     }
     if any(getattr(task, field) != value for field, value in changes.items()):
         task = task.using(**changes)  # slow, because it validates the task again
+    if "max_attempts" in payload and payload["max_attempts"] != options_of(task).get(
+        "max_attempts"
+    ):
+        task = with_options(task, max_attempts=payload["max_attempts"])
     return new_result(task, {"id": f"{queue}:{job_id}", **payload})
 
 
@@ -72,6 +77,10 @@ def update(result: Any, status: str, **fields: object) -> None:
     """Change a result in place, as Django's own backends do."""
     for name, value in {"status": base.TaskResultStatus[status], **fields}.items():
         object.__setattr__(result, name, value)
+
+
+def set_id(result: Any, result_id: str) -> None:
+    object.__setattr__(result, "id", result_id)
 
 
 def add_attempts(result: Any, job: dict[str, Any]) -> None:

@@ -1,0 +1,47 @@
+"""Job options for Django's tasks: `@job_options(...)` and `with_options(task, ...)`.
+
+Other backends ignore them, so the same tasks run with Django's immediate backend in tests.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, TypeVar, Unpack, cast
+
+from tremula.django.framework import TASK_TYPES, base
+from tremula.jobs.options import JobOptions, merge_job_options
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _TaskWithOptions(base.Task):
+    job_options: Mapping[str, Any] = field(compare=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskContext(base.TaskContext):
+    """The context of a task with `takes_context=True`."""
+
+    job: Any  # a tremula.JobContext, as for `context.job.progress(50)`
+
+
+def job_options(**options: Unpack[JobOptions]) -> Callable[[T], T]:
+    """Set the default options of a task. Put this decorator above `@task`."""
+    return lambda task: with_options(task, **options)
+
+
+def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
+    """Return a copy of a task with more options: `with_options(send, tenant="acme").enqueue()`."""
+    if not isinstance(task, TASK_TYPES):
+        raise TypeError(f"expected a task, got {task!r}: put @job_options above @task")
+    if unknown := options.keys() - JobOptions.__optional_keys__:
+        raise TypeError(f'a job has no option "{min(unknown)}"')
+    if "priority" in options:
+        raise TypeError("set the priority with @task(priority=...) or task.using(priority=...)")
+    copied = {each.name: getattr(task, each.name) for each in fields(base.Task)}
+    merged = merge_job_options(options_of(task), options)
+    return cast(T, _TaskWithOptions(**copied, job_options=merged))
+
+
+def options_of(task: object) -> Mapping[str, Any]:
+    return task.job_options if isinstance(task, _TaskWithOptions) else {}
