@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from cluster.gateway.bodies import JSON, bytes_of
 from cluster.gateway.call import Call, json_response
-from cluster.gateway.schemas import JobContent
+from cluster.gateway.job_schemas import JobContent
 from tremula.errors import Malformed, TremulaError
 from tremula.jobs import options as job_options
 

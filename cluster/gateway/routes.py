@@ -33,6 +33,7 @@ from cluster.gateway import (
 from cluster.gateway import schemas as t
 from cluster.gateway.arguments import json_fields
 from cluster.gateway.call import Call
+from cluster.gateway.job_schemas import JobSubmission, QueueDefinition, RunStart
 from tremula.limits.keys import USAGE_TIMEOUT_MS
 from tremula.requests import REQUESTS, Argument, Kind, Request
 from tremula.requests.types.jobs import Queue
@@ -313,7 +314,7 @@ ROUTES: Final = (
     Route("PUT", "/queues/{queue}", definitions.define_queue,
           '-X PUT -d \'{"rate": "100/1m"}\' $api/queues/mail',
           description="Create a queue, or change the given options.", request_name="queue.define",
-          body=t.QueueDefinition, response_type=Queue | t.QueueName),
+          body=QueueDefinition, response_type=Queue | t.QueueName),
     Route("DELETE", "/queues/{queue}", "queue.remove", "-X DELETE $api/queues/mail", result="left",
           errors="404 409"),
     Route("GET", "/queues/{queue}/jobs", jobs.page, '"$api/queues/mail/jobs?state=dead"',
@@ -326,7 +327,7 @@ ROUTES: Final = (
     Route("POST", "/queues/{queue}/jobs", definitions.submit,
           '-d \'{"name": "send", "payload": {"to": "ann"}, "tags": ["news"]}\' '
           "$api/queues/mail/jobs", description="Submit a job.", request_name="job.submit",
-          body=t.JobSubmission,
+          body=JobSubmission,
           response_type=t.Submitted, success_statuses="200 201", errors="409"),
     Route("GET", "/queues/{queue}/jobs/{id}", "job.show", "$api/queues/mail/jobs/JOB",
           errors="404"),
@@ -337,7 +338,7 @@ ROUTES: Final = (
     Route("POST", "/queues/{queue}/runs", workflows.start,
           '-d \'{"name": "welcome", "id": "ann", "input": {"to": "ann"}}\' $api/queues/mail/runs',
           description="Start a workflow run, and return the id of its job.",
-          request_name="job.submit", body=t.RunStart, response_type=t.Submitted,
+          request_name="job.submit", body=RunStart, response_type=t.Submitted,
           success_statuses="200 201", errors="409"),
     Route("GET", "/queues/{queue}/runs/{run}", workflows.timeline, "$api/queues/mail/runs/JOB",
           request_name="workflow.show", parameters=t.AfterIdQuery, response_type=t.RunTimeline,

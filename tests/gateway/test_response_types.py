@@ -11,6 +11,7 @@ import pytest
 from cluster.gateway import schemas
 from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
+from cluster.gateway.job_schemas import JobContent, JobSubmission, QueueDefinition
 from cluster.gateway.openapi import document, operation_of
 from cluster.gateway.routes import ROUTES
 from tests.gateway.examples import METHODS, ExampleRunner
@@ -47,6 +48,7 @@ def test_every_response_matches_its_schema(tmp_path: Path) -> None:
 
 def test_http_has_all_job_and_queue_options_of_the_python_client() -> None:
     """Both are converted by the same functions."""
-    job = schemas.JobSubmission.__annotations__.keys() - schemas.JobContent.__annotations__.keys()
+    job = JobSubmission.__annotations__.keys() - JobContent.__annotations__.keys()
+    job -= {"rate_jobs", "rate_ms"}  # the form of `rate` in effects
     assert job == JobOptions.__annotations__.keys()
-    assert schemas.QueueDefinition.__annotations__.keys() == QueueOptions.__annotations__.keys()
+    assert QueueDefinition.__annotations__.keys() == QueueOptions.__annotations__.keys()
