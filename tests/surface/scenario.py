@@ -324,6 +324,7 @@ def members(r: Recorder) -> None:
 def python_results(r: Recorder) -> None:
     """Annotations do not show whether a result is a list or a tuple, so call the methods."""
     with tremula.open_client(r.endpoint, options=tremula.ClientOptions(timeout="90s")) as client:
+        client.contenders("free")
         revision = client.publish("python.called", "1", key="k", headers={"a": "b"})
         results = {
             "put": client.put("p", "1"),
