@@ -1,0 +1,186 @@
+"""Generate a program from a seed. A call blocks for ever only where something will interrupt it."""
+
+from __future__ import annotations
+
+import itertools
+from math import inf
+from random import Random
+from typing import Final
+
+from simulation.workflows.programs import (
+    MAX_ATTEMPTS,
+    Block,
+    Branches,
+    Call,
+    Children,
+    Patched,
+    Program,
+    Sleep,
+    Statement,
+    Step,
+    Timeout,
+    Try,
+    Wait,
+    calls_in,
+)
+
+DEPTH_MAX: Final = 2  # of nested branches
+MAIN: Final = "main"  # the channel of the function's own task
+
+
+def generate(seed: int, runtime: str) -> Program:
+    """Return a program for "asyncio", "trio" or "sync"."""
+    return _Generator(Random(f"{runtime}/{seed}"), runtime).program()
+
+
+class _Generator:
+    def __init__(self, random: Random, runtime: str) -> None:
+        self._random = random
+        self._is_async = runtime != "sync"
+        self._joins = ["group", "gather"] if runtime == "asyncio" else ["group"]
+        self._numbers = itertools.count(1)
+        self._restarts = 0
+
+    def program(self) -> Program:
+        earlier: tuple[Block, ...] = ()
+        if self._chance(0.2):
+            earlier = (self._block(MAIN, depth=1),)
+            self._restarts += 1
+        body = self._block(MAIN, depth=0)
+        if self._chance(0.25):  # signals that stay buffered meanwhile
+            before, after = (Wait(self._name("wait"), "signal", MAIN, "early") for _ in range(2))
+            body = (before, *body, after)
+        match self._random.choice(["return", "cancel", "cancel", "retry", "deploy"]):
+            case "cancel":
+                return self._cancelled(earlier, body)
+            case "retry":
+                broken = Step(self._name("broken"), self._duration_s(), needs_repair=True)
+                failing = self._beside((broken,), self._calls(MAIN))
+                if self._chance(0.4):
+                    body += (Try(failing, (self._step("undo"),), reraises=True),)
+                    return Program((*earlier, body), "dead")
+                body += failing
+            case "deploy":
+                replaced = Wait(self._name("replaced"), "signal", "deploy", "after a deploy")
+                first = Patched(self._step("patch"))
+                body = (first, self._step(), *body, replaced, Patched(self._step("patch")))
+        body += (self._step(), self._sleep())
+        return Program((*earlier, body), "completed")
+
+    def _cancelled(self, earlier: tuple[Block, ...], body: Block) -> Program:
+        """Return a program that is cancelled at a random call, or else where it blocks."""
+        blocked = self._blocked("silent")
+        other: Block = (self._step(), self._step(), self._step())
+        if self._chance(0.3):
+            other = (Try(other, (self._step("undo"),)),)
+        body += self._beside((blocked,), other)
+        calls = [call for part in (*earlier, body) for call in calls_in(part)]
+        cancelled_at = frozenset([blocked.name, self._random.choice(calls).name])
+        cleanup: Block = (self._step("undo"), self._sleep())
+        if self._chance(0.3):
+            cleanup = self._beside(cleanup, (self._step("undo"),))
+        return Program((*earlier, (Try(body, cleanup),)), "cancelled", cancelled_at)
+
+    def _beside(self, block: Block, other: Block) -> Block:
+        """Return a block that usually has another branch beside it."""
+        if not self._is_async or self._chance(0.2):
+            return block
+        return (self._branches(self._random.choice(self._joins), [block, other]),)
+
+    def _block(self, channel: str, depth: int) -> Block:
+        """Return statements that end, and that raise nothing by themselves."""
+        count = self._random.randint(1, 2 if depth else 3)
+        return tuple(self._statement(channel, depth) for _ in range(count))
+
+    def _statement(self, channel: str, depth: int) -> Statement:
+        if self._chance(0.75 if depth else 0.35):
+            return self._call(channel)
+        kinds = ["failure"]
+        if self._is_async and depth < DEPTH_MAX:
+            kinds += ["join", "race", "failing branch", "failing branch"]
+        if self._is_async and depth == 0:
+            kinds.append("timeout")
+        join = self._random.choice(self._joins)
+        match self._random.choice(kinds):
+            case "join":
+                channels = (channel, self._name("channel"))
+                return self._branches(join, [self._block(each, depth + 1) for each in channels])
+            case "race":
+                winner = self._calls(self._name("channel"))
+                return self._branches("race", [winner, self._loser(channel, depth, "race")])
+            case "failing branch":
+                blocks = [(self._failing(),), self._loser(channel, depth, join)]
+                return Try((self._branches(join, blocks),), (self._step("undo"),))
+            case "timeout":
+                # A run that waits for children loses its timers.
+                return Timeout((self._step(), self._blocked(channel, without="children")))
+            case _:
+                return Try((self._failing(),), (self._step("undo"),))
+
+    def _branches(self, kind: str, blocks: list[Block]) -> Branches:
+        self._random.shuffle(blocks)
+        return Branches(self._name(kind), kind, tuple(blocks))
+
+    def _loser(self, channel: str, depth: int, kind: str) -> Block:
+        """Return a branch that another one will interrupt, unless it ends first."""
+        if self._chance(0.5):
+            return self._block(channel, depth + 1)
+        # The running steps of a failed `gather` must finish, also in nested branches.
+        may_be_orphan = kind == "gather" or (depth > 0 and "gather" in self._joins)
+        return (self._blocked(channel, without="step" if may_be_orphan else ""),)
+
+    def _calls(self, channel: str) -> Block:
+        return tuple(self._call(channel) for _ in range(self._random.randint(1, 2)))
+
+    def _call(self, channel: str) -> Call:
+        match self._random.choices(["step", "wait", "sleep", "children"], [3, 4, 1, 2]):
+            case ["step"]:
+                return self._step()
+            case ["wait"]:
+                sent = self._random.choice(["early", "early", "on demand", "on demand", "never"])
+                return self._wait(channel, sent, has_timeout=sent == "never" or self._chance(0.2))
+            case ["sleep"]:
+                return self._sleep()
+            case _:
+                count = self._random.choice([1, 2, 2, 3])
+                concurrency = count - 1 if count > 1 and self._chance(0.8) else None
+                return Children(self._name("children"), ("return",) * count, concurrency)
+
+    def _failing(self) -> Call:
+        name = self._name("failing")
+        if self._chance(0.15):
+            return Children(name, ("fail", "return"))
+        if self._is_async and self._chance(0.2):
+            return Step(name, inf, has_timeout=True)
+        return Step(name, self._duration_s(), failures=MAX_ATTEMPTS)
+
+    def _blocked(self, channel: str, without: str = "") -> Call:
+        kinds = ["wait", "children", "step", "step"] if self._is_async else ["wait", "children"]
+        match self._random.choice([kind for kind in kinds if kind != without]):
+            case "step":
+                return Step(self._name("endless"), inf)
+            case "children":
+                return Children(self._name("endless"), ("hang",))
+            case _:
+                return self._wait(channel, "never", has_timeout=False)
+
+    def _step(self, label: str = "step") -> Step:
+        return Step(self._name(label), self._duration_s(), failures=int(self._chance(0.15)))
+
+    def _sleep(self) -> Sleep:
+        return Sleep(self._name("sleep"), is_until=self._chance(0.2))
+
+    def _wait(self, channel: str, sent: str, *, has_timeout: bool) -> Wait:
+        kind = self._random.choice(["signal", "signal", "first", "event", "key"])
+        if kind in ("event", "key"):  # only signals are sure to outlast a restart
+            channel = f"{channel}-{kind}{self._restarts}"
+        return Wait(self._name("wait"), kind, channel, sent, has_timeout)
+
+    def _duration_s(self) -> float:
+        return self._random.choice([0.0, 0.0, 0.01, 0.05, 0.2])
+
+    def _name(self, label: str) -> str:
+        return f"{label}{next(self._numbers)}"
+
+    def _chance(self, probability: float) -> bool:
+        return self._random.random() < probability

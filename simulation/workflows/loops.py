@@ -1,0 +1,62 @@
+"""Branches and timeouts, as an application writes them for each event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+Branch = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Trio:
+    """A nursery, whose own task runs the last branch."""
+
+    async def sleep(self, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    async def move_on_after(self, seconds: float, body: Branch) -> None:
+        with trio.move_on_after(seconds):
+            await body()
+
+    async def run_branches(self, kind: str, branches: list[Branch]) -> None:
+        async def run(branch: Branch) -> None:
+            await branch()
+            if kind == "race":
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for branch in branches[:-1]:
+                nursery.start_soon(run, branch)
+            await run(branches[-1])
+
+
+class Asyncio:
+    """A task group, or `gather`."""
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def move_on_after(self, seconds: float, body: Branch) -> None:
+        task = asyncio.current_task()
+        with suppress(TimeoutError):
+            # In Python 3.11.2, `timeout` does not work once a task group has failed in this task.
+            if task is not None and task.cancelling():
+                await asyncio.wait_for(body(), seconds)
+            else:
+                async with asyncio.timeout(seconds):
+                    await body()
+
+    async def run_branches(self, kind: str, branches: list[Branch]) -> None:
+        if kind == "gather":
+            await asyncio.gather(*(branch() for branch in branches))
+            return
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(branch()) for branch in branches]
+            if kind == "race":
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in tasks:
+                    task.cancel()

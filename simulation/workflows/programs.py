@@ -1,0 +1,111 @@
+"""The statements of a workflow program. Each name occurs once in a program."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+MAX_ATTEMPTS: Final = 2  # of a step
+
+
+@dataclass(frozen=True)
+class Step:
+    """A step whose effect reports it."""
+
+    name: str
+    takes_s: float = 0.0  # may be infinite
+    failures: int = 0  # of its first attempts
+    has_timeout: bool = False
+    needs_repair: bool = False  # it fails until the run has been dead
+
+
+@dataclass(frozen=True)
+class Sleep:
+    """A sleep, which usually causes a replay."""
+
+    name: str
+    is_until: bool = False
+
+
+@dataclass(frozen=True)
+class Wait:
+    """A wait for the next message of a channel. Concurrent branches have different channels."""
+
+    name: str
+    kind: str  # "signal", "event", "key", or "first" for a signal among other sources
+    channel: str
+    sent: str  # when a message is sent for it: "early", "on demand", "after a deploy" or "never"
+    has_timeout: bool = False
+
+
+@dataclass(frozen=True)
+class Children:
+    """Children that each run a step, sleep, and run another step."""
+
+    name: str
+    endings: tuple[str, ...]  # "return", "fail" or "hang"
+    concurrency: int | None = None
+
+
+@dataclass(frozen=True)
+class Branches:
+    """Concurrent blocks."""
+
+    name: str
+    kind: str  # "group", "gather", or "race", where the first to end cancels the others
+    blocks: tuple[Block, ...]
+
+
+@dataclass(frozen=True)
+class Timeout:
+    """A block under a timer of the event loop."""
+
+    body: Block
+
+
+@dataclass(frozen=True)
+class Try:
+    """A block that is compensated if it fails or the run is cancelled."""
+
+    body: Block
+    cleanup: Block
+    reraises: bool = False  # a failure; a cancellation always propagates
+
+
+@dataclass(frozen=True)
+class Patched:
+    """A step that the deploy adds under `run.patched`."""
+
+    step: Step
+
+
+Call = Step | Sleep | Wait | Children
+Statement = Call | Branches | Timeout | Try | Patched
+Block = tuple[Statement, ...]
+
+
+@dataclass(frozen=True)
+class Program:
+    """A workflow function, and what happens to its run."""
+
+    parts: tuple[Block, ...]  # with `run.restart` between them
+    final_state: str
+    cancelled_at: frozenset[str] = frozenset()  # the run is cancelled once it reaches any of these
+
+
+def calls_in(block: Block) -> list[Call]:
+    """Return the calls of a block, at any depth."""
+    calls: list[Call] = []
+    for statement in block:
+        match statement:
+            case Branches():
+                calls += [call for each in statement.blocks for call in calls_in(each)]
+            case Timeout():
+                calls += calls_in(statement.body)
+            case Try():
+                calls += calls_in(statement.body + statement.cleanup)
+            case Patched():
+                calls.append(statement.step)
+            case _:
+                calls.append(statement)
+    return calls
