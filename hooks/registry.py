@@ -4,7 +4,7 @@ Handlers written for earlier releases import the decorators and their context fr
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Protocol
@@ -12,6 +12,8 @@ from typing import Any, Protocol
 from tremula.handlers.context import ClientUnavailable, HookContext
 from tremula.handlers.decorators import MARK, Mark, hook, job, validate_function
 from tremula.handlers.exceptions import GiveUp, Snooze, Veto
+from tremula.jobs.definition import definition_of
+from tremula.runtime.routes import policy_of
 
 __all__ = [
     "BuiltIn", "ClientUnavailable", "Function", "GiveUp", "HookContext", "RegisteredFunction",
@@ -29,6 +31,7 @@ class RegisteredFunction:
     where: str  # module and function, for messages
     pattern: str | None
     options: Mapping[str, object]  # not validated yet; `assemble` does that
+    policy: Sequence[Any] = ()  # the fields of its `Policy`
 
 
 class BuiltIn(Protocol):
@@ -51,6 +54,9 @@ def marked(module: ModuleType) -> Iterator[tuple[str, Callable[..., Any]]]:
 
 
 def _takes_a_context(function: Callable[..., Any]) -> bool:
+    definition = definition_of(function)
+    if definition is not None and definition.arguments:
+        return True
     try:
         inspect.signature(function).bind(None)
     except TypeError:
@@ -97,10 +103,11 @@ class Registry:
             raise ValueError(f'{where} and {other} both register a handler "{handler_id}"')
         if problem := validate_function(function):
             raise ValueError(f"{where} {problem}")
+        policy = policy_of(function)
         if not _takes_a_context(function):
             raise ValueError(f"{where} takes no event: a handler has one argument, the context")
         self.functions[handler_id] = function
-        self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options)
+        self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options, policy)
         if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:
             self.add(starter, where)  # the handler of events that submits this function's jobs
 

@@ -79,9 +79,11 @@ if TYPE_CHECKING:
     )
     from tremula.handlers.context import HookContext
     from tremula.handlers.decorators import hook, job, on_shutdown, on_startup
-    from tremula.handlers.exceptions import GiveUp, Snooze, Veto
+    from tremula.handlers.exceptions import GiveUp, Snooze, Stopped, Veto
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
+    from tremula.runtime.context import JobContext
+    from tremula.runtime.middleware import job_middleware
     from tremula.version import VERSION as __version__
     from tremula.workflows.blocking_run import BlockingRun
     from tremula.workflows.decorator import workflow
@@ -123,6 +125,7 @@ __all__ = [
     "HookContext",
     "Index",
     "Job",
+    "JobContext",
     "JobFailed",
     "LeaderChanged",
     "Lease",
@@ -150,6 +153,7 @@ __all__ = [
     "RunCancelled",
     "Snooze",
     "StepFailed",
+    "Stopped",
     "Stopping",
     "Subspace",
     "Timeout",
@@ -176,6 +180,7 @@ __all__ = [
     "errors",
     "hook",
     "job",
+    "job_middleware",
     "on_shutdown",
     "on_startup",
     "open_asyncio_client",
@@ -204,9 +209,11 @@ _NAMES_BY_MODULE = {
     "tremula.effects": "Effect compare delete publish publish_later put respond submit txn",
     "tremula.handlers.context": "HookContext",
     "tremula.handlers.decorators": "hook job on_shutdown on_startup",
-    "tremula.handlers.exceptions": "GiveUp Snooze Veto",
+    "tremula.handlers.exceptions": "GiveUp Snooze Stopped Veto",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
+    "tremula.runtime.context": "JobContext",
+    "tremula.runtime.middleware": "job_middleware",
     "tremula.workflows.decorator": "workflow",
     "tremula.workflows.blocking_run": "BlockingRun",
     "tremula.workflows.run": "Run",

@@ -13,9 +13,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, SupportsIndex, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    ParamSpec,
+    SupportsIndex,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from tremula.groups.steps import operation_steps
+from tremula.jobs.functions import DEFINITION, Submittable, shows_first_overload
 from tremula.limits.events import INTEGER_MAX
 from tremula.values.lease_ids import parse_lease_id
 from tremula.values.units import Duration, in_ms
@@ -23,6 +34,9 @@ from tremula.values.units import Duration, in_ms
 if TYPE_CHECKING:  # every client imports this module
     from tremula.events.event import Event
     from tremula.jobs.options import JobOptions
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 REPLY_MS: Final = 60_000
 """The default time within which a request can be answered."""
@@ -51,6 +65,14 @@ class Effect:
     @property
     def size_bytes(self) -> int:
         return 16 + _size(self.arguments)
+
+
+@dataclass(frozen=True)
+class WithEffects(Generic[T]):
+    """The result of a job, a step or a workflow, and effects that commit with it."""
+
+    result: T
+    effects: Iterable[Effect]
 
 
 def put(
@@ -136,6 +158,7 @@ def publish_later(
     return Effect("publish_later", (*arguments, _options(None, None, schema_version), wait_ms))
 
 
+@overload
 def submit(
     queue: str,
     name: str,
@@ -144,11 +167,34 @@ def submit(
     content_type: str | None = None,
     headers: dict[str, str] | None = None,
     **options: Unpack[JobOptions],
-) -> Effect:
-    """Submit a job: `submit("mail", "send", {"to": "ann"}, delay="10m")`.
+) -> Effect: ...
+@overload
+def submit(function: Submittable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Effect: ...
+@shows_first_overload
+def submit(*args: Any, **kwargs: Any) -> Effect:
+    """Submit a job, as `submit(send, order)` or `submit("mail", "send", payload, delay="10m")`.
 
-    A payload of bytes is stored unchanged, and any other as JSON.
+    After a function with `@job`, all arguments are its own, and `send.using(...)` sets options. A
+    payload of bytes is stored unchanged, and any other as JSON.
     """
+    definition = getattr(args[0], DEFINITION, None) if args else None
+    if definition is not None:
+        payload = definition.arguments.encode(args[1:], kwargs)
+        return _submit_by_name(definition.queue, definition.name, payload, **definition.options)
+    if args and callable(args[0]):
+        raise TypeError(f"submit: {args[0]!r} needs the decorator @job(QUEUE)")
+    return _submit_by_name(*args, **kwargs)
+
+
+def _submit_by_name(
+    queue: str,
+    name: str,
+    payload: object = None,
+    *,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+    **options: Unpack[JobOptions],
+) -> Effect:
     from tremula.jobs import options as job_options
 
     _text("queue", queue)

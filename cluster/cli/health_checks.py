@@ -12,9 +12,10 @@ from urllib.parse import urlsplit
 import trio
 import typer
 
-from hooks.processes.command import Command, describe_status
+from hooks.processes.command import Command
 from tremula.net.address import parse_address
 from tremula.net.connecting import open_stream
+from tremula.processes.process_tree import describe_status
 
 Probe = Callable[[], Awaitable[str | None]]
 

@@ -1,4 +1,4 @@
-"""Run a command under a lease, through a keeper process (see `hooks.processes.keeper_main`)."""
+"""Run a command under a lease, through a keeper process (see `tremula.processes.keeper_main`)."""
 
 import errno
 import os
@@ -16,14 +16,16 @@ from typing import Any, Final
 import trio
 
 from cluster.cli.outcome import Exit, Failure
-from hooks.processes import keeper_main
 from hooks.processes.command import Command
-from hooks.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_variable
+from tremula.processes import keeper_main
+from tremula.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_variable
 
-# The keeper starts quickly without site-packages, and ignores the user's PYTHON* variables.
+# The keeper starts quickly without site-packages and tremula/__init__.py, and ignores the user's
+# PYTHON* variables.
 _KEEPER: Final = (
     sys.executable, "-I", "-S", "-c",
-    f"import sys; sys.path.append({str(Path(keeper_main.__file__).parents[2])!r}); "
+    "import sys; package = sys.modules['tremula'] = type(sys)('tremula'); "
+    f"package.__path__ = [{str(Path(keeper_main.__file__).parents[1])!r}]; "
     f"from {keeper_main.__name__} import main; main()",
 )  # fmt: skip
 # Shares of the margin before a lease's deadline. A running wrapper acts first, at the full margin.

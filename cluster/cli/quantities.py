@@ -2,29 +2,21 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import typer
 
-from tremula.limits.events import INTEGER_MAX
-from tremula.values.units import format_duration, in_largest_unit, parse_duration, parse_seconds
+from tremula.values.units import (
+    UNITS_BYTES,
+    format_duration,
+    in_largest_unit,
+    parse_duration,
+    parse_seconds,
+)
+from tremula.values.units import parse_size as parse_size
 
 _OLD_OPTIONS: Final = ("--ttl-ms", "--delay-ms", "--lease-ms", "--cooldown-ms", "--backoff-ms")
-_SIZE: Final = re.compile(r"([0-9]{1,19})([A-Za-z]{0,3})")
-_BYTES: Final = {
-    "": 1,
-    "B": 1,
-    "KiB": 1 << 10,
-    "MiB": 1 << 20,
-    "GiB": 1 << 30,
-    "TiB": 1 << 40,
-    "KB": 10**3,
-    "MB": 10**6,
-    "GB": 10**9,
-    "TB": 10**12,
-}
 
 
 def duration_option(*names: str, help: str, **more: Any) -> Any:
@@ -70,7 +62,7 @@ def show_size(size: int | None) -> str | None:
     """Format a size in the largest binary unit that divides it."""
     if size is None:
         return None
-    units = ((factor, unit) for unit, factor in _BYTES.items() if unit == "B" or "i" in unit)
+    units = ((factor, unit) for unit, factor in UNITS_BYTES.items() if unit == "B" or "i" in unit)
     return in_largest_unit(size, units)
 
 
@@ -96,14 +88,3 @@ def _durations(text: str) -> list[int]:
 
 def _in_ms(numbers: str) -> str:
     return ",".join(f"{number.strip()}ms" for number in numbers.split(","))
-
-
-def parse_size(text: str) -> int:
-    """Parse a size such as `10MiB` to bytes."""
-    match = _SIZE.fullmatch(text)
-    if match is None or match[2] not in _BYTES or not int(match[1]):
-        raise ValueError(f"expected a size like 1000, 10MiB or 2GB, got {text!r}")
-    size = int(match[1]) * _BYTES[match[2]]
-    if size > INTEGER_MAX:
-        raise ValueError(f"a size must be at most {INTEGER_MAX} bytes, got {text!r}")
-    return size

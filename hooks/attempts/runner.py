@@ -9,6 +9,7 @@ import trio
 from hooks.attempts.attempt import Attempt, Outcome
 from hooks.configuration.definition import HandlerDefinition
 from tremula.handlers.delivery import Delivery
+from tremula.jobs.definition import Policy
 
 OnEnd = Callable[[Outcome | None], None]
 """Called once with an attempt's outcome, or with None if the attempt was stopped."""
@@ -53,6 +54,10 @@ class Runner(Protocol):
     async def execute(self, attempt: Attempt) -> Outcome:
         """Run an attempt. Cancelling the call stops it."""
         ...
+
+    def job_policy(self, attempt: Attempt) -> Policy:
+        """Return the retry options that `@job` has given the attempt's function."""
+        return Policy()
 
     def prepare(self) -> None:
         """Start what the runner would otherwise start for its first attempt."""

@@ -13,14 +13,13 @@ from hooks.configuration.parsers import integer
 from hooks.configuration.tables import TableReader
 from hooks.configuration.terms import ExecutionMode, Scope
 from tremula.events.topics import is_reserved, validate_topic
-from tremula.limits.events import LEASE_MS_MAX
+from tremula.limits.events import JOB_TIMEOUT_MS, LEASE_MS_MAX
 
 EVENTS_QUEUE: Final = "hooks"
 """The default queue for jobs made from events. Handlers share it, so that priorities compare."""
 NO_TOPIC: Final = "hooks.queue"
 """The pattern of a handler that receives no events. No such topic exists."""
 JOB_TOPIC_PREFIX: Final = "hooks.job."
-_TIMEOUT_MS: Final = 3_600_000  # for jobs without a timeout: long enough for an export, but finite
 _QUEUE_HANDLER_KEYS: Final = (
     "name", "type", "version", "scope", "selector", "concurrency", "timeout_ms", "enabled",
     "required", "execution_mode", "queue", "job",
@@ -58,7 +57,7 @@ def add_defaults(values: dict[str, Any]) -> None:
         values.setdefault("job", values["name"])
     if not submits:
         values.setdefault("pattern", NO_TOPIC)
-        values.setdefault("timeout_ms", _TIMEOUT_MS)
+        values.setdefault("timeout_ms", JOB_TIMEOUT_MS)
 
 
 def check(reader: TableReader, type_keys: Collection[str]) -> None:

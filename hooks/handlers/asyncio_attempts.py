@@ -32,7 +32,7 @@ class AsyncioAttempts:
             try:
                 async with timeout:
                     returned = await resolve(function(context))
-                outcome = outcome_of_result(function, returned, context, self._limits)
+                outcome = outcome_of_result(returned, self._limits, LOOP_ADVICE["asyncio"])
             except BaseException as error:
                 if timeout.expired():
                     outcome = timed_out(timeout_ms)

@@ -27,11 +27,11 @@ from hooks.handlers.file_updater import (
 )
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClusterPort, Spawn
-from hooks.processes.command import describe_status
 from hooks.replicated import registrations
 from hooks.templates.store import KEY, MEMBERS, PREFIX, Query, RenderError, Store, TooMuchData, View
 from pubsub import groups, history
 from tremula.handlers.delivery import Delivery
+from tremula.processes.process_tree import describe_status
 from tremula.values.encoding import keep_tail, shorten
 
 ReportProblem = Callable[[str, str | None], None]

@@ -20,10 +20,11 @@ from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
 from hooks.handlers.renderers import NamedValue, Rendering, render
 from hooks.handlers.shell import KEEP_VARIABLE, OutputTail
 from hooks.limits import HookLimits
-from hooks.processes.command import Command, describe_status
+from hooks.processes.command import Command
 from hooks.system_ports import Spawn
 from hooks.templates.renderer import TemplateRenderer
 from hooks.templates.store import PREFIX, Query, RenderError, Store
+from tremula.processes.process_tree import describe_status
 
 RELOAD_TIMEOUTS_MAX: Final = 3
 """Attempts per version of a file. Each one may interrupt a slow restart of a service."""

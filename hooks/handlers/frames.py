@@ -4,19 +4,19 @@ From the node to the host:
 
     [START, version, settings]      sent once, first
     [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, [cluster_id, ancestors],
-     timeout_ms, coalesced, traceparent, [type, settings] or nil, whether it runs a job]
+     timeout_ms, coalesced, traceparent, [type, settings] or nil, the queue of its job or nil]
     [CANCEL, id]
     [STOP]                          run the shut-down callbacks
 
 From the host to the node:
 
     [LOADING, name]                 a module, file or entry point is about to be imported
-    [READY, [[handler_id, where, pattern, options], ...], [[name, text, suggestion], ...], files,
-     start-up errors, whether it has callbacks]
+    [READY, [[handler_id, where, pattern, options, policy], ...], [[name, text, suggestion], ...],
+     files, start-up errors, whether it has callbacks]
     [STOPPED]                       the shut-down callbacks have ended
     [REFUSED, text]                 instead of READY: the modules failed to load
     [DONE, id, effects, result, exchange]
-    [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run, quoted]
+    [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run, quoted, retry_in_ms]
     [STUCK, id]                     a sync handler is past its timeout; only a kill stops it
     [POSTPONED, id, delay_ms]
     [LOG, level, message, fields, id]
@@ -32,12 +32,12 @@ The node starts the host from its own release, so the version only guards agains
 installation.
 """
 
-from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
-import msgpack
+from tremula.processes.frames import FrameReader as FrameReader
+from tremula.processes.frames import pack as pack
 
-VERSION: Final = 10
+VERSION: Final = 11
 
 START: Final = 1
 RUN: Final = 2
@@ -53,28 +53,3 @@ LOADING: Final = 16
 POSTPONED: Final = 17
 JOB_OUTPUT: Final = 18
 STOPPED: Final = 19
-
-
-class FrameReader:
-    """Splits a byte stream into messages. Raises ValueError on invalid data."""
-
-    def __init__(self, frame_bytes_max: int) -> None:
-        self._unpacker = msgpack.Unpacker(
-            use_list=False, strict_map_key=False, max_buffer_size=frame_bytes_max
-        )
-
-    def feed(self, data: bytes) -> Iterator[tuple[Any, ...]]:
-        try:
-            self._unpacker.feed(data)
-            for message in self._unpacker:
-                if not isinstance(message, tuple) or not message:
-                    raise ValueError("not a message")
-                yield message
-        except (msgpack.UnpackException, msgpack.BufferFull, RecursionError) as error:
-            raise ValueError(f"not a stream of messages: {type(error).__name__}") from error
-
-
-def pack(*message: object) -> bytes:
-    """Encode a message. Raise ValueError, TypeError or OverflowError if msgpack cannot."""
-    packed: bytes = msgpack.packb(message)
-    return packed

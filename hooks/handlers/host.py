@@ -31,6 +31,7 @@ from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import ClientFactory, Spawn
 from tremula.handlers.context import Log
 from tremula.handlers.decorators import LOOP_VARIABLE, Loop
+from tremula.jobs.definition import Policy
 
 
 class HostNotStarted(Exception):
@@ -115,6 +116,11 @@ class Host(Runner):
     async def _run_isolation(self) -> None:
         await self._isolation_wanted.wait()
         await self._isolation.run()
+
+    def job_policy(self, attempt: Attempt) -> Policy:
+        handler_id = handler_id_of(attempt)
+        found = (each.policy for each in self.main.functions if each.handler_id == handler_id)
+        return Policy(*next(found, ()))
 
     def prepare(self) -> None:
         self._is_wanted.set()

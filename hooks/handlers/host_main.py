@@ -29,7 +29,15 @@ import trio
 from hooks.attempts.attempt import Outcome, Postponed, Succeeded
 from hooks.handlers import frames
 from hooks.handlers.callbacks import Callbacks
-from hooks.handlers.inprocess import call_async, call_sync, failed, no_function, resumed
+from hooks.handlers.inprocess import (
+    async_call,
+    call_async,
+    call_sync,
+    context_class,
+    failed,
+    no_function,
+    resumed,
+)
 from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.registry import Function, Registry
@@ -372,6 +380,7 @@ class _Server:
                 _, attempt_id, handler_id, name, *fields = message
                 function = self._registry.functions[handler_id]
                 context = self._context(attempt_id, name, None, fields)
+                function = async_call(function, context)
                 self._asyncio.start(function, attempt_id, context, fields[4], time.monotonic())
             elif message[0] == frames.CANCEL:
                 self._asyncio.cancel(message[1])
@@ -415,6 +424,8 @@ class _Server:
             self._ensure_task(nursery)
             due = trio.current_time() + fields[4] / 1000
             context = self._context(attempt_id, name, trio.CancelScope(deadline=due), fields)
+            if fields[-2] is None:  # it is not built in
+                function = async_call(function, context)
             await self._run_async(function, attempt_id, context, fields[4])
 
     async def _run_async(
@@ -463,9 +474,10 @@ class _Server:
     def _context(
         self, attempt_id: int, name: str, scope: trio.CancelScope | None, fields: Sequence[Any]
     ) -> HookContext:
-        deliveries, attempt, token, cluster_id, _, coalesced, traceparent, *_ = fields
-        return HookContext(
-            deliveries=tuple(map(Delivery.from_wire, deliveries)),
+        deliveries, attempt, token, cluster_id, _, coalesced, traceparent, _, queue = fields
+        deliveries = tuple(map(Delivery.from_wire, deliveries))
+        return context_class(deliveries[-1], queue)(
+            deliveries=deliveries,
             handler=name,
             attempt=attempt,
             fencing_token=token,
@@ -492,7 +504,7 @@ class _Server:
             return frames.pack(frames.POSTPONED, attempt_id, outcome.delay_ms)
         fields = (outcome.kind.value, outcome.error, outcome.final)
         pauses = (outcome.retry_after_ms, outcome.hold_handler_ms)
-        rest = (last, outcome.did_not_run, outcome.quoted)
+        rest = (last, outcome.did_not_run, outcome.quoted, outcome.retry_in_ms)
         return frames.pack(frames.FAILED, attempt_id, *fields, *pauses, *rest)
 
 
@@ -540,7 +552,9 @@ def _load(pipes: _Pipes, sources: Sequence[Any], paths: Sequence[str]) -> tuple[
     sys.path += paths
     share_with_folders(paths)
     code = load_code(CodeSources(*sources), on_load=partial(pipes.send, frames.LOADING))
-    found = [[f.handler_id, f.where, f.pattern, _plain(f.options)] for f in code.registry.found]
+    found = [
+        [f.handler_id, f.where, f.pattern, _plain(f.options), f.policy] for f in code.registry.found
+    ]
     problems = [[each.name, each.text, each.suggestion] for each in code.problems]
     return code.registry, found, problems, code.files
 

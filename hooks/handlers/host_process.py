@@ -29,14 +29,16 @@ from hooks.configuration.python_settings import PythonSettings
 from hooks.configuration.sections import LoadProblem
 from hooks.handlers import frames
 from hooks.handlers.cancellation import forward_cancellation
-from hooks.handlers.output_capture import OutputForwarder, format_line
+from hooks.handlers.output_capture import OutputForwarder
 from hooks.limits import HookLimits
 from hooks.ports import Spawn
-from hooks.processes.command import describe_status, signal_group
+from hooks.processes.command import signal_group
 from hooks.registry import RegisteredFunction
 from tremula.effects import Effect
 from tremula.events.ancestry import ancestors_of
 from tremula.handlers.context import Log
+from tremula.processes.process_tree import describe_status
+from tremula.runtime.logs import format_line
 from tremula.tasks.callback_result import CallbackResult
 
 _READ_BYTES: Final = 64 * 1024
@@ -194,7 +196,7 @@ class HostProcess:
             attempt.coalesced,
             attempt.traceparent,
             _built_in(attempt),
-            attempt.is_job,
+            attempt.handler.queue if attempt.is_job else None,
         )
         return call
 

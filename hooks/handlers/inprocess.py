@@ -36,16 +36,18 @@ from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import JobLog
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.registry import Function, Registry
-from tremula import effects
 from tremula.effects import Effect
 from tremula.handlers.context import Clients, HookContext, Log
+from tremula.handlers.delivery import Delivery
 from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto
-from tremula.jobs.options import PARENT_HEADER, as_json
-from tremula.limits.events import RESULT_BYTES_MAX
+from tremula.jobs.definition import Policy
+from tremula.runtime import outcomes
+from tremula.runtime.attempt import await_job, call_job
+from tremula.runtime.context import JobContext
+from tremula.runtime.routes import policy_of
 from tremula.tasks import callables
 from tremula.tasks.callables import NotRun, call_blocking, is_async, is_wrong_loop, resolve
 from tremula.values.encoding import keep_tail
-from tremula.workflows.results import encode_result, result_type
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process
 _FRAMES_SHOWN: Final = 3
@@ -77,6 +79,10 @@ class InlineRunner(Runner):
         self._limits = limits
         self._clients = clients
 
+    def job_policy(self, attempt: Attempt) -> Policy:
+        function = self._functions.get(str(getattr(attempt.handler.settings, "handler_id", "")))
+        return Policy() if function is None else policy_of(function)
+
     async def execute(self, attempt: Attempt) -> Outcome:
         function: Function | None
         if attempt.handler.type in BUILT_IN:
@@ -93,7 +99,7 @@ class InlineRunner(Runner):
         awaited = is_async(function)
         timeout_ms = attempt.handler.timeout_ms
         due = trio.current_time() + timeout_ms / 1000
-        context = HookContext(
+        context = context_class(attempt.delivery, attempt.handler.queue)(
             deliveries=attempt.deliveries,
             handler=attempt.handler.name,
             attempt=attempt.number,
@@ -114,6 +120,8 @@ class InlineRunner(Runner):
                 await trio.lowlevel.cancel_shielded_checkpoint()  # finished work must be reported
                 return outcome
             function = resumed(outcome, context, trio.CancelScope(deadline=due))
+        elif attempt.handler.type not in BUILT_IN:
+            function = async_call(function, context)
         # The handler may move the deadline of its own scope, but not of this one.
         with trio.move_on_at(due):
             async with forward_cancellation(attempt, context.cancel_scope.cancel):
@@ -141,6 +149,16 @@ class _InlineJobChannel:
         self._job_output(text, percent)
 
 
+def context_class(delivery: Delivery, queue: str | None) -> Callable[..., HookContext]:
+    """Return the constructor of an attempt's context. Hot path."""
+    return partial(JobContext, queue=queue) if delivery.is_job and queue else HookContext
+
+
+def async_call(function: Function, context: HookContext) -> Function:
+    """Return what to call with the context: a job's function runs inside the job runtime."""
+    return partial(await_job, function) if isinstance(context, JobContext) else function
+
+
 async def call_async(
     function: Callable[..., Any],
     context: HookContext,
@@ -158,7 +176,7 @@ async def call_async(
     with scope:
         try:
             returned = await _in_own_context(resolve(function(context)))
-            return outcome_of_result(function, returned, context, limits)
+            return outcome_of_result(returned, limits, loop_advice)
         except trio.Cancelled:
             raise
         except propagated:
@@ -203,10 +221,13 @@ def call_sync(
     If the handler returns an awaitable, the attempt continues: see `resumed`.
     """
     try:
-        returned = call_blocking(function, context)
+        if isinstance(context, JobContext):
+            returned: object = call_job(function, context)
+        else:
+            returned = call_blocking(function, context)
         if returned is not None and inspect.isawaitable(returned):
             return returned
-        return outcome_of_result(function, returned, context, limits)
+        return outcome_of_result(returned, limits)
     except propagated:
         raise
     except BaseException as error:
@@ -268,17 +289,6 @@ def failed(error: BaseException, limits: HookLimits, loop_advice: str = "") -> F
     return Failed(FailureKind.ERROR, error_text, final=final, quoted=quoted)
 
 
-def _encode_plain_result(returned: object) -> str | bytes:
-    """Encode a job's result. Raise TypeError or ValueError if it is not a valid result."""
-    result = returned if isinstance(returned, bytes) else as_json(returned)
-    size = len(result if isinstance(result, bytes) else result.encode())
-    if size > RESULT_BYTES_MAX:
-        raise ValueError(
-            f"a result of {size} bytes; at most {RESULT_BYTES_MAX}: put it under a key"
-        )
-    return result
-
-
 def _describe_error(error: BaseException) -> str:
     if isinstance(error, Refused | GiveUp) and str(error):
         return str(error)  # the handler's own human-readable message
@@ -289,18 +299,23 @@ def _describe_error(error: BaseException) -> str:
     return f"{''.join(traceback.format_exception_only(error)).strip()} [{where}]"
 
 
-def outcome_of_result(
-    function: Function, returned: object, context: HookContext, limits: HookLimits
-) -> Outcome:
-    is_result = context.delivery.is_job and not effects.are_effects(returned)
+def outcome_of_result(returned: object, limits: HookLimits, loop_advice: str = "") -> Outcome:
+    """Convert what a handler has returned, or the outcome of the job runtime. Hot path."""
+    if isinstance(returned, outcomes.Postponed):
+        return Postponed(returned.delay_ms)
+    if isinstance(returned, outcomes.Failed):
+        failure = Failed(FailureKind.ERROR, keep_tail(returned.error, limits.error_bytes_max))
+        if returned.cause is not None:
+            failure = failed(returned.cause, limits, loop_advice)
+        final = failure.final or returned.is_final
+        return replace(failure, final=final, retry_in_ms=returned.retry_in_ms)
     try:
-        if is_result:
-            return Succeeded(result=_encode_plain_result(returned))
+        if isinstance(returned, outcomes.Completed):
+            return Succeeded(
+                check_effects(returned.effects or None, limits), result=returned.result
+            )
         return Succeeded(check_effects(returned, limits))
     except (TypeError, ValueError) as error:
-        is_typed = is_result and isinstance(error, TypeError)
-        if is_typed and PARENT_HEADER in context.event.headers:  # its parent restores the type
-            return Succeeded(result=encode_result(returned, result_type(function)))
         return Failed(FailureKind.ERROR, keep_tail(str(error), limits.error_bytes_max))
 
 

@@ -30,9 +30,9 @@ from typing import Any, Final
 import trio
 
 from hooks.handlers.shell import ATTEMPT_VARIABLE, HANDLER_VARIABLE, KEEP_VARIABLE
-from hooks.processes import process_tree
-from hooks.processes.process_tree import GRACE_S, read_process, read_strings, read_variable
 from tremula.handlers.context import Log
+from tremula.processes import process_tree
+from tremula.processes.process_tree import GRACE_S, read_process, read_strings, read_variable
 
 MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"
 _IDLE_SECONDS: Final = 5.0  # the scan interval when idle

@@ -4,7 +4,7 @@ Output is limited to a number of bytes per second, and the count of dropped line
 end of each second. The host process never blocks on its output.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partialmethod
 from math import inf
 from typing import Final
@@ -14,6 +14,7 @@ import trio
 from hooks.attempts.attempt import JobOutput
 from hooks.limits import HookLimits
 from tremula.handlers.context import Log
+from tremula.runtime.logs import format_line
 from tremula.values.encoding import shorten
 
 _READ_BYTES: Final = 64 * 1024
@@ -98,12 +99,6 @@ class OutputForwarder:
             count, self._dropped = self._dropped, 0
             problem = f"{self._what}s print too much"
             self._log.warning(problem, host=self._host, lines_left_out=count)
-
-
-def format_line(message: str, fields: Mapping[str, object]) -> str:
-    """Format a handler's log line for its job's log."""
-    pairs = [f" {name}={value}" for name, value in fields.items() if name != "handler"]
-    return f"{message}{''.join(pairs)}\n"
 
 
 class JobLog:

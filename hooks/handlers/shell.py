@@ -36,10 +36,11 @@ from hooks.handlers.cancellation import forward_cancellation
 from hooks.jobs import commands
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import OnCommand, Spawn
-from hooks.processes.command import Command, describe_status
+from hooks.processes.command import Command
 from hooks.processes.watchdog import Watchdog
 from tremula.events.ancestry import event_id
 from tremula.handlers.context import Log
+from tremula.processes.process_tree import describe_status
 from tremula.tasks import tracing
 from tremula.values import exact_json
 from tremula.values.encoding import keep_tail

@@ -21,11 +21,12 @@ from hooks.attempts.history import History
 from hooks.attempts.job_submission import delivery_of
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.jobs.progress_reports import ProgressReporter
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from tremula.client.jobs.handle import Job
+from tremula.client.jobs.progress_reports import ProgressReporter
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
+from tremula.runtime import outcomes
 
 NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""
@@ -118,6 +119,10 @@ class JobAttempts:
                 kind=outcome.kind.value,
                 error=outcome.error,
             )
+            policy = self._runners[handler.type].job_policy(attempt)
+            retry = outcomes.Failed(outcome.error, outcome.final, outcome.retry_in_ms)
+            retry = retry.under(policy, job.delivery.event, job.attempt)
+            outcome = replace(outcome, final=retry.is_final, retry_in_ms=retry.retry_in_ms)
         return outcome
 
     async def _report_outcome(
@@ -140,4 +145,4 @@ class JobAttempts:
         elif outcome.final:
             await job.give_up(outcome.error)
         else:
-            await job.fail(outcome.error)
+            await job.fail(outcome.error, retry_in_ms=outcome.retry_in_ms)

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import trio
 
-from hooks.processes import process_tree
-from hooks.processes.process_tree import GRACE_S, ID_VARIABLE, Process, ProcessTree
 from hooks.processes.watchdog import Watchdog
 from hooks.system_ports import Spawn
+from tremula.processes import process_tree
+from tremula.processes.process_tree import GRACE_S, ID_VARIABLE, Process, ProcessTree
 
 _READ_BYTES: Final = 64 * 1024
 _PIPE_BYTES_MAX: Final = 1024 * 1024  # the most that Linux buffers in a pipe
@@ -230,15 +230,3 @@ async def _feed(stream: trio.abc.SendStream, data: bytes) -> None:
 def signal_group(process: trio.Process, number: signal.Signals = signal.SIGKILL) -> None:
     """Send a signal to the process and to the descendants that are still in its group."""
     process_tree.send_signal(-process.pid, number)
-
-
-def describe_status(status: int | None) -> str:
-    """Describe an exit status in words."""
-    if status is None:
-        return "still running"
-    if status >= 0:
-        return f"exit status {status}"
-    try:
-        return f"killed by {signal.Signals(-status).name}"
-    except ValueError:
-        return f"killed by signal {-status}"

@@ -7,8 +7,8 @@ from typing import Final
 
 import trio
 
-from hooks.processes import process_tree
 from hooks.system_ports import Spawn
+from tremula.processes import process_tree
 
 # A shell keeps the list, because it is much smaller than Python, which runs only if the input ends.
 _SCRIPT: Final = """

@@ -12,10 +12,10 @@ from typing import Any, Final
 import trio
 
 from hooks.limits import TEMPLATE_WORKERS_MAX, HookLimits
-from hooks.processes.command import describe_status
 from hooks.system_ports import Spawn
 from hooks.templates.store import Query, RenderError, Store, TooMuchData, View
 from hooks.worker_process import WorkerProcess
+from tremula.processes.process_tree import describe_status
 
 _WORKER: Final = "hooks.templates.worker_main"
 _PASSES_MAX: Final = 5

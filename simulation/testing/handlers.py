@@ -169,9 +169,9 @@ class AttemptRecorder:
         return registry
 
     def _watch_async(self, function: Function, machine: Machine) -> Function:
-        async def handler(context: HookContext) -> object:
+        async def handler(context: HookContext, /, *args: object, **kwargs: object) -> object:
             with self._recorded(context, machine):
-                return await resolve(function(context))
+                return await resolve(function(context, *args, **kwargs))
 
         return handler
 
@@ -180,10 +180,10 @@ class AttemptRecorder:
             with recording:
                 return await resolve(awaitable)
 
-        def handler(context: HookContext) -> object:
+        def handler(context: HookContext, /, *args: object, **kwargs: object) -> object:
             with ExitStack() as recording:
                 recording.enter_context(self._recorded(context, machine))
-                result = call_blocking(function, context)
+                result = call_blocking(lambda job: function(job, *args, **kwargs), context)
                 return finish(result, recording.pop_all()) if isawaitable(result) else result
 
         return cast(Function, handler)

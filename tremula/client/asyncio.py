@@ -17,10 +17,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
 from tremula.client.admin_facades import (
     ErasuresFacade,
@@ -52,11 +52,11 @@ from tremula.client.facade import (
     SubscriptionFacade,
 )
 from tremula.client.indexes import Codec, Index, Layout
-from tremula.client.jobs import JobHandle
+from tremula.client.jobs import Input, JobHandle, Result_co, T
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import JobFacade
 from tremula.client.jobs.handle import Job
-from tremula.client.jobs.options import Function, Working
+from tremula.client.jobs.options import Functions, Working
 from tremula.client.locks.facade import LockingFacade
 from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
@@ -65,6 +65,11 @@ from tremula.client.tuples import Key, Subspace
 from tremula.effects import Effect
 from tremula.lazy_imports import trio
 from tremula.values.units import Duration
+
+if TYPE_CHECKING:
+    from tremula.jobs.functions import Submittable
+    from tremula.jobs.options import JobOptions
+    from tremula.workflows.starting import TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
 
@@ -206,8 +211,12 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
     aclose = async_method(Jobs.aclose)
 
 
-class AsyncioJobHandle(JobHandleFacade, AsyncioForm):
+class AsyncioJobHandle(JobHandleFacade, AsyncioForm, Generic[Result_co]):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
+
+    if TYPE_CHECKING:
+
+        async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co: ...
 
 
 class AsyncioQueue(QueueFacade, AsyncioForm):
@@ -255,9 +264,60 @@ class AsyncioClient(
     erasures = ClientPart(AsyncioErasures)
     leases = ClientPart(AsyncioLeases)
 
-    submit = _submit_method(Client.submit)
-    start_workflow = _submit_method(Client.start_workflow)
-    find_run = _submit_method(Client.find_run)
+    if TYPE_CHECKING:  # a wrapper would lose the overloads
+
+        @overload
+        async def submit(
+            self,
+            /,
+            queue: str,
+            name: str,
+            payload: object = None,
+            *,
+            content_type: str | None = None,
+            headers: dict[str, str] | None = None,
+            **options: Unpack[JobOptions],
+        ) -> AsyncioJobHandle[Any]: ...
+        @overload
+        async def submit(
+            self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
+        ) -> AsyncioJobHandle[T]: ...
+        async def submit(self, /, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
+        async def start_workflow(
+            self,
+            target: TypedTarget[Input, T],
+            input: Input = ...,
+            *,
+            id: str | None = None,
+            **options: Unpack[JobOptions],
+        ) -> AsyncioJobHandle[T]: ...
+        @overload
+        async def start_workflow(
+            self,
+            target: UntypedTarget,
+            input: object = ...,
+            *,
+            id: str | None = None,
+            **options: Unpack[JobOptions],
+        ) -> AsyncioJobHandle[Any]: ...
+        async def start_workflow(self, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
+        async def find_run(
+            self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
+        ) -> AsyncioJobHandle[T]: ...
+        @overload
+        async def find_run(
+            self, target: UntypedTarget, id: str, **wait: Unpack[TimeoutOptions]
+        ) -> AsyncioJobHandle[Any]: ...
+        async def find_run(self, *args: Any, **kwargs: Any) -> Any: ...
+
+    else:
+        submit = _submit_method(Client.submit)
+        start_workflow = _submit_method(Client.start_workflow)
+        find_run = _submit_method(Client.find_run)
 
     def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> AsyncioLease:
         """Return a lease that is granted, renewed and revoked by `async with`."""
@@ -274,7 +334,7 @@ class AsyncioClient(
     async def work(
         self,
         queue: str,
-        functions: Function | Mapping[str, Function],
+        functions: Functions,
         **how: Unpack[Working],
     ) -> None:
         """Run functions for the jobs of a queue; see `tremula.client.Client.work`.
@@ -282,17 +342,15 @@ class AsyncioClient(
         Async functions run in this event loop, and others in threads.
         """
         from tremula.client.jobs import worker as job_worker
-        from tremula.tasks.callables import await_future
+        from tremula.client.jobs.threads import AsyncioAccess
 
         portal, client = self._resolve()
-        stop, loop = trio.Event(), asyncio.get_running_loop()
-
-        async def call(function: Function, job: Job) -> object:
-            made = function(AsyncioJob(self._lifetime, portal, job))
-            return await await_future(asyncio.run_coroutine_threadsafe(made, loop))
-
+        stop = trio.Event()
+        access = AsyncioAccess(
+            asyncio.get_running_loop(), partial(AsyncioJob, self._lifetime, portal)
+        )
         with job_worker.on_stop_signal(lambda: portal.call_soon(stop.set)):
-            run_worker = partial(job_worker.work, client, queue, functions, stop, how, call)
+            run_worker = partial(job_worker.work, client, queue, functions, stop, how, access)
             signal_polling = asyncio.ensure_future(_wake_periodically())
             try:
                 await asyncio.wrap_future(portal.call(run_worker))

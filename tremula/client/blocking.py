@@ -17,11 +17,11 @@ members at once.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial, wraps
 from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
 from tremula.client.admin_facades import (
     ErasuresFacade,
@@ -45,8 +45,8 @@ from tremula.client.facade import (
     QueueFacade,
     SubscriptionFacade,
 )
-from tremula.client.jobs import JobHandle
-from tremula.client.jobs.options import Function, Working
+from tremula.client.jobs import Input, JobHandle, Result_co, T
+from tremula.client.jobs.options import Functions, Working
 from tremula.client.leases.lease import Lease
 from tremula.client.leases.requests import LeaseOrId
 from tremula.client.locks.facade import BlockingLock, ElectionFacade, LockingFacade
@@ -65,6 +65,9 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.client.indexes import Codec, Index
     from tremula.client.jobs.handle import Job
     from tremula.client.tuples import Key, Subspace
+    from tremula.jobs.functions import Submittable
+    from tremula.jobs.options import JobOptions
+    from tremula.workflows.starting import TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
 
@@ -187,8 +190,12 @@ class BlockingTokens(TokensFacade, BlockingForm):
     """Tokens and roles; see `tremula.client.tokens.Tokens`."""
 
 
-class BlockingJobHandle(JobHandleFacade, BlockingForm):
+class BlockingJobHandle(JobHandleFacade, BlockingForm, Generic[Result_co]):
     """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
+
+    if TYPE_CHECKING:
+
+        def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co: ...
 
 
 class BlockingQueue(QueueFacade, BlockingForm):
@@ -238,9 +245,60 @@ class BlockingClient(
     erasures = ClientPart(BlockingErasures)
     leases = ClientPart(BlockingLeases)
 
-    submit = _submit_method(Client.submit)
-    start_workflow = _submit_method(Client.start_workflow)
-    find_run = _submit_method(Client.find_run)
+    if TYPE_CHECKING:  # a wrapper would lose the overloads
+
+        @overload
+        def submit(
+            self,
+            /,
+            queue: str,
+            name: str,
+            payload: object = None,
+            *,
+            content_type: str | None = None,
+            headers: dict[str, str] | None = None,
+            **options: Unpack[JobOptions],
+        ) -> BlockingJobHandle[Any]: ...
+        @overload
+        def submit(
+            self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
+        ) -> BlockingJobHandle[T]: ...
+        def submit(self, /, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
+        def start_workflow(
+            self,
+            target: TypedTarget[Input, T],
+            input: Input = ...,
+            *,
+            id: str | None = None,
+            **options: Unpack[JobOptions],
+        ) -> BlockingJobHandle[T]: ...
+        @overload
+        def start_workflow(
+            self,
+            target: UntypedTarget,
+            input: object = ...,
+            *,
+            id: str | None = None,
+            **options: Unpack[JobOptions],
+        ) -> BlockingJobHandle[Any]: ...
+        def start_workflow(self, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
+        def find_run(
+            self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
+        ) -> BlockingJobHandle[T]: ...
+        @overload
+        def find_run(
+            self, target: UntypedTarget, id: str, **wait: Unpack[TimeoutOptions]
+        ) -> BlockingJobHandle[Any]: ...
+        def find_run(self, *args: Any, **kwargs: Any) -> Any: ...
+
+    else:
+        submit = _submit_method(Client.submit)
+        start_workflow = _submit_method(Client.start_workflow)
+        find_run = _submit_method(Client.find_run)
 
     def lease(self, ttl: Duration | None = None, *, ttl_ms: int | None = None) -> BlockingLease:
         """Return a lease that is granted, renewed and revoked by `with`."""
@@ -261,7 +319,7 @@ class BlockingClient(
     def work(
         self,
         queue: str,
-        functions: Function | Mapping[str, Function],
+        functions: Functions,
         **how: Unpack[Working],
     ) -> None:
         """Run functions for the jobs of a queue; see `tremula.client.Client.work`.
@@ -269,25 +327,19 @@ class BlockingClient(
         Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
         from tremula.client.jobs import worker as job_worker
-        from tremula.handlers.loop_choice import choose_loop
+        from tremula.client.jobs.threads import AsyncioAccess
 
         portal, client = self._resolve()
         stop = trio.Event()
-        loops: dict[int, str] = {}
 
-        async def call(run: Function, job: Job) -> object:
-            function = functions[job.name] if isinstance(functions, Mapping) else functions
-            if id(function) not in loops:
-                loops[id(function)] = choose_loop(function)
-            if loops[id(function)] == "trio":
-                return await run(job)
+        def for_asyncio(job: Job) -> object:
             from tremula.client.asyncio import AsyncioJob  # slow to import
-            from tremula.tasks.asyncio_thread import run_in_asyncio
 
-            return await run_in_asyncio(partial(run, AsyncioJob(self._lifetime, portal, job)))
+            return AsyncioJob(self._lifetime, portal, job)
 
+        access = AsyncioAccess(None, for_asyncio)
         with job_worker.on_stop_signal(lambda: portal.call_soon(stop.set)):
-            run_worker = partial(job_worker.work, client, queue, functions, stop, how, call)
+            run_worker = partial(job_worker.work, client, queue, functions, stop, how, access)
             wait_for_result(portal.call(run_worker), SIGNAL_POLL_S)
 
     def submit_many(

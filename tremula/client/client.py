@@ -28,7 +28,7 @@ from tremula.client.call import Done
 from tremula.client.connector import Connector, Endpoint, Endpoints
 from tremula.client.consumer import CLOSE_TIMEOUT_S, Consumer
 from tremula.client.drivers import Driver
-from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
+from tremula.client.environment import DEFAULT_ENDPOINTS, ConnectionSettings, resolve_settings
 from tremula.client.event_store import EventStore
 from tremula.client.group import Group
 from tremula.client.hooks import Handled, Hooks
@@ -481,6 +481,7 @@ async def open_client(
                 random=random,
             )
             if network is None:
+                client.settings = ConnectionSettings(addresses, tls, options)
                 client.open_another = lambda: open_client(addresses, tls=tls, options=options)
             try:
                 yield client

@@ -12,6 +12,7 @@ from typing import Any, Final, ParamSpec, TypedDict, TypeVar
 from tremula.client.call import Done
 from tremula.client.dispatcher import Dispatcher
 from tremula.client.drivers import Driver
+from tremula.client.environment import ConnectionSettings
 from tremula.client.leases.renewer import Renewer
 from tremula.errors import Malformed, Timeout
 from tremula.lazy_imports import trio
@@ -72,6 +73,7 @@ class Requesting(ABC):
     consumers: dict[Any, None]  # open consumers, which the client closes before it closes itself
     renewer: Renewer
     open_leases: dict[Any, None]  # which the client also closes before it closes itself
+    settings: ConnectionSettings | None = None  # of a client with `open_another`
     open_another: Callable[[], AbstractAsyncContextManager[Requesting]] | None = None
     """Opens a client with the same settings, in any thread. None on a simulated network."""
 

@@ -258,19 +258,20 @@ class LeasedJobs(LeasedEvents[W]):
     def __init__(self, concurrency: int, lease_s: float) -> None:
         super().__init__(concurrency, lease_s)
         self.is_idle = False  # the application is not asking for another job
-        self._concurrency = concurrency
+        self.suspect: int | None = None  # the job beside which no other may be leased
+        self.concurrency = concurrency
         self._average_s = inf  # average run time of a job
 
     @property
     def should_fetch(self) -> bool:
         """Whether to fetch: a slot is empty, or half of the prefetched jobs are used up."""
-        has_slot = self.in_flight < self._concurrency or self.in_flight * 2 <= self.events_max
-        return has_slot and not self.is_idle
+        has_slot = self.in_flight < self.concurrency or self.in_flight * 2 <= self.events_max
+        return has_slot and not self.is_idle and self.suspect is None
 
     def fetch_size(self, now: float) -> int:
         """Return how many jobs to fetch now."""
-        ahead = QUICK_S / self._average_s * self._concurrency
-        self.events_max = self._concurrency + int(min(ahead, JOBS_AHEAD_MAX))
+        ahead = QUICK_S / self._average_s * self.concurrency
+        self.events_max = self.concurrency + int(min(ahead, JOBS_AHEAD_MAX))
         self._fetched_at = inf
         return min(super().fetch_size(now), FETCH_EVENTS_MAX)
 

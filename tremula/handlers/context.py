@@ -1,5 +1,7 @@
 """The context that a handler is called with."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -48,7 +50,7 @@ class Clients(Protocol):
 
 
 class JobChannel(Protocol):
-    """The channel between a running job function and its node."""
+    """The channel between a running job function and its node or worker."""
 
     @property
     def is_cancelled(self) -> bool: ...
@@ -73,7 +75,7 @@ class HookContext:
     log: Log
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
     traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
-    scope: "trio.CancelScope | None" = None  # see `cancel_scope`
+    scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
     job: JobChannel | None = None  # see `progress` and `cancelled`
     # request records that a webhook adds
@@ -94,7 +96,7 @@ class HookContext:
         return tuple(delivery.event for delivery in self.deliveries)
 
     @property
-    def cancel_scope(self) -> "trio.CancelScope":
+    def cancel_scope(self) -> trio.CancelScope:
         """The cancel scope of a trio handler, with the attempt's deadline.
 
         Extending the deadline has no effect, because the attempt is also stopped from outside. A

@@ -1,4 +1,4 @@
-"""The decorators for handlers and their callbacks.
+"""The decorators for handlers, jobs and their callbacks.
 
     @hook("hooks.kv.*", priority=10)
     async def on_write(context: HookContext) -> list[Effect] | None: ...
@@ -7,11 +7,29 @@
 nodes. The code that loads a module collects its marked functions.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, Never, TypeVar, get_args
+from typing import (
+    Any,
+    Concatenate,
+    Final,
+    Literal,
+    Never,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    cast,
+    get_args,
+    overload,
+)
 
+from tremula.effects import WithEffects
+from tremula.jobs.arguments import Arguments
+from tremula.jobs.definition import JobDefinition
+from tremula.jobs.functions import DEFINITION, JobFunction
+from tremula.jobs.options import JobOptions
 from tremula.tasks.callables import validate_callable
 from tremula.values.units import Duration, format_timedeltas
 
@@ -22,10 +40,14 @@ LOOP_VARIABLE: Final = "TREMULA_LOOP"  # for functions that declare none; `[hook
 MARK: Final = "__tremula_hook__"
 _NON_OPTIONS: Final = ("pattern", "name", "loop", "unknown")  # among the parameters of `hook`
 _F = TypeVar("_F", bound=Callable[..., Any])
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_Errors = type[Exception] | Iterable[type[Exception]]
+_Async = Coroutine[Any, Any, _R]
 
 CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
 """The callbacks in the order of their definition. This is global so that any helper module can have
-them: only a handler host runs them, and it serves one node."""
+them: only handler hosts and the processes of a supervised worker run them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,22 +121,112 @@ def hook(
     return mark
 
 
-def job(queue: str, names: str | None = None, **options: Any) -> Callable[[_F], _F]:
-    """Mark a function as the worker for a queue's jobs.
+class JobSettings(JobOptions, total=False):
+    """The defaults of a function's jobs, and the arguments of `hook` that apply to jobs."""
 
-    It gets the jobs whose names match the pattern `names`, or by default its own name. `options`
-    are the arguments of `hook` that apply to jobs.
+    name: str | None
+    loop: Loop | None
+    version: int | None
+    scope: str | None
+    selector: Mapping[str, str] | None
+    enabled: bool | None
+    required: bool | None
+
+
+class JobDecorator(Protocol):
+    """What `job(...)` returns. It keeps the types of a function's arguments and result."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[WithEffects[_R]]], /
+    ) -> JobFunction[_P, _R, _Async[WithEffects[_R]]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[_R]], /
+    ) -> JobFunction[_P, _R, _Async[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], WithEffects[_R]], /
+    ) -> JobFunction[_P, _R, WithEffects[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _R], /
+    ) -> JobFunction[_P, _R, _R]: ...
+
+
+@overload
+def job(
+    queue: str,
+    names: str | None = None,
+    *,
+    retry_on: _Errors | None = None,
+    **options: Unpack[JobSettings],
+) -> JobDecorator: ...
+@overload
+def job(queue: str, *, pattern: str, **options: Any) -> JobDecorator: ...
+def job(
+    queue: str,
+    names: str | None = None,
+    *,
+    retry_on: _Errors | None = None,
+    **options: Any,
+) -> JobDecorator:
+    """Define a job: a sync or async function of a `JobContext` and typed arguments.
+
+    It gets the queue's jobs whose names match the pattern `names`, or by default its own name.
+    With `retry_on`, any other exception fails the job at once. `options` are the defaults of its
+    jobs. Without a `concurrency_key`, `concurrency` limits its attempts in each worker or node.
     """
-    return hook(queue=queue, job=names, **options)
+    if callable(queue):
+        raise TypeError('@job needs a queue: @job("mail")')
+    retried = None if retry_on is None else _exception_classes(retry_on)
+    defaults, for_handler = _split_options(options)
+
+    def define(function: Any) -> Any:
+        hook(queue=queue, job=names, **for_handler)(function)
+        own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
+        definition = JobDefinition(
+            function=function,
+            queue=queue,
+            name=str(names or own_name),
+            arguments=Arguments(function),
+            options=defaults,
+            concurrency=for_handler.get("concurrency"),
+            retry_on=retried,
+        )
+        setattr(function, DEFINITION, definition)
+        if not hasattr(type(function), "using"):
+            function.using = definition.using
+        return function
+
+    return cast(JobDecorator, define)
+
+
+def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the defaults for submissions, and the arguments for `hook`. Both have the timeout."""
+    if "pattern" in options:  # it handles events, so `priority` and `debounce` are a handler's
+        return {}, dict(options)
+    defaults = {name: options[name] for name in options if name in JobOptions.__annotations__}
+    if "concurrency_key" not in defaults:
+        defaults.pop("concurrency", None)
+    only_for_jobs = defaults.keys() - {"timeout", "timeout_ms"}
+    return defaults, {name: options[name] for name in options if name not in only_for_jobs}
+
+
+def _exception_classes(given: object) -> tuple[type[BaseException], ...]:
+    classes = tuple(given) if isinstance(given, Iterable) else (given,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
+        raise TypeError(f"retry_on: expected exception classes, such as [OSError], got {given!r}")
+    return classes
 
 
 def on_startup(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
-    """Call a sync or async function in each handler host, before its first attempt."""
+    """Call a sync or async function in each handler host or worker process, at its start."""
     return _add_callback("startup", loop, function)
 
 
 def on_shutdown(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
-    """Call a sync or async function after a host's last attempt, on a reload or a clean stop."""
+    """Call a sync or async function after a process's last attempt, on a reload or a clean stop."""
     return _add_callback("shutdown", loop, function)
 
 

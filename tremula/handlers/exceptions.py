@@ -44,3 +44,7 @@ class Snooze(Exception):
             raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
         super().__init__(f"not for {format_duration(found)}")
         self.delay_ms = found
+
+
+class Stopped(BaseException):
+    """Raised inside a sync job function that must stop. Clean up, and let it propagate."""

@@ -12,6 +12,11 @@ CANCELLED: Final = 6
 
 NAMES: Final = ("scheduled", "ready", "held", "running", "completed", "dead", "cancelled")
 
+SUSPECT_HEADER: Final = "job-suspect"
+"""A node adds this to a leased job that has lost a worker, and is dead if it loses another."""
+STUCK_NOTE: Final = "still running in a call that cannot be interrupted"
+"""A threaded worker writes this to a job's log, where `cluster doctor` finds it."""
+
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 """The names of the priorities 2, 1, 0 and -1."""
 _NORMAL_RANK: Final = PRIORITIES.index("normal")

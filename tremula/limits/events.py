@@ -124,6 +124,7 @@ JOB_SERIES_PER_QUEUE_MAX: Final = 100  # so that generated names in one queue do
 QUEUE_HISTORIES_MAX: Final = 1_000  # the most recently active queues have a chart
 JOB_FAILURES_MAX: Final = 20  # the most recent failed attempts that a job keeps
 JOB_LOG_BYTES_MAX: Final = 16 * 1024  # the end of an attempt's output
+JOB_TIMEOUT_MS: Final = 3_600_000  # of a job without a timeout, on nodes and in `tremula-worker`
 JOB_TAGS_MAX: Final = 16  # tags of one job
 JOB_KEEP_MS_MAX: Final = 366 * 86_400_000  # how long a finished job can be kept
 RESULT_BYTES_MAX: Final = 64 * 1024  # store larger results under a key

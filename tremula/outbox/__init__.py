@@ -9,11 +9,13 @@ Each effect of `tremula` is available here, with the connection as its first arg
 
 from collections.abc import Callable
 from inspect import isfunction
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate, ParamSpec, Unpack, overload
 
 import tremula
 from tremula import effects
 from tremula.effects import Effect
+from tremula.jobs.functions import Submittable
+from tremula.jobs.options import JobOptions
 from tremula.outbox import inbox
 from tremula.outbox.connections import insert
 from tremula.outbox.errors import OutboxError
@@ -48,9 +50,29 @@ def _writer(build: Callable[P, Effect]) -> Callable[Concatenate[Any, P], Any]:
 
 
 publish = _writer(effects.publish)
-submit = _writer(effects.submit)
 put = _writer(effects.put)
 delete = _writer(effects.delete)
+
+
+@overload
+def submit(
+    connection: Any,
+    /,
+    queue: str,
+    name: str,
+    payload: object = None,
+    *,
+    content_type: str | None = None,
+    headers: dict[str, str] | None = None,
+    **options: Unpack[JobOptions],
+) -> Any: ...
+@overload
+def submit(
+    connection: Any, function: Submittable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+) -> Any: ...
+def submit(connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Submit a job when the connection's transaction commits; see `tremula.submit`."""
+    return _writer(effects.submit)(connection, *args, **kwargs)
 
 
 def __getattr__(name: str) -> Callable[..., Any]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import trio
 
@@ -67,32 +68,57 @@ def asyncio_loop() -> asyncio.AbstractEventLoop:
     return _thread().loop()
 
 
+class AsyncioTask:
+    """A function that is awaited on an asyncio loop, as seen from another thread."""
+
+    def __init__(
+        self, function: Callable[[], object], loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
+        """Start it on `loop`, or by default on the one of `asyncio_loop`."""
+        self.ended: _Ended = Future()
+        self.ended.set_running_or_notify_cancel()  # so that `await_future` cannot cancel it
+        self._function = function
+        self._task: asyncio.Task[object] | None = None
+        self._loop = loop or _thread().loop_for(self.ended)
+        self._loop.call_soon_threadsafe(self._start)
+
+    def cancel(self) -> None:
+        with suppress(RuntimeError):  # The program has closed its loop.
+            self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
+
+    async def wait(self) -> None:
+        """Wait under trio until it has ended."""
+        with suppress(Exception):  # `result` raises it
+            await await_future(self.ended)
+
+    def result(self) -> Any:
+        """Return the function's result, or raise its exception."""
+        try:
+            return self.ended.result().result()
+        except asyncio.CancelledError as error:
+            raise RuntimeError("the function's asyncio task was cancelled") from error
+
+    def _start(self) -> None:
+        try:
+            self._task = self._loop.create_task(self._run())
+        except Exception as error:  # from a task factory that the user's code has set
+            self.ended.set_exception(error)
+        else:
+            self._task.add_done_callback(self.ended.set_result)
+
+    async def _run(self) -> object:
+        ON_ASYNCIO.set(True)
+        return await resolve(self._function())
+
+
 async def run_in_asyncio(function: Callable[[], object]) -> object:
     """Await a function on that loop, from trio. A cancellation waits for its cleanup."""
-    ended: _Ended = Future()
-    ended.set_running_or_notify_cancel()  # so that `await_future` cannot cancel it
-    loop = _thread().loop_for(ended)
-    tasks: list[asyncio.Task[object]] = []
-
-    async def run() -> object:
-        ON_ASYNCIO.set(True)
-        return await resolve(function())
-
-    def start() -> None:
-        try:
-            tasks.append(loop.create_task(run()))
-        except Exception as error:  # from a task factory that the user's code has set
-            ended.set_exception(error)
-        else:
-            tasks[0].add_done_callback(ended.set_result)
-
-    loop.call_soon_threadsafe(start)
+    task = AsyncioTask(function)
     try:
-        return (await await_future(ended)).result()
-    except asyncio.CancelledError as error:
-        raise RuntimeError("the function's asyncio task was cancelled") from error
+        await task.wait()
     except trio.Cancelled:
-        loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+        task.cancel()
         with trio.CancelScope(shield=True):
-            await await_future(ended)
+            await task.wait()
         raise
+    return task.result()

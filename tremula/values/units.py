@@ -16,6 +16,19 @@ DURATION_CHARS_MAX: Final = 64  # more than enough to use every unit once
 SECONDS_MIN: Final = 0.1
 SECONDS_MAX: Final = 10**9  # 31 years; Python's timers overflow at ten times that
 
+_SIZE: Final = re.compile(r"([0-9]{1,19})([A-Za-z]{0,3})")
+UNITS_BYTES: Final = {
+    "": 1,
+    "B": 1,
+    "KiB": 1 << 10,
+    "MiB": 1 << 20,
+    "GiB": 1 << 30,
+    "TiB": 1 << 40,
+    "KB": 10**3,
+    "MB": 10**6,
+    "GB": 10**9,
+    "TB": 10**12,
+}
 _PART: Final = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?(ms|s|m|h|d)")
 _DURATION: Final = re.compile(f"({_PART.pattern})+")
 
@@ -122,3 +135,14 @@ def format_size(size: int) -> str:
     """Format a number of bytes, rounded: `512 B`, `1.5 KiB`, `20.0 GiB`."""
     exponent = min(max(size.bit_length() - 1, 0) // 10, 4)
     return f"{size / 1024**exponent:.1f} {'KMGT'[exponent - 1]}iB" if exponent else f"{size} B"
+
+
+def parse_size(text: str) -> int:
+    """Parse a size such as `10MiB` to bytes."""
+    match = _SIZE.fullmatch(text)
+    if match is None or match[2] not in UNITS_BYTES or not int(match[1]):
+        raise ValueError(f"expected a size like 1000, 10MiB or 2GB, got {text!r}")
+    size = int(match[1]) * UNITS_BYTES[match[2]]
+    if size > INTEGER_MAX:
+        raise ValueError(f"a size must be at most {INTEGER_MAX} bytes, got {text!r}")
+    return size

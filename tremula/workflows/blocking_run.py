@@ -9,8 +9,8 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, 
 from tremula.jobs.options import JobOptions
 from tremula.workflows.pending import Pending, finish
 from tremula.workflows.run import Run
-from tremula.workflows.starting import UntypedTarget
-from tremula.workflows.types import StepFailed, StepOptions, WithEffects, Workflow
+from tremula.workflows.starting import TypedTarget, UntypedTarget
+from tremula.workflows.types import StepFailed, StepOptions, WithEffects
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -85,7 +85,7 @@ class BlockingRun:
     def child(
         self,
         name: str,
-        target: Workflow[Input, T],
+        target: TypedTarget[Input, T],
         input: Input = ...,
         *,
         id: str | None = None,
@@ -117,7 +117,7 @@ class BlockingRun:
     def map(
         self,
         name: str,
-        target: Workflow[Input, T],
+        target: TypedTarget[Input, T],
         inputs: Iterable[Input],
         *,
         id: Callable[[Input], str] | None = None,
@@ -128,7 +128,7 @@ class BlockingRun:
     def map(
         self,
         name: str,
-        target: Workflow[Input, T],
+        target: TypedTarget[Input, T],
         inputs: Iterable[Input],
         *,
         id: Callable[[Input], str] | None = None,

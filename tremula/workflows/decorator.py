@@ -15,6 +15,7 @@ from tremula.handlers.decorators import hook, job
 from tremula.handlers.exceptions import GiveUp
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.lazy_imports import trio
+from tremula.runtime.context import JobContext
 from tremula.tasks.callables import is_async, validate_callable
 from tremula.values.units import Duration
 from tremula.workflows.pending import finish
@@ -131,14 +132,15 @@ def _loop_runtime(request: Request) -> LoopRuntime:
 
 
 def _request_of(context: Any) -> Request:
-    client = context.client if isinstance(context, HookContext) else context
-    request: Request = client.request
+    """Use the worker's own connection if it is in this process."""
+    if isinstance(context, JobContext):
+        context = context.leased or context.client
+    request: Request = context.request
     return request
 
 
 def _leased_run(definition: Definition, context: Any) -> LeasedRun:
-    is_on_node = isinstance(context, HookContext)
-    if is_on_node and not context.delivery.is_job:
+    if isinstance(context, HookContext) and not context.delivery.is_job:
         raise GiveUp("a workflow handles only jobs: use @workflow(on=PATTERN) for events")
     submitted: Event = context.delivery.event
     if submitted.content_type == ERASED_TYPE:
@@ -146,7 +148,7 @@ def _leased_run(definition: Definition, context: Any) -> LeasedRun:
     _payload, _content_type, _headers, *begun = submitted.data
     return LeasedRun(
         context=context,
-        queue=definition.queue if is_on_node else context.queue,
+        queue=context.queue,
         name=submitted.topic,
         job_id=submitted.revision,
         begun=begun[0] if begun else None,

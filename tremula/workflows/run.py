@@ -10,6 +10,7 @@ from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, 
 
 from tremula.effects import Effect, as_list, submit
 from tremula.jobs.options import JobOptions
+from tremula.runtime.results import limited_json, result_type
 from tremula.values import typed_json
 from tremula.values.units import Duration, in_ms
 from tremula.workflows.children import ChildCall, ChildrenCall
@@ -17,8 +18,13 @@ from tremula.workflows.entries import map_key, run_id_of, short_digest
 from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
 from tremula.workflows.pending import Pending
-from tremula.workflows.results import limited_json, result_type
-from tremula.workflows.starting import Definition, UntypedTarget, encode_input, start_workflow
+from tremula.workflows.starting import (
+    Definition,
+    TypedTarget,
+    UntypedTarget,
+    encode_input,
+    start_workflow,
+)
 from tremula.workflows.steps import ClockCall, StepCall
 from tremula.workflows.types import (
     CURRENT_STEP,
@@ -28,7 +34,6 @@ from tremula.workflows.types import (
     StepOptions,
     WaitOptions,
     WithEffects,
-    Workflow,
 )
 from tremula.workflows.waits import SleepCall, WaitCall
 
@@ -171,7 +176,7 @@ class Run:
     def child(
         self,
         name: str,
-        target: Workflow[Input, T],
+        target: TypedTarget[Input, T],
         input: Input = ...,
         *,
         id: str | None = None,
@@ -209,7 +214,7 @@ class Run:
     def map(
         self,
         name: str,
-        target: Workflow[Input, T],
+        target: TypedTarget[Input, T],
         inputs: Iterable[Input],
         *,
         id: Callable[[Input], str] | None = None,
@@ -220,7 +225,7 @@ class Run:
     def map(
         self,
         name: str,
-        target: Workflow[Input, T],
+        target: TypedTarget[Input, T],
         inputs: Iterable[Input],
         *,
         id: Callable[[Input], str] | None = None,

@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 import outcome
 
 from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.runtime import results
 from tremula.tasks.callables import errors_in
 from tremula.values import typed_json
-from tremula.workflows import dry_run, failures, results
+from tremula.workflows import dry_run, failures
 from tremula.workflows.attempt import Attempt
 from tremula.workflows.blocking_run import BlockingRun
 from tremula.workflows.execution import Execution

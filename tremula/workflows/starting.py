@@ -9,11 +9,14 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
 
 from tremula.effects import Effect, submit
 from tremula.handlers.decorators import MARK
+from tremula.jobs.definition import definition_of
+from tremula.jobs.functions import Submittable
 from tremula.jobs.options import JobOptions, encode_payload, split_target
 from tremula.values import typed_json
 from tremula.workflows.types import Workflow
 
 Input = TypeVar("Input")
+Result = TypeVar("Result")
 
 UNIQUE: Final = "1d"
 DEFINITION: Final = "__tremula_workflow__"  # the attribute of a function with `@workflow`
@@ -38,6 +41,7 @@ class _PlainFunction(Protocol):
 
 Target = Callable[..., Any] | str
 """A function with `@workflow` or `@job`, or "QUEUE/NAME"."""
+TypedTarget = Workflow[Input, Result] | Submittable[[Input], Result] | Submittable[[], Result]
 UntypedTarget = _PlainFunction | str
 
 
@@ -45,6 +49,8 @@ def address_of(target: Target) -> tuple[str, str]:
     """Return the queue and the name of a target's jobs."""
     if isinstance(target, str):
         return split_target(target)
+    if job := definition_of(target):
+        return job.queue, job.name
     mark = getattr(target, MARK, None)
     if mark is None or "queue" not in mark.options:
         raise TypeError(f'expected a function with @workflow or @job, or "QUEUE/NAME": {target!r}')
@@ -59,7 +65,7 @@ def unique_key_of(target: Target, run_id: str) -> str:
 
 @overload
 def start_workflow(
-    target: Workflow[Input, Any],
+    target: TypedTarget[Input, Any],
     input: Input = ...,
     *,
     id: str | None = None,
@@ -84,12 +90,22 @@ def start_workflow(
     **options: Unpack[JobOptions],
 ) -> Effect:
     """Start a run, unless the workflow has one with this `id`. The options are those of a job."""
+    job = definition_of(target)
+    merged: Any = options if job is None else dict(job.using(**options).options)
+    if headers is not None:
+        merged["headers"] = headers
     if id is not None:
-        options["unique_key"] = unique_key_of(target, id)
-        if "unique_ms" not in options:
-            options.setdefault("unique", UNIQUE)
-    payload = encode_input(getattr(target, DEFINITION, None), input)
-    return submit(*address_of(target), payload, headers=headers, **options)
+        merged["unique_key"] = unique_key_of(target, id)
+        if "unique_ms" not in merged:
+            merged.setdefault("unique", UNIQUE)
+    payload: object
+    if job is not None and job.arguments:  # the input is its first argument
+        is_omitted = input is None and job.arguments.are_optional
+        payload = job.arguments.encode([] if is_omitted else [input], {})
+    else:
+        payload = encode_input(getattr(target, DEFINITION, None), input)
+    queue, name = address_of(target)
+    return submit(queue, name, payload, **merged)
 
 
 def encode_input(definition: Definition | None, input: object) -> object:

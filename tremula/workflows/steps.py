@@ -12,10 +12,11 @@ from tremula.handlers.exceptions import GiveUp
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
+from tremula.runtime import results
 from tremula.tasks.callables import NotRun
 from tremula.tasks.tracing import Span
 from tremula.values.encoding import shorten
-from tremula.workflows import fingerprints, results
+from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, FAILED, Entry

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypedDict, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, Self, TypedDict, TypeVar
 
-from tremula.effects import Effect
+from tremula.effects import WithEffects as WithEffects
 from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.handlers.exceptions import GiveUp
@@ -79,14 +79,6 @@ class RunCancelled(BaseException):
 
 class Suspended(BaseException):
     """Unwinds a function that will be called again. No step runs while it propagates."""
-
-
-@dataclass(frozen=True)
-class WithEffects(Generic[T]):
-    """The result of a step or a workflow, and effects that commit with it."""
-
-    result: T
-    effects: Iterable[Effect]
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,14 +21,13 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
-from hooks.jobs.progress_reports import ProgressReporter
-from hooks.processes.command import describe_status
-from hooks.processes.process_tree import GRACE_S
+from tremula.client.jobs.attempt import MARGIN_S
 from tremula.client.jobs.handle import Job
-from tremula.client.jobs.worker import MARGIN_S
+from tremula.client.jobs.progress_reports import ProgressReporter
 from tremula.errors import Rejected
 from tremula.handlers.exceptions import Snooze
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
+from tremula.processes.process_tree import GRACE_S, describe_status
 from tremula.tasks import tracing
 from tremula.values import exact_json
 

@@ -23,8 +23,9 @@ from cluster.core.system.findings import Finding
 from cluster.core.system.logs import LEVELS, NodeLog
 from hooks.handlers.output_capture import OutputForwarder
 from hooks.ports import Spawn
-from hooks.processes.command import describe_status, signal_group
+from hooks.processes.command import signal_group
 from tremula.net.address import Address
+from tremula.processes.process_tree import describe_status
 
 START_TIMEOUT_S: Final = 30.0
 SILENCE_S_MAX: Final = 15.0

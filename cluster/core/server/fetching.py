@@ -32,6 +32,7 @@ from pubsub.consumer_groups import competing, packing
 from pubsub.consumer_groups.competing import FetchState
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.job_tables import event_of, is_queue
+from pubsub.jobs.suspects import mark_suspect
 from pubsub.log import read_one
 from tremula.errors import NoLeader, Stopping, TremulaError
 from tremula.events.addressing import ADDRESSED, is_for_group, resolve
@@ -380,7 +381,9 @@ class Fetches:
         found: list[list[object]] = []
         for job_id, attempt, *begun in leased:
             job = event_of(machine.connection, group.name, job_id, *begun)
-            found.append([attempt, job_id if job is None else machine.jobs.for_worker(job)])
+            if job is not None:
+                job = mark_suspect(machine.connection, machine.jobs.for_worker(job), attempt)
+            found.append([attempt, job_id if job is None else job])
         return found
 
     def _with_events(self, leased: list[list[int]]) -> list[list[object]]:

@@ -1,4 +1,4 @@
-"""Findings for `cluster doctor` about waiting jobs that no worker will claim.
+"""Findings for `cluster doctor` about stuck jobs, and waiting jobs that no worker will claim.
 
 Only the leader reports them, so that each appears once.
 """
@@ -16,6 +16,7 @@ from pubsub import groups
 from pubsub.group_state import job_tables as tables
 from pubsub.jobs import queues
 from tremula.events.topics import compiled
+from tremula.jobs.states import RUNNING, STUCK_NOTE
 from tremula.jobs.validation import QUEUE_PREFIX
 
 NAMES_LISTED_MAX = 5
@@ -39,11 +40,27 @@ class JobFindings:
             if queue is not None and not handler.removed:
                 patterns.setdefault(queue, []).append(handler.policy["job"])
         for summary in queues.listing(self._machine().connection):
+            if summary["running"]:
+                found += _stuck_findings(self._machine(), summary["queue"])
+                await trio.lowlevel.checkpoint()
             if summary["waiting"] and not summary["paused"]:
                 machine = self._machine()  # a snapshot may have replaced it
                 found += _queue_findings(machine, summary["queue"], summary["waiting"], patterns)
                 await trio.lowlevel.checkpoint()
         return found
+
+
+def _stuck_findings(machine: Machine, queue: str) -> Iterator[Finding]:
+    rows = machine.connection.execute(
+        "SELECT j.id FROM consumer_groups AS g CROSS JOIN jobs AS j CROSS JOIN job_notes AS n"
+        f" WHERE g.name = ? AND j.group_id = g.id AND j.state = {RUNNING} AND n.id = j.id"
+        " AND instr(n.log, ?) LIMIT ?",
+        (QUEUE_PREFIX + queue, STUCK_NOTE, NAMES_LISTED_MAX),
+    )
+    if ids := ", ".join(str(job_id) for (job_id,) in rows):
+        text = f"queue {queue}: jobs are stuck after their timeout, and keep their keys: {ids}"
+        remedy = "Restart their worker. Unlike client.work, `tremula-worker` can end such jobs."
+        yield Finding("jobs", "warning", text, remedy)
 
 
 def _queue_findings(

@@ -22,6 +22,7 @@ from tremula.client.requesting import Requesting
 from tremula.errors import Rejected, Timeout, TremulaError
 from tremula.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
+from tremula.values.units import Duration
 
 FETCH: Final = "group.fetch"
 
@@ -50,7 +51,7 @@ class LocalRequests(Requesting):
         name: str,
         args: Sequence[Any] = (),
         *,
-        timeout: str | None = None,
+        timeout: Duration | None = None,
         timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
@@ -111,6 +112,8 @@ class _NoConnection:
     A session that is not closed expires, and the pool learns of cancelled jobs from the node's own
     state.
     """
+
+    link = None
 
     def start(self, *request: object) -> None:
         """See `Dispatcher`."""

@@ -104,14 +104,13 @@ async def test_child_jobs_return_typed_results(endpoint: str) -> None:
 
     @tremula.job("quotes")
     def mixed(job: Any) -> Any:
-        return WithEffects(1, [put("never", "applied")])
+        return WithEffects(1, [put("mixed", "applied")])
 
     @workflow("quotes")
     async def parent(run: Run) -> bool:
         with pytest.raises(StepFailed, match="GiftOrder would be read as Order"):
             await run.child("gift", quote, "gift")
-        with pytest.raises(StepFailed, match="return only effects"):
-            await run.child("mixed", mixed)
+        assert await run.child("mixed", mixed) == 1
         return await run.child("plain", quote, "plain") == Order("1", Decimal("9.90"))
 
     async with working(endpoint, parent, quote, mixed) as client:

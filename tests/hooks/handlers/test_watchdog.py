@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from hooks.processes.process_tree import read_process
 from tests.waiting import until_sync
+from tremula.processes.process_tree import read_process
 
 PARENT = """
 import os, trio

@@ -11,22 +11,45 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    ParamSpec,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from tremula.client import effects
-from tremula.client.jobs.options import Function, Working
+from tremula.client.jobs.options import Functions, Working
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
 from tremula.effects import Effect, items
 from tremula.errors import JobFailed, Malformed
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
+from tremula.jobs.functions import Submittable, shows_first_overload
 from tremula.lazy_imports import trio
 from tremula.protocol import LINEARIZABLE
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
+    from typing_extensions import TypeVar as TypeVarWithDefault
+
     from tremula.client.jobs.consumer import Jobs
     from tremula.jobs.options import JobOptions, QueueOptions
-    from tremula.workflows.starting import Target
+    from tremula.workflows.starting import TypedTarget, UntypedTarget
+
+    Result_co = TypeVarWithDefault("Result_co", covariant=True, default=Any)
+else:
+    Result_co = TypeVar("Result_co", covariant=True)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Input = TypeVar("Input")
 
 COMPLETED: Final = "completed"
 SUBMIT_BATCH_MAX: Final = 500
@@ -62,7 +85,7 @@ class Changes(TypedDict, total=False):
     delay_ms: int
 
 
-class JobHandle:
+class JobHandle(Generic[Result_co]):
     """A handle for a submitted job."""
 
     def __init__(
@@ -88,7 +111,7 @@ class JobHandle:
         found = dict(await self._requesting.request("job.show", args, **wait))
         return {**found, "result": self._value(found["result"])}
 
-    async def wait(self, **wait: Unpack[TimeoutOptions]) -> Any:
+    async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co:
         """Wait for the job to finish and return its result. The default timeout is ten seconds.
 
         Raises JobFailed if the job is dead or cancelled, and Timeout.
@@ -102,11 +125,12 @@ class JobHandle:
         )
         if found["state"] != COMPLETED:
             raise JobFailed(self.queue, self.id, found["state"], found["error"])
-        if self.result_type is Any or found["result"] is None:
-            return self._value(found["result"])
-        from tremula.values import typed_json
+        result = self._value(found["result"])
+        if self.result_type is not Any and result is not None:
+            from tremula.values import typed_json
 
-        return raises_malformed(typed_json.decode)(self._value(found["result"]), self.result_type)
+            result = raises_malformed(typed_json.decode)(result, self.result_type)
+        return cast(Result_co, result)
 
     async def signal(self, name: str, value: object = None, **wait: Unpack[TimeoutOptions]) -> None:
         """Send a signal to a workflow's run. Raises Rejected("run_ended") if it is too late."""
@@ -270,8 +294,10 @@ class Queue:
 class Queueing(Requesting):
     """The client's methods for jobs."""
 
+    @overload
     async def submit(
         self,
+        /,
         queue: str,
         name: str,
         payload: object = None,
@@ -279,16 +305,26 @@ class Queueing(Requesting):
         content_type: str | None = None,
         headers: dict[str, str] | None = None,
         **options: Unpack[JobOptions],
-    ) -> JobHandle:
-        """Submit a job. The payload is a JSON value or bytes.
+    ) -> JobHandle[Any]: ...
+    @overload
+    async def submit(
+        self, function: Submittable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> JobHandle[T]: ...
+    @shows_first_overload
+    async def submit(self, /, *args: Any, **kwargs: Any) -> JobHandle:
+        """Submit a job, as `submit(send, order)` or `submit("mail", "send", payload, delay="1m")`.
 
-        `timeout` limits each attempt. docs/guides/jobs.md describes the other options.
+        After a function with `@job`, all arguments are its own, and `send.using(...)` sets options.
+        A payload is a JSON value or bytes. The option `timeout` limits each attempt.
         """
-        effect = effects.submit(
-            queue, name, payload, content_type=content_type, headers=headers, **options
-        )
+        effect = effects.submit(*args, **kwargs)
+        result_type = Any
+        if args and not isinstance(args[0], str):
+            from tremula.runtime import results
+
+            result_type = raises_malformed(results.result_type)(args[0])
         job_id, is_new = await self.request(*effect)
-        return JobHandle(self, queue, job_id, is_new)
+        return JobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
 
     async def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
@@ -305,25 +341,53 @@ class Queueing(Requesting):
             ]
         return handles
 
+    @overload
     async def start_workflow(
         self,
-        target: Target,
+        target: TypedTarget[Input, T],
+        input: Input = ...,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> JobHandle[T]: ...
+    @overload
+    async def start_workflow(
+        self,
+        target: UntypedTarget,
+        input: object = ...,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> JobHandle[Any]: ...
+    async def start_workflow(
+        self,
+        target: Any,
         input: object = None,
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
     ) -> JobHandle:
         """Start a run of a workflow or of "QUEUE/NAME", or return the one that has this `id`."""
-        from tremula.workflows import results, starting
+        from tremula.runtime import results
+        from tremula.workflows import starting
 
         effect = raises_malformed(starting.start_workflow)(target, input, id=id, **options)
         result_type = raises_malformed(results.result_type)(target)
         job_id, is_new = await self.request(*effect)
         return JobHandle(self, str(effect.arguments[0]), job_id, is_new, result_type)
 
-    async def find_run(self, target: Target, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
+    @overload
+    async def find_run(
+        self, target: TypedTarget[Any, T], id: str, **wait: Unpack[TimeoutOptions]
+    ) -> JobHandle[T]: ...
+    @overload
+    async def find_run(
+        self, target: UntypedTarget, id: str, **wait: Unpack[TimeoutOptions]
+    ) -> JobHandle[Any]: ...
+    async def find_run(self, target: Any, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
         """Return the run of a workflow that has this `id`. Raises Rejected("unknown_job")."""
-        from tremula.workflows import results, starting
+        from tremula.runtime import results
+        from tremula.workflows import starting
 
         key = raises_malformed(starting.unique_key_of)(target, id)
         queue, _ = starting.address_of(target)
@@ -355,14 +419,14 @@ class Queueing(Requesting):
     async def work(
         self,
         queue: str,
-        functions: Function | Mapping[str, Function],
+        functions: Functions,
         **how: Unpack[Working],
     ) -> None:
         """Run a function for each job of a queue, until SIGTERM or Ctrl-C.
 
-        `functions` is one function, or a mapping from job names to functions. Each receives the
-        job. Async functions run under trio, and others in threads. docs/guides/jobs.md describes
-        how their results and exceptions are treated.
+        `functions` is one function, a list of functions with `@job` or `@workflow`, or a mapping
+        from job names to functions. Async functions run under trio, and others in threads.
+        docs/guides/workers.md compares this with the supervised worker.
         """
         from tremula.client.jobs import worker as job_worker
 

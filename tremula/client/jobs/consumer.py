@@ -38,6 +38,7 @@ from tremula.errors import (
 )
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import EventsLease, LeasedJobs
+from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
@@ -154,7 +155,35 @@ class _JobIntake(CompetingIntake):
 
     def _accept_leased(self, *response: Any) -> None:
         self._last_activity_at, self._last_token = trio.current_time(), response[1]
+        link = self._requesting.dispatcher.link
+        if link is not None and link.cluster_id is not None:
+            self._worker.cluster_id = link.cluster_id
         super()._accept_leased(*response)
+        if self._worker.isolates_suspects:
+            self._keep_only_a_suspect()
+
+    def _keep_only_a_suspect(self) -> None:
+        """A crash counts against every leased job, so hold no others beside its likely cause."""
+        suspect = next((each for each in self._ready if SUSPECT_HEADER in each.event.headers), None)
+        if suspect is not None:
+            self._jobs.suspect = suspect.revision
+            self._ready.remove(suspect)
+            self.release()
+            self._ready.append(suspect)
+
+    def _on_settled(self, delivery: Delivery, is_due: bool) -> None:
+        if delivery.revision == self._jobs.suspect:
+            self._jobs.suspect = None
+        super()._on_settled(delivery, is_due)
+
+    def invalidate(self) -> None:
+        """See `Intake`."""
+        self._jobs.suspect = None
+        super().invalidate()
+
+    def resize(self, concurrency: int) -> None:
+        self._jobs.concurrency = concurrency
+        self._has_capacity.set()
 
     async def _release_idle(self) -> None:
         """Release prefetched jobs while this worker is busy, since another may be free."""
@@ -173,6 +202,7 @@ class _JobIntake(CompetingIntake):
             ) as events:
                 async for event in events:
                     self._cancel(int(event.key or 0))
+                    await self._worker.learn_grace(int(event.key or 0))
         except HistoryChanged:
             await self._watch_cancellations()
         except (Closed, Unauthorized):
@@ -198,13 +228,21 @@ class _Worker(Consumer):
     """A member of the queue's group. Implements `JobHolder`."""
 
     def __init__(
-        self, requesting: Requesting, queue: str, member: str | None, concurrency: int
+        self,
+        requesting: Requesting,
+        queue: str,
+        member: str | None,
+        concurrency: int,
+        isolates_suspects: bool,
     ) -> None:
         super().__init__(requesting, QUEUE_PREFIX + queue, member, auto_ack=False)
         self.queue = queue
         self.in_flight: dict[Delivery, trio.Event] = {}  # set when a job is cancelled
         self.settled = trio.Event()  # set at the next settlement
-        self._concurrency = concurrency
+        self.concurrency = concurrency
+        self.isolates_suspects = isolates_suspects
+        self.cluster_id = ""
+        self._cut_short: dict[Delivery, float] = {}  # the deadlines of cancelled jobs
 
     # --- JobHolder ---
 
@@ -219,6 +257,7 @@ class _Worker(Consumer):
         """See `JobHolder`. Hot path."""
         if job.delivery in self.in_flight:
             del self.in_flight[job.delivery]
+            self._cut_short.pop(job.delivery, None)
             self.settled.set()
             self.settled = trio.Event()
         intake = job.delivery.holder
@@ -233,7 +272,19 @@ class _Worker(Consumer):
         """See `JobHolder`."""
         lease = job.delivery.origin
         assert isinstance(lease, EventsLease), "see `CompetingIntake`"
-        return min(lease.until, self.alive_until) if job.delivery.is_valid else 0.0
+        if not job.delivery.is_valid:
+            return 0.0
+        return min(lease.until, self.alive_until, self._cut_short.get(job.delivery, inf))
+
+    def expedite(self) -> None:
+        """See `JobHolder`."""
+        if self._intake is not None:
+            self._intake.expedite()
+
+    def report_nowait(self, job: Job, progress: int | None, text: str) -> None:
+        """See `JobHolder`."""
+        args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
+        self._requesting.request_nowait("job.note", args, lambda response: None)
 
     async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
         """See `JobHolder`."""
@@ -259,6 +310,34 @@ class _Worker(Consumer):
         for delivery, cancelling in self.in_flight.items():
             if delivery.revision == job_id:
                 cancelling.set()
+
+    async def learn_grace(self, job_id: int) -> None:
+        """Find out when the cluster frees the key of a cancelled job, as its caller chose."""
+        delivery = next((each for each in self.in_flight if each.revision == job_id), None)
+        if delivery is None:
+            return
+        try:
+            group = await self._requesting.request("group.describe", [self.group])
+            await self.report_progress(Job(delivery, self, trio.Event()), None, "")
+        except Fenced:
+            deadline = 0.0
+        except TremulaError:
+            return
+        else:
+            leases = group["competing"]["leases"]
+            ends_ms = [
+                each["deadline_elapsed_ms"] for each in leases if each["member"] == self.member
+            ]
+            deadline = min(ends_ms, default=inf) / 1000 - self._clock_offset_s
+        if delivery in self.in_flight:
+            self._cut_short[delivery] = deadline
+
+    def resize(self, concurrency: int) -> None:
+        self.concurrency = concurrency
+        self.settled.set()
+        self.settled = trio.Event()
+        if isinstance(self._intake, _JobIntake):
+            self._intake.resize(concurrency)
 
     def settle_all(self, error: BaseException | None = None, *, is_done: bool) -> None:
         """Settle all unsettled jobs in flight; see `Job.end_nowait`."""
@@ -318,7 +397,7 @@ class _Worker(Consumer):
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
         lease_s = int(settings["settings"]["lease_ms"]) * 0.001
-        return _JobIntake(self._requesting, self, LeasedJobs(self._concurrency, lease_s))
+        return _JobIntake(self._requesting, self, LeasedJobs(self.concurrency, lease_s))
 
 
 class Jobs:
@@ -331,13 +410,14 @@ class Jobs:
         worker: str | None = None,
         *,
         concurrency: int = 1,
+        isolates_suspects: bool = False,
     ) -> None:
+        """With `isolates_suspects`, no job is fetched while one with `is_suspect` is unsettled."""
         self._token: trio.lowlevel.TrioToken | None = None  # set once a job was requested
         if not (isinstance(concurrency, int) and 1 <= concurrency <= CONCURRENCY_MAX):
             raise Malformed(f"concurrency: from 1 to {CONCURRENCY_MAX}, got {concurrency!r}")
         self.queue = queue
-        self._concurrency = concurrency
-        self._worker = _Worker(requesting, queue, worker, concurrency)
+        self._worker = _Worker(requesting, queue, worker, concurrency, isolates_suspects)
         self._nursery = requesting.nursery
 
     def __del__(self) -> None:
@@ -353,6 +433,20 @@ class Jobs:
         """The member name in the queue's group."""
         return self._worker.member
 
+    @property
+    def concurrency(self) -> int:
+        """How many jobs may be in flight."""
+        return self._worker.concurrency
+
+    @property
+    def isolates_suspects(self) -> bool:
+        return self._worker.isolates_suspects
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the worker's session is certainly alive."""
+        return self._worker.is_alive
+
     def __aiter__(self) -> Jobs:
         return self
 
@@ -362,19 +456,35 @@ class Jobs:
         With a `concurrency` of 1, this completes the previous job. With more, it waits while that
         many are in flight, and each must be settled explicitly.
         """
-        if self._concurrency == 1:
+        if self._worker.concurrency == 1:
             self._worker.settle_all(is_done=True)
         return await self.take()
 
     async def take(self) -> Job:
         """Wait for the next job without settling the previous one."""
         worker = self._worker
-        while len(worker.in_flight) >= self._concurrency:
+        while len(worker.in_flight) >= self._worker.concurrency:
             await worker.settled.wait()
         self._token = trio.lowlevel.current_trio_token()
-        delivery = await worker.__anext__()
-        cancelling = worker.in_flight[delivery] = trio.Event()
-        return Job(delivery, worker, cancelling, self)
+        return self._job_of(await worker.__anext__())
+
+    def take_nowait(self) -> Job | None:
+        """Return a prefetched job for the slot of one that was just settled. Hot path."""
+        has_slot = len(self._worker.in_flight) < self._worker.concurrency
+        delivery = self._worker.next_nowait() if has_slot else None
+        return None if delivery is None else self._job_of(delivery)
+
+    def _job_of(self, delivery: Delivery) -> Job:
+        cancelling = self._worker.in_flight[delivery] = trio.Event()
+        return Job(delivery, self._worker, cancelling, self)
+
+    def resize(self, concurrency: int) -> None:
+        """Change the concurrency."""
+        self._worker.resize(concurrency)
+
+    async def flush(self) -> None:
+        """Wait until the outcomes so far are committed."""
+        await self._worker.flush()
 
     def rest(self) -> None:
         """Stop fetching until the next job is requested."""

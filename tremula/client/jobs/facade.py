@@ -15,6 +15,7 @@ from tremula.client.proxy import (
     SharedMethod,
     wait_for_result,
 )
+from tremula.handlers.context import Log
 
 
 class JobFacade(Proxy[Job]):
@@ -36,6 +37,10 @@ class JobFacade(Proxy[Job]):
     """The attempt number, starting at 1."""
     fencing_token = SharedAttribute[int]()
     """A number that is higher than that of any earlier attempt in this queue."""
+    idempotency_key = SharedAttribute[str]()
+    """A string that is the same for all attempts, for deduplication in other systems."""
+    log = SharedAttribute[Log]()
+    """Writes to the worker's log and, inside a function of `work`, to the job's."""
     key = SharedAttribute[str | None]()
     """Its ordering key."""
     headers = SharedAttribute[dict[str, str]]()

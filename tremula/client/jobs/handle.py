@@ -11,28 +11,30 @@ has committed the outcome.
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterable
-from traceback import TracebackException
 from types import TracebackType
 from typing import Any, Final, Protocol
 
 from tremula.client.delivery import Delivery, Effect, Waiter, verdict_of
 from tremula.client.requesting import in_ms, raises_malformed
 from tremula.errors import Fenced, LimitExceeded, Malformed
+from tremula.events.ancestry import event_id
+from tremula.events.event import Event
 from tremula.groups.cursor import Verdict
+from tremula.handlers.context import Log
 from tremula.jobs.options import JSON, as_json
+from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import JOB_OPTIONS
 from tremula.lazy_imports import trio
-from tremula.limits.events import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.limits.events import REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.runtime.logs import CURRENT_JOB, WorkerLog
+from tremula.runtime.logs import log as log
+from tremula.runtime.outcomes import DONE, POLICY_PREFIX, Completed, Failed, Outcome, Postponed
+from tremula.runtime.tracebacks import error_text as error_text
 from tremula.tasks.tracing import Span
-from tremula.values.encoding import shorten
 from tremula.values.traceparent import normalized
 from tremula.values.units import Duration
 
-log: Final = logging.getLogger("tremula.jobs")
-POLICY_PREFIX: Final = "job-"
-"""The prefix of headers that pass submission options to the worker."""
 ATTEMPT_HEADER: Final = POLICY_PREFIX + "timeout_ms"
 UNSETTLED_ERROR: Final = "the worker moved on without settling the job"
 
@@ -41,6 +43,7 @@ class JobHolder(Protocol):
     """The worker that holds a job."""
 
     queue: str
+    cluster_id: str
 
     def settle_job(
         self,
@@ -51,6 +54,12 @@ class JobHolder(Protocol):
         waiter: Waiter | None,
     ) -> None:
         """Settle a job. Raises Fenced."""
+
+    def expedite(self) -> None:
+        """Send the pending outcomes now."""
+
+    def report_nowait(self, job: Job, progress: int | None, text: str) -> None:
+        """Report progress, and ignore the response."""
 
     def lease_deadline(self, job: Job) -> float:
         """Return the time, on the client's clock, until which the lease is certainly valid."""
@@ -108,6 +117,27 @@ class Job:
     def fencing_token(self) -> int:
         """A number that is higher than that of any earlier attempt in this queue."""
         return self._delivery.token
+
+    @property
+    def cluster_id(self) -> str:
+        """The ID of the job's cluster."""
+        return self._holder.cluster_id
+
+    @property
+    def idempotency_key(self) -> str:
+        """A string that is the same for all attempts, for deduplication in other systems."""
+        return event_id(self.cluster_id, self.id)
+
+    @property
+    def log(self) -> Log:
+        """Writes to the worker's log and, inside a function of `work`, to the job's."""
+        context = CURRENT_JOB.get()
+        return WorkerLog(self.id, context.job if context and context.id == self.id else None)
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the job has lost a worker, and is dead if it loses another."""
+        return SUSPECT_HEADER in self._delivery.event.headers
 
     @property
     def headers(self) -> dict[str, str]:
@@ -170,11 +200,34 @@ class Job:
         another worker has the job. Raises Rejected if the effects were rejected: none is applied,
         and the job is dead with the reason.
         """
-        await self._settle("ack", *_encode_completion(result, effects))
+        await self._settle("ack", *_encode_completion(_result(result), effects))
 
     def complete_nowait(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
         """Complete the job without waiting. A rejection shows up in its dead letter."""
-        self._holder.settle_job(self, "ack", *_encode_completion(result, effects), None)
+        self._holder.settle_job(self, "ack", *_encode_completion(_result(result), effects), None)
+
+    def settle_nowait(self, outcome: Outcome) -> None:
+        """Settle the job without waiting. Raises only for effects that cannot be sent."""
+        settle = self._holder.settle_job
+        try:
+            if outcome is DONE:
+                return settle(self, "ack", None, None, None)
+            if isinstance(outcome, Completed):
+                settle(self, "ack", *_encode_completion(outcome.result, outcome.effects), None)
+            elif isinstance(outcome, Postponed):
+                settle(self, "later", outcome.delay_ms, None, None)
+            elif outcome.is_final:
+                settle(self, "dead", outcome.error, Verdict(error=outcome.error), None)
+            else:
+                settle(self, "nack", [outcome.retry_in_ms, outcome.error], None, None)
+        except Fenced:
+            log.warning("%r was lost: another worker has it", self, extra={"job_id": self.id})
+        if not isinstance(outcome, Completed) or outcome.effects:
+            self._holder.expedite()  # further work waits for this outcome
+
+    def report_nowait(self, percent: int | None, text: str) -> None:
+        """Report progress and append text to the job's log, without waiting."""
+        self._holder.report_nowait(self, percent, text)
 
     async def fail(
         self,
@@ -234,30 +287,19 @@ class Job:
         """
         is_own = isinstance(error, Exception)
         if not self.is_settled:
-            try:
-                if error is None and is_done:
-                    self._holder.settle_job(self, "ack", None, None, None)
-                elif error is None or is_own:
-                    text = UNSETTLED_ERROR if error is None else error_text(error)
-                    self._holder.settle_job(self, "nack", [None, text], None, None)
-                else:
-                    self._holder.settle_job(self, "later", 0, None, None)
-            except Fenced:
-                log.warning("%r was lost: another worker has it", self)
+            if error is None and is_done:
+                self.settle_nowait(DONE)
+            elif error is None or is_own:
+                self.settle_nowait(Failed(UNSETTLED_ERROR if error is None else error_text(error)))
+            else:
+                self.settle_nowait(Postponed())
         return is_own
 
     def start_span(self) -> Span | None:
         """Start the span of this attempt, if the job has a traceparent. The caller ends it."""
-        if self.traceparent is None:
-            return None
-        attributes: dict[str, str | int] = {
-            "messaging.system": "tremula",
-            "messaging.destination.name": self.queue,
-            "tremula.job.id": self.id,
-            "tremula.attempt": self.attempt,
-        }
-        span = Span(f"job {self.name}", "CONSUMER", [self.traceparent], attributes)
-        self.traceparent = span.traceparent
+        span = start_attempt_span(self.queue, self._delivery.event, self.attempt)
+        if span is not None:
+            self.traceparent = span.traceparent
         return span
 
     async def _settle(
@@ -268,26 +310,28 @@ class Job:
         await waiter.wait()
 
 
-def error_text(error: str | BaseException) -> str:
-    """Format an error for storage: for an exception, its type, message and last frames."""
-    if isinstance(error, BaseException):
-        details = TracebackException.from_exception(error)
-        summary = "".join(details.format_exception_only()).strip()
-        lines = "".join(details.stack.format()[-3:]).rstrip()
-        error = f"{summary}\n{lines}" if lines else summary
-    if not isinstance(error, str):
-        raise Malformed(f"error: expected a string or an exception, got {error!r}")
-    return shorten(error, ERROR_BYTES_MAX)
+def start_attempt_span(queue: str, job: Event, attempt: int) -> Span | None:
+    """Start the span of an attempt, if its job has a traceparent."""
+    traceparent = normalized(job.traceparent)
+    if traceparent is None:
+        return None
+    attributes: dict[str, str | int] = {
+        "messaging.system": "tremula",
+        "messaging.destination.name": queue,
+        "tremula.job.id": job.revision,
+        "tremula.attempt": attempt,
+    }
+    return Span(f"job {job.topic}", "CONSUMER", [traceparent], attributes)
 
 
 def _encode_completion(
-    result: object, effects: Iterable[Effect]
+    kept: str | bytes | None, effects: Iterable[Effect]
 ) -> tuple[str | bytes | None, Verdict | None]:
-    """Encode the result and effects.
+    """Check the size of an encoded result, and encode the effects.
 
     Anything that cannot be sent raises before the job is settled.
     """
-    verdict, kept = verdict_of(effects), _result(result)
+    verdict = verdict_of(effects)
     size = 0 if kept is None else len(kept.encode() if isinstance(kept, str) else kept)
     if size > RESULT_BYTES_MAX:
         raise LimitExceeded("result_bytes_max", size, RESULT_BYTES_MAX)

@@ -1,11 +1,12 @@
 """The argument types of `Client.work`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypedDict
 
 from tremula.values.units import Duration
 
-Function = Callable[[Any], Any]
+Function = Callable[..., Any]
+Functions = Function | Sequence[Function] | Mapping[str, Function]
 
 
 class Working(TypedDict, total=False):

@@ -1,5 +1,7 @@
 """Start the runs of `@workflow(on=...)` in a worker program. On a node, a handler does that."""
 
+import inspect
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -11,6 +13,12 @@ from tremula.client.requesting import Requesting
 from tremula.errors import Fenced, TremulaError
 from tremula.handlers.decorators import MARK
 from tremula.workflows.attempt import is_temporary
+
+
+def starters_of(functions: Iterable[object]) -> list[Any]:
+    """Return the event handlers of those functions that are workflows with `on=`."""
+    found = [inspect.getattr_static(each, "__tremula_starter__", None) for each in functions]
+    return [each for each in found if each is not None]
 
 
 async def start_runs(client: Requesting, queue: str, starter: Any) -> None:

@@ -20,10 +20,12 @@ import select
 import signal
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
-from hooks.processes import process_tree
-from hooks.processes.process_tree import Process, ProcessTree, send_signal
+from tremula.processes import process_tree
+from tremula.processes.process_tree import Process, ProcessTree, send_signal
 
 FORWARDED = (
     signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2,
@@ -65,7 +67,7 @@ class _Witness:
         return bool(is_ready) and number in os.read(self._responses, _READ_BYTES)
 
 
-class _Keeper:
+class Keeper:
     """Supervises the command. `group` is the wrapper's process group, or -1 for a new session."""
 
     def __init__(self, control: int, group: int) -> None:
@@ -80,8 +82,8 @@ class _Keeper:
         signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
         os.set_inheritable(control, False)
 
-    def start(self, program: str, arguments: list[str], ignored: list[int]) -> None:
-        """Start the command with the wrapper's signal mask and its ignored signals."""
+    def start(self, become_command: Callable[[set[int]], None]) -> None:
+        """Fork, and call the function there with all signals blocked and the wrapper's mask."""
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         for number in CAUGHT:
             signal.signal(number, lambda *_: None)  # `_receive` reads the number from `_signals`
@@ -97,7 +99,8 @@ class _Keeper:
                 if self._group < 0:
                     os.setsid()
                 if os.read(gate, 1):  # The keeper is ready for whatever the command does.
-                    _execute(program, arguments, ignored, mask)
+                    signal.set_wakeup_fd(-1)
+                    become_command(mask)
             except OSError as error:
                 self._report("failed", error.errno or 0)
             finally:
@@ -242,7 +245,7 @@ def _wait_readable(descriptors: list[int], timeout_s: float) -> list[int]:
 def main() -> None:
     """Run the command that `KeptCommand` has put into the arguments."""
     control, group, ignored, program, *arguments = sys.argv[1:]
-    keeper = _Keeper(int(control), int(group))
-    keeper.start(program, arguments, [*map(int, ignored.split())])
+    keeper = Keeper(int(control), int(group))
+    keeper.start(partial(_execute, program, arguments, [*map(int, ignored.split())]))
     keeper.run()
     os._exit(0)  # The wrapper waits for this, and there is nothing to clean up.

@@ -138,6 +138,24 @@ def read_process(pid: int) -> Process | None:
     return Process(pid, int(fields[19]), int(fields[1]), int(fields[2]), int(fields[3]), is_dead)
 
 
+def describe_status(status: int | None) -> str:
+    """Describe an exit status in words."""
+    if status is None:
+        return "still running"
+    if status >= 0:
+        return f"exit status {status}"
+    try:
+        return f"killed by {signal.Signals(-status).name}"
+    except ValueError:
+        return f"killed by signal {-status}"
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the memory that a process occupies, or 0 if that is unknown."""
+    fields = b"".join(read_strings(pid, "statm")).split()
+    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+
+
 def read_strings(pid: int, name: str) -> list[bytes]:
     """Read the `cmdline` or the initial `environ` of a process. Return [] if that fails."""
     try:

@@ -1,22 +1,25 @@
-"""Convert what a step, a child or a workflow returns to its stored form."""
+"""Convert what a job, a step or a workflow returns to its stored form."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, get_args, get_origin
 
-from tremula.effects import Effect, are_effects, as_list
+from tremula.effects import Effect, WithEffects, are_effects, as_list
 from tremula.handlers.exceptions import GiveUp
+from tremula.jobs.definition import definition_of
 from tremula.jobs.options import as_json
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.values import typed_json
-from tremula.workflows.types import WithEffects
 
 
-def result_type(function: Callable[..., Any] | str) -> Any:
+def result_type(function: object) -> Any:
     """Return the annotated type of a function's result, without any effects."""
     if isinstance(function, str):
         return Any
+    if definition := definition_of(function):
+        function = definition.function
     return _stored_type(typed_json.annotation(function, "return"))
 
 
@@ -54,10 +57,27 @@ def encode_result(returned: Any, hint: Any) -> str:
         raise GiveUp(f"the result cannot be stored: {error}") from None
 
 
+def encode_job_result(function: Callable[..., Any], returned: object) -> str | bytes | None:
+    """Return a job's result as JSON or bytes. Raises TypeError or ValueError."""
+    if returned is None:
+        return None
+    if isinstance(returned, bytes | bytearray | memoryview):
+        _check_size(bytes(returned))
+        return bytes(returned)
+    definition = definition_of(function)
+    if definition is None or not definition.arguments:  # such functions may be annotated loosely
+        with suppress(TypeError):
+            return limited_json(returned)
+    return limited_json(typed_json.encode_as(returned, result_type(function)))
+
+
 def limited_json(data: object) -> str:
-    """Return data as JSON. Raises ValueError if it is too large for the journal."""
+    """Return data as JSON. Raises ValueError if it is too large for a result."""
     text = as_json(data)
-    size = len(text.encode())
-    if size > RESULT_BYTES_MAX:
-        raise ValueError(f"{size} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
+    _check_size(text.encode())
     return text
+
+
+def _check_size(result: bytes) -> None:
+    if len(result) > RESULT_BYTES_MAX:
+        raise ValueError(f"{len(result)} bytes, at most {RESULT_BYTES_MAX}: put it under a key")

@@ -1,0 +1,78 @@
+"""An attempt, between the loop that claims and settles jobs and the executor that runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final, Protocol
+
+import trio
+
+from tremula.client.jobs.handle import Job
+from tremula.client.jobs.progress_reports import ProgressReporter
+from tremula.groups.lease import EventsLease
+from tremula.jobs.definition import Policy
+from tremula.runtime.outcomes import Outcome
+
+MARGIN_S: Final = 0.5
+"""An attempt is stopped this long before its lease expires, but only within the last eighth of the
+lease, because an extension is requested at half time."""
+# The reasons to stop an attempt.
+TIMEOUT: Final = "timeout"
+CANCELLED: Final = "cancelled"
+LOST: Final = "lost"
+STOPPED: Final = "stopped"
+
+
+class Attempt:
+    """A claimed job until its code has ended. Implements `JobChannel`."""
+
+    def __init__(
+        self, job: Job, policy: Policy, on_end: Callable[[Attempt, Outcome | None], None]
+    ) -> None:
+        self.job = job
+        self.policy = policy
+        self.timeout_ms = job.timeout_ms or policy.timeout_ms
+        self.deadline = inf
+        self.has_begun = False
+        self.cancelled_at = inf  # when the worker noticed the job's cancellation
+        self.stop_reason: str | None = None
+        self.is_stuck = False  # it was stopped, but its code runs on
+        self.reporter = ProgressReporter(job)
+        lease = job.delivery.origin
+        assert isinstance(lease, EventsLease), "see `CompetingIntake`"
+        self.margin_s = min(MARGIN_S, lease.length / 8)
+        self._on_end = on_end
+
+    def begin(self) -> None:
+        """Start the time limit."""
+        self.has_begun = True
+        if self.timeout_ms is not None:
+            self.deadline = trio.current_time() + self.timeout_ms / 1000
+
+    def end(self, outcome: Outcome | None) -> None:
+        """Settle the job. None means that it was stopped before it had an outcome."""
+        self._on_end(self, outcome)
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self.job.cancelled
+
+    def report(self, text: str, percent: int | None) -> None:
+        self.reporter.add(text, percent)
+
+
+class Executor(Protocol):
+    """Runs attempts, in this process or in others."""
+
+    def policy_of(self, job: Job) -> Policy | None:
+        """Return the policy of the job's function, or None to leave it to another worker.
+
+        Each function has its own object, by which its `concurrency` is counted.
+        """
+
+    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+        """Run an attempt. Call its `end` later, once, and only when its code no longer runs."""
+
+    def stop(self, attempt: Attempt) -> None:
+        """Interrupt an attempt for its `stop_reason`."""

@@ -1,0 +1,72 @@
+"""What `@job` knows about a function: its queue, its arguments and its default options."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from tremula.jobs.arguments import Arguments
+from tremula.jobs.backoff import own_backoff
+from tremula.jobs.functions import DEFINITION
+from tremula.jobs.options import merge_job_options, parse_job_options
+
+_POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
+
+
+class Policy(NamedTuple):
+    """The options that a worker applies itself, so that they cover jobs submitted by name."""
+
+    timeout_ms: int | None = None
+    concurrency: int | None = None  # attempts at once in one worker
+    max_attempts: int | None = None
+    backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobDefinition:
+    """One function with `@job`. Implements `Submittable`."""
+
+    function: Callable[..., Any]  # for its annotations; other decorators may have wrapped it since
+    queue: str
+    name: str  # or a pattern of names
+    arguments: Arguments
+    options: Mapping[str, Any]  # `JobOptions` and `headers`
+    concurrency: int | None
+    retry_on: tuple[type[BaseException], ...] | None  # None means all
+
+    @property
+    def __tremula_job__(self) -> JobDefinition:
+        return self
+
+    def using(self, *, queue: str | None = None, **options: Any) -> JobDefinition:
+        """See `Submittable`."""
+        merged = merge_job_options(self.options, options)
+        return replace(self, queue=queue or self.queue, options=merged)
+
+    @cached_property
+    def policy(self) -> Policy:
+        """Raises TypeError or ValueError for an invalid option."""
+        if self.concurrency is not None and not (
+            isinstance(self.concurrency, int) and self.concurrency > 0
+        ):
+            raise ValueError(f"concurrency: expected a positive integer, got {self.concurrency!r}")
+        given = {
+            name: value
+            for name, value in self.options.items()
+            if name.removesuffix("_ms") in _POLICY_OPTIONS
+        }
+        parsed = parse_job_options(given, self.name, b"") or {}
+        return Policy(
+            timeout_ms=parsed.get("timeout_ms"),
+            concurrency=self.concurrency,
+            max_attempts=parsed.get("max_attempts"),
+            backoff=own_backoff(parsed),
+        )
+
+
+def definition_of(function: object) -> JobDefinition | None:
+    """Return the definition of a function with `@job` or `@workflow`. Hot path."""
+    found = getattr(function, DEFINITION, None)
+    return found if isinstance(found, JobDefinition) else None

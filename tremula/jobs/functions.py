@@ -1,0 +1,48 @@
+"""The types that `@job` gives a function, so that type checkers follow its arguments and result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Unpack, get_overloads
+
+if TYPE_CHECKING:  # every client imports this module
+    from tremula.jobs.options import JobOptions
+
+P = ParamSpec("P")
+Result_co = TypeVar("Result_co", covariant=True)
+Returned_co = TypeVar("Returned_co", covariant=True)
+F = TypeVar("F", bound=Callable[..., Any])
+
+DEFINITION: Final = "__tremula_job__"  # the attribute that has a function's `JobDefinition`
+
+
+class Submittable(Protocol[P, Result_co]):
+    """A function with `@job`, or the result of its `using`."""
+
+    def using(
+        self,
+        *,
+        queue: str | None = None,
+        headers: dict[str, str] | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Submittable[P, Result_co]:
+        """Override options for one submission: `submit(send.using(delay="1m"), order)`."""
+
+    def __tremula_job_types__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co:
+        """This exists only for type checkers."""
+
+
+class JobFunction(Submittable[P, Result_co], Protocol[P, Result_co, Returned_co]):
+    """A function with `@job`. Calling it directly runs only its own code."""
+
+    __name__: str
+
+    def __call__(self, job: Any, /, *args: P.args, **kwargs: P.kwargs) -> Returned_co: ...
+
+
+def shows_first_overload(function: F) -> F:
+    """Make `help` and the reference show a function's first overload instead of `*args`."""
+    first = get_overloads(function)[0]
+    first.__doc__ = function.__doc__
+    function.__dict__["__wrapped__"] = first
+    return function

@@ -1,0 +1,1 @@
+"""Find, keep and talk to child processes, for nodes, commands and workers."""

@@ -1,0 +1,133 @@
+"""The first argument of a function with `@job`, wherever it runs."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, cast
+
+from tremula.effects import Effect, WithEffects
+from tremula.handlers.context import HookContext
+from tremula.handlers.exceptions import Snooze
+from tremula.lazy_imports import trio
+from tremula.runtime.outcomes import POLICY_PREFIX, Failed, Postponed
+from tremula.runtime.tracebacks import error_text
+from tremula.tasks.callables import ON_ASYNCIO
+from tremula.values.units import Duration
+
+
+class _Ready(int):
+    """A truth value that may be awaited, as the methods of `AsyncioJob` and `TrioJob` are."""
+
+    def __await__(self) -> Generator[None, None, bool]:
+        yield from ()
+        return bool(self)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False, eq=False)
+class JobContext(HookContext):
+    """A job and its current attempt. It has the members of both `HookContext` and `Job`."""
+
+    queue: str
+    leased: Any = None  # in `client.work`: the `Job`, `AsyncioJob` or `TrioJob`
+    # what `complete`, `fail`, `snooze` or `give_up` has put in the place of the return value
+    decided: list[object] = field(default_factory=list)
+
+    def __repr__(self) -> str:
+        return f"Job({self.queue!r}, {self.id}, {self.name!r}, attempt={self.attempt})"
+
+    @property
+    def id(self) -> int:
+        """The job ID, for `client.job(queue, id)`."""
+        return self.event.revision
+
+    @property
+    def name(self) -> str:
+        """The job name."""
+        return self.event.topic
+
+    @property
+    def idempotency_key(self) -> str:
+        """A string that is the same for all attempts, for deduplication in other systems."""
+        return self.event_id
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers given at submission."""
+        given = self.event.headers or {}
+        return {name: text for name, text in given.items() if not name.startswith(POLICY_PREFIX)}
+
+    @property
+    def data(self) -> bytes:
+        """The payload as it was sent."""
+        return bytes(self.event.payload)
+
+    @property
+    def content_type(self) -> str | None:
+        """The content type of the payload."""
+        return self.event.content_type
+
+    def progress(self, percent: int | None = None, text: str = "") -> bool:
+        """Report progress and add a line to the log, without waiting. Return False if cancelled."""
+        is_active = HookContext.progress(self, percent, text)
+        return cast(bool, _Ready(is_active)) if self._is_async else is_active
+
+    def request(self, name: str, args: list[Any]) -> Any:
+        """Send any request of docs/reference/protocol.md. Await it in an async function."""
+        return (self.leased or self.client).request(name, args)
+
+    def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> Any:
+        """Complete the job, at the latest when the function ends. Await it in an async one."""
+        if self.leased is not None:
+            return self.leased.complete(result, effects)
+        return self._decide(WithEffects(result, effects))
+
+    def fail(
+        self,
+        error: str | BaseException,
+        retry_in: Duration | None = None,
+        *,
+        retry_in_ms: int | None = None,
+    ) -> Any:
+        """Like `complete`, but fail this attempt, and retry after `retry_in` or the backoff."""
+        if self.leased is not None:
+            return self.leased.fail(error, retry_in, retry_in_ms=retry_in_ms)
+        if retry_in is not None or retry_in_ms is not None:
+            retry_in_ms = Snooze(retry_in, delay_ms=retry_in_ms).delay_ms
+        return self._decide(Failed(error_text(error), retry_in_ms=retry_in_ms))
+
+    def snooze(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> Any:
+        """Like `complete`, but run the job again after a delay. This attempt does not count."""
+        if self.leased is not None:
+            return self.leased.snooze(delay, delay_ms=delay_ms)
+        return self._decide(Postponed(Snooze(delay, delay_ms=delay_ms).delay_ms))
+
+    def give_up(self, error: str | BaseException) -> Any:
+        """Like `complete`, but fail the job without further attempts."""
+        if self.leased is not None:
+            return self.leased.give_up(error)
+        return self._decide(Failed(error_text(error), is_final=True))
+
+    @property
+    def _is_async(self) -> bool:
+        return self.scope is not None or ON_ASYNCIO.get()
+
+    def _decide(self, returned: object) -> object:
+        self.decided.append(returned)
+        return _Ready(True) if self._is_async else None
+
+    if not TYPE_CHECKING:  # they would accept any name
+
+        def __getattr__(self, name):
+            """Offer the remaining members of a `TrioJob`, which `client.work` used to pass."""
+            if name == "leased" or self.leased is None:
+                raise AttributeError(f"a job has no attribute {name!r}")
+            return getattr(self.leased, name)
+
+
+def attach(
+    job: JobContext, *, leased: object = None, scope: trio.CancelScope | None = None
+) -> None:
+    """Set what depends on the event loop. A sync wrapper may have passed the context on."""
+    object.__setattr__(job, "leased", leased)
+    object.__setattr__(job, "scope", scope)
