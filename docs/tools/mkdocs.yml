@@ -51,6 +51,7 @@ nav:
       - guides/templates.md
       - guides/testing-hooks.md
       - guides/jobs.md
+      - guides/workers.md
       - guides/job-options.md
       - guides/workflows.md
       - guides/schedules.md

@@ -34,6 +34,10 @@ def run(environment: Environment, *arguments: str) -> subprocess.CompletedProces
     return subprocess.run([environment.python, "-I", *arguments], capture_output=True, text=True)
 
 
+def help_of(command: Path) -> bytes:
+    return subprocess.check_output([command, "--help"])
+
+
 async def run_application(cluster: RealCluster, python: str | Path, **variables: str) -> None:
     async with cluster:
         await cluster.ready()
@@ -56,6 +60,7 @@ async def test_the_client_alone_is_small_and_complete(tmp_path: Path, versions: 
     assert len(list(environment.packages.glob("*.dist-info"))) <= 10
     assert sum(path.stat().st_size for path in environment.packages.rglob("*")) <= 15_000_000
     assert run(environment, "-c", IMPORT_ALL).stderr == ""
+    assert b"--reload" in help_of(environment.python.with_name("tremula-worker"))
     node = previous_release(tmp_path / "release") if is_old else {}
     await run_application(RealCluster(tmp_path, "a", environment=node), environment.python)
 

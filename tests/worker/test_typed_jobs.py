@@ -1,0 +1,150 @@
+"""One job function has the same arguments, context, limits and log wherever it runs."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from tests.cluster.cli_node import running_node
+from tests.waiting import until_sync
+from tests.worker import typed_jobs as jobs
+from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
+from tremula import Client, JobFailed, Rejected, job, submit
+
+ORDER = jobs.Order(UUID(int=7), Decimal("1.10"))
+LONG = "90s"
+
+
+@pytest.fixture(scope="module", params=["supervised", "threads", "node"])
+def address(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A node whose queue `typed` is served in one of the three ways."""
+    folder = tmp_path_factory.mktemp("node")
+    if request.param == "node":
+        with running_node(folder, f'[hooks]\nmodules = ["{jobs.__name__}"]\n') as found:
+            yield found
+        return
+    command = SUPERVISED if request.param == "supervised" else ["-m"]
+    with (
+        running_node(folder) as found,
+        WorkerProcess(found, folder, *command, jobs.__name__) as worker,
+    ):
+        yield found
+        assert worker.stop() == 0
+
+
+def failure_of(handle: Any) -> dict[str, Any]:
+    with pytest.raises(JobFailed) as raised:
+        handle.wait(timeout=LONG)
+    return {**handle.info(), "text": str(raised.value)}
+
+
+def test_arguments_results_and_logs(client: Client) -> None:
+    """An argument may have the name of an option."""
+    handle = client.submit(jobs.send.using(key="option"), ORDER, key="argument")
+    assert handle.wait(timeout=LONG) == jobs.Receipt(ORDER, date(2027, 1, 2), "argument")
+    info = handle.info()
+    assert (info["order_key"], info["tags"], info["progress"]) == ("option", ["mail"], 50)
+    assert info["log"] == "INFO shop: sending 1.10\nsent queue=typed\n"
+    assert client.get(f"sent/{handle.id}").value == f"{client.cluster_id}-{handle.id}".encode()
+
+
+def test_an_async_job_returns_a_result_with_effects(client: Client) -> None:
+    """An empty list is a result too."""
+    assert client.submit(jobs.on_asyncio).wait(timeout=LONG) == []
+    handle = client.submit(jobs.on_asyncio, date.max, date.min)
+    assert handle.wait(timeout=LONG) == [date.min, date.max]
+    assert client.get("effect").value == str(handle.id).encode()
+    assert "in a thread" in handle.info()["log"]
+
+
+def test_the_decorators_limits_cover_jobs_submitted_by_name(client: Client) -> None:
+    """The job's own options take precedence."""
+    assert failure_of(client.submit("typed", "never_ends"))["attempt"] == 2
+    assert failure_of(client.submit("typed", "fails", {"how": "retried"}))["attempt"] == 3
+    assert failure_of(client.submit(jobs.fails.using(max_attempts=6), "retried"))["attempt"] == 6
+    for handle in client.submit_many([submit("typed", "one_at_a_time", max_attempts=1)] * 8):
+        handle.wait(timeout=LONG)
+
+
+def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
+    """Their tracebacks have only the user's frames."""
+    for payload, text in (
+        ({"how": "other"}, "typed_jobs.py"),
+        ({"how": "object"}, "the result cannot be stored"),
+        ({"how": "large"}, "put it under a key"),
+        ({"how": 1}, 'argument "how"'),
+        ([], 'a JSON object with the argument "how"'),
+    ):
+        info = failure_of(client.submit("typed", "fails", payload))
+        assert info["attempt"] == 1
+        assert text in info["text"]
+        assert str(ROOT / "tremula") not in info["text"]
+
+
+def test_a_log_keeps_its_end(client: Client) -> None:
+    """It is bounded, and invalid text does no harm."""
+    handle = client.submit(jobs.floods)
+    handle.wait(timeout=LONG)
+    assert handle.info()["log"].endswith("line 299\n")
+    assert len(handle.info()["log"]) <= 16 * 1024
+
+
+def test_released_functions_run_everywhere(client: Client) -> None:
+    """They were written either for nodes or for `client.work`."""
+    payload = {"folder": "other"}
+    handle = client.submit("typed", "released.a", payload)
+    assert handle.wait(timeout=LONG) == ["released.a", payload, "own"]
+    handle = client.submit("typed", "for_workers", 5)
+    assert handle.wait(timeout=LONG) == 5
+    assert client.get("completed").value == str(handle.id).encode()
+
+
+def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
+    """An event starts one of them."""
+    receipt = jobs.Receipt(ORDER, date(2027, 1, 2), "none")
+    assert client.start_workflow(jobs.fulfil_all, [ORDER] * 2).wait(timeout=LONG) == [receipt] * 2
+
+    def started() -> Any:
+        client.publish("orders.placed", {"id": str(ORDER.id), "price": "1.10"}, key="7")
+        with suppress(Rejected):
+            return client.find_run(jobs.fulfil, "7")
+
+    assert until_sync(started).wait(timeout=LONG) == receipt
+
+
+def test_bad_calls_are_refused_at_submission() -> None:
+    """The message names the argument."""
+    for arguments, text in (([], "'order'"), ([ORDER, 1], '"key"'), ([object()], '"order"')):
+        with pytest.raises(TypeError, match=text):
+            submit(jobs.send, *arguments)
+    with pytest.raises(TypeError, match="@job"):
+        submit(print, 1)
+    with pytest.raises(TypeError, match="exception classes"):
+        job("typed", retry_on="OSError")
+
+
+def test_defining_and_submitting_imports_no_trio() -> None:
+    """A web process imports its jobs, also under gevent."""
+    program = (
+        "import sys; from tremula import Job, JobContext, job, job_middleware, submit\n"
+        "submit(job('q')(lambda job, n: n), 1)\n"
+        "assert 'trio' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+@pytest.mark.slow
+def test_mypy_checks_arguments_and_results(tmp_path: Path) -> None:
+    """With --strict, an ignore comment on a line without that error is an error itself."""
+    examples = tmp_path / "examples.py"
+    examples.write_text(Path(__file__).with_name("typing_examples.py").read_text())
+    command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", ROOT / ".mypy_cache/users"]
+    done = subprocess.run([*command, examples], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,108 @@
+"""Jobs that must behave alike in a supervised worker, in `client.work` and on a node."""
+
+import asyncio
+import logging
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import trio
+
+from tremula import (
+    BlockingRun,
+    HookContext,
+    Job,
+    JobContext,
+    Run,
+    WithEffects,
+    job,
+    open_client,
+    put,
+    workflow,
+)
+
+log = logging.getLogger("shop")
+running: set[int] = set()
+
+
+@dataclass
+class Order:
+    id: UUID
+    price: Decimal
+
+
+@dataclass
+class Receipt:
+    order: Order
+    day: date
+    key: str
+
+
+@job("typed", max_attempts=8, tags=["mail"])
+def send(job: JobContext, order: Order, key: str = "none") -> Receipt:
+    log.info("sending %s", order.price)
+    job.log.info("sent", queue=job.queue)
+    job.progress(50)
+    job.client.put(f"sent/{job.id}", job.idempotency_key)
+    return Receipt(order, date(2027, 1, 2), key)
+
+
+@job("typed", loop="asyncio")
+async def on_asyncio(job: JobContext, *days: date) -> WithEffects[list[date]]:
+    await asyncio.to_thread(log.info, "in a thread")
+    await job.client.put("asyncio", job.name)
+    return WithEffects(sorted(days), [put("effect", str(job.id))])
+
+
+@job("typed", loop="trio", timeout="100ms", max_attempts=2, backoff="1ms")
+async def never_ends(job: JobContext) -> None:
+    await trio.sleep_forever()
+
+
+@job("typed", loop="trio", concurrency=1)
+async def one_at_a_time(job: JobContext) -> None:
+    await job.client.put("turn", "taken", expected_revision=0)
+    await job.client.delete("turn")
+
+
+@job("typed", retry_on=[OSError], max_attempts=3, backoff="1ms")
+def fails(job: JobContext, how: str) -> Any:
+    if how == "retried":
+        raise ConnectionError("try again")
+    return {"object": object(), "large": "x" * 70_000}[how]
+
+
+@job("typed")
+def floods(job: JobContext) -> None:
+    for number in range(300):
+        log.warning("%s \udc80 line %d", "x" * 200, number)
+
+
+@job("typed", "released.*")
+def for_nodes(context: HookContext, folder: str = "own") -> object:
+    context.log.info("from a handler")
+    return [context.topic, context.content(), folder]
+
+
+@job("typed")
+def for_workers(job: Job) -> None:
+    job.complete(job.payload(), [put("completed", str(job.id))])
+
+
+@workflow("typed", on="orders.placed", loop="asyncio")
+async def fulfil(run: Run, order: Order) -> Receipt:
+    await run.sleep("pause", "1ms")
+    return await run.child("send", send, order)
+
+
+@workflow("typed")
+def fulfil_all(run: BlockingRun, orders: list[Order]) -> list[Receipt]:
+    return run.map("send", send, orders)
+
+
+if __name__ == "__main__":
+    functions = [each for each in list(globals().values()) if hasattr(each, "using")]
+    with open_client() as client:
+        client.work("typed", functions, concurrency=4)

@@ -1,0 +1,92 @@
+"""What `mypy --strict` must accept and, on the lines with an ignore comment, reject."""
+
+from datetime import date
+from typing import Any, assert_type
+
+from tremula import (
+    AsyncioClient,
+    BlockingRun,
+    Client,
+    HookContext,
+    Job,
+    JobContext,
+    Run,
+    TrioClient,
+    WithEffects,
+    job,
+    outbox,
+    submit,
+    workflow,
+)
+
+
+@job("q", timeout="1s", retry_on=[OSError])
+def send(job: JobContext, day: date, key: int = 0) -> str:
+    return job.idempotency_key
+
+
+@job("q")
+async def count(job: JobContext, text: str) -> WithEffects[int]:
+    return WithEffects(1, [])
+
+
+@job("q", concurrency=2, loop="trio")
+def released(context: HookContext) -> bytes:
+    return b""
+
+
+@workflow("q")
+async def flow(run: Run, day: date) -> float:
+    assert_type(await run.child("a", send, day), str)
+    assert_type(await run.child("a", send.using(delay="1s"), day), str)
+    assert_type(await run.map("b", count, ["x"]), list[int])
+    assert_type(await run.child("c", released, {"any": "payload"}), bytes)
+    await run.child("d", send, "today")  # type: ignore
+    await run.map("e", count, [1])  # type: ignore
+    return 1.0
+
+
+def children(run: BlockingRun, day: date) -> None:
+    assert_type(run.child("a", send, day), str)
+    assert_type(run.map("b", count, ["x"]), list[int])
+    run.child("d", send, "today")  # type: ignore
+
+
+def effects(day: date, leased: Job) -> None:
+    assert_type(send(leased, day), str)
+    submit(send, day, key=1)
+    outbox.submit(None, send, day)
+    outbox.submit(None, "q", "send", {}, key="a")
+    submit(send)  # type: ignore
+    outbox.submit(None, send, 1)  # type: ignore
+    send.using(dealy="1s")  # type: ignore
+    job("q", max_attempts="3")  # type: ignore
+
+
+def blocking(client: Client, day: date) -> None:
+    assert_type(client.submit(send.using(key="a"), day, key=1).wait(), str)
+    assert_type(client.submit(count, "x").wait(timeout="1s"), int)
+    assert_type(client.submit("q", "send", {}, key="a").wait(), Any)
+    assert_type(client.start_workflow(flow, day).wait(), float)
+    assert_type(client.start_workflow("q/flow", 1).wait(), Any)
+    assert_type(client.find_run(flow, "1").wait(), float)
+    client.work("q", [send, count, flow])
+    client.work("q", {"send": send, "flow": flow})
+    client.submit(send, day, key="a")  # type: ignore
+    client.start_workflow(flow, "today")  # type: ignore
+
+
+async def on_asyncio(client: AsyncioClient, day: date) -> None:
+    assert_type(await (await client.submit(send, day)).wait(), str)
+    assert_type(await (await client.start_workflow(flow, day)).wait(), float)
+    assert_type(await (await client.find_run(flow, "1")).wait(), float)
+    await client.submit(send, 1)  # type: ignore
+    await client.start_workflow(flow, "today")  # type: ignore
+
+
+async def on_trio(client: TrioClient, day: date) -> None:
+    assert_type(await (await client.submit(send, day)).wait(), str)
+    assert_type(await (await client.start_workflow(flow, day)).wait(), float)
+    assert_type(await (await client.find_run(flow, "1")).wait(), float)
+    await client.submit(send, 1)  # type: ignore
+    await client.start_workflow(flow, "today")  # type: ignore

@@ -1,0 +1,90 @@
+"""The supervisor's side of a template process, which stands for one version of the code."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from tremula.jobs.definition import Policy
+from tremula.processes.frames import FrameReader
+from tremula.runtime.routes import Routes
+from tremula.worker import protocol
+from tremula.worker.settings import WorkerError
+
+START_S_MAX: Final = 600.0
+"""Time to import the code, or to run its start-up callbacks, which may load a large model."""
+
+
+class Route(NamedTuple):
+    """A `Handler`, as far as the supervisor knows it."""
+
+    number: int
+    is_async: bool
+    policy: Policy
+
+
+class Template:
+    """A template process. Close it after use."""
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self.routes: dict[str, Routes[Route]] = {}  # by queue
+        self.has_starters = False
+        self.folders: Sequence[bytes] = ()  # of the user's modules
+        self._socket, theirs = socket.socketpair()
+        theirs.setblocking(True)
+        role = f"{protocol.TEMPLATE} {theirs.fileno()}"
+        with theirs:
+            # Not through trio, which would use a thread: the process dies with its parent thread.
+            self._process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                env={**os.environ, protocol.ROLE_VARIABLE: role},
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+
+    async def load(self) -> None:
+        """Wait until it has imported the code. Raises WorkerError."""
+        reader = FrameReader(protocol.FRAME_BYTES_MAX)
+        with trio.move_on_after(START_S_MAX):
+            while True:
+                await trio.lowlevel.wait_readable(self._socket)
+                data = self._socket.recv(protocol.READ_BYTES)
+                if not data:
+                    raise WorkerError("the code did not load; see the error above")
+                for message in reader.feed(data):
+                    routes, self.has_starters, self.folders = message
+                    return self._accept(routes)
+        raise WorkerError(f"the code did not load in {START_S_MAX:.0f} s")
+
+    def _accept(self, routes: Sequence[Any]) -> None:
+        by_queue: dict[str, list[tuple[str | None, Route]]] = {}
+        for number, (queue, names, is_async, policy) in enumerate(routes):
+            by_queue.setdefault(queue, []).append((names, Route(number, is_async, Policy(*policy))))
+        try:
+            self.routes = {queue: Routes(each) for queue, each in by_queue.items()}
+        except ValueError as error:
+            raise WorkerError(str(error)) from None
+
+    @property
+    def is_alive(self) -> bool:
+        return self._process.poll() is None
+
+    def fork(self, descriptors: Sequence[int]) -> None:
+        """Request a child. If that fails, the other ends of its sockets just close."""
+        with suppress(OSError):
+            socket.send_fds(self._socket, [b"."], descriptors)
+
+    def close(self) -> None:
+        """End the process. Its children continue."""
+        self._socket.close()
+        if self.is_alive:
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
