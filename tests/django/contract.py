@@ -151,6 +151,27 @@ def test_a_timeout_stops_sync_and_async_tasks(tasks: Any, tmp_path: Path) -> Non
     until_sync((tmp_path / "hang").exists)
 
 
+def test_a_task_has_its_own_process_retries_and_log(log: Path) -> None:
+    """It crashes, raises, and then succeeds."""
+    result = finished(import_module("tests.django.project.reports").survive.enqueue())
+    crash, error = (each.traceback for each in result.errors)
+    assert "SIGKILL" in crash
+    assert error.splitlines()[1].endswith("in survive")
+    info = backend.client.job("default", result.return_value).info()
+    assert (info["progress"], info["log"]) == (90, "INFO tests.django.project.reports: almost\n")
+    assert f"[job {result.return_value}] tests.django.project.reports: almost" in log.read_text()
+
+
+def test_a_task_of_newer_code_waits(tasks: Any) -> None:
+    """It uses no attempt, also in a worker with threads."""
+    job = backend.client.submit("b", f"{tasks.__name__}.new", {"enqueued_ms": 1}, max_attempts=1)
+    with worker("b", "--threads"):
+        until_sync(lambda: job.info()["state"] == "scheduled")
+        assert "waiting for a worker" in job.info()["log"]
+        assert finished(tasks.select_async.using(queue_name="b").enqueue("1")).return_value == 1
+        job.cancel()
+
+
 def test_a_deferred_task_waits_and_can_be_cancelled(tasks: Any) -> None:
     """A time in the past means now."""
     day = timedelta(days=1)

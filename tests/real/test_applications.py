@@ -182,6 +182,8 @@ async def test_shop(tmp_path: Path) -> None:
         assert "out of stock" in await shop.run_documented(f"curl -d item=caviar {url}/orders")
         shipped = {"status": "shipped", "payment": "SUCCESSFUL", "label": "PARCEL-1"}
         await shop.wait_for_output(f"curl {url}/orders/1", json.dumps(shipped))
+        await shop.shows("wrote the receipt of order 1")
+        assert "was paid" in await shop.run_documented("cat .tremula/receipt-1.txt")
         (leader,) = re.findall(r"\t(\d+)\tyes$", shop.output.read_text(), re.MULTILINE)
         os.kill(int(leader), signal.SIGKILL)
         await shop.do(f"curl -d item=tea {url}/orders")

@@ -23,11 +23,13 @@ def adopt_tasks(backend: TremulaBackend, queue: str, *, unprefixed: bool) -> Non
                 log.warning("cannot move earlier tasks from %s to %s: %s", source, target, error)
 
 
-def move_task(client: Any, source: str, job_id: int, target: str) -> None:
+def move_task(client: Any, source: str, job_id: int, target: str) -> bool:
     """Move a job unless it is running. This needs the grant `jobs.manage` for both queues."""
     client.request("queue.define", [target, {}])
-    if client.request("job.move", [source, [job_id], target]):
+    is_moved = bool(client.request("job.move", [source, [job_id], target]))
+    if is_moved:
         log.info("moved job %d from the queue %s to %s", job_id, source, target)
+    return is_moved
 
 
 def _unfinished(client: Any, queue: str) -> Iterator[int]:

@@ -14,7 +14,7 @@ from tremula.django.framework import TASK_TYPES, base
 
 def load_task(path: str, allowed: Collection[str] = ()) -> Any:
     """Return a task, or raise ImportError. `allowed` has the worker's `--task` patterns."""
-    if allowed and not any(fnmatchcase(path, pattern) for pattern in allowed):
+    if not is_allowed(path, allowed):
         raise ImportError(f"{path} is not among this worker's tasks; add it with --task")
     task = import_string(path) if path in allowed or _may_import(path) else None
     if not isinstance(task, TASK_TYPES):
@@ -23,6 +23,10 @@ def load_task(path: str, allowed: Collection[str] = ()) -> Any:
             "is created dynamically, import its module in AppConfig.ready()"
         )
     return task
+
+
+def is_allowed(path: str, allowed: Collection[str]) -> bool:
+    return not allowed or any(fnmatchcase(path, pattern) for pattern in allowed)
 
 
 def _may_import(path: str) -> bool:

@@ -1,75 +1,76 @@
-"""Run tasks in the job worker, each as Django runs a request.
+"""Run tasks as jobs, each as Django runs a request.
 
-A sync task runs in one of the worker's threads. Async tasks share one asyncio loop, and each has
-its own thread for the ORM, as under ASGI.
+Async tasks use one asyncio loop in each process, and each has its own thread for the ORM, as under
+ASGI.
 """
 
 import asyncio
 import inspect
-import os
-import socket
-from collections.abc import Callable, Collection, Iterable
+import time
+from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from threading import Thread
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import trio
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django import db
+from django.core.cache import caches
 from django.utils import timezone
 
 from tremula.client import open_client
-from tremula.client.jobs.facade import BlockingJob
-from tremula.client.jobs.handle import log
 from tremula.client.jobs.options import Working
-from tremula.client.jobs.worker import Stopped, on_stop_signal, work
+from tremula.client.jobs.worker import POLL_INTERVAL_S, UNKNOWN_NAME_DELAY_MS, on_stop_signal, work
 from tremula.django import results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.framework import base, signals
-from tremula.django.loading import load_task
+from tremula.django.loading import is_allowed, load_task
+from tremula.django.options import TaskContext, options_of
 from tremula.errors import LimitExceeded, TremulaError
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.handlers.decorators import on_shutdown
+from tremula.handlers.exceptions import GiveUp, Snooze, Stopped
+from tremula.jobs.definition import Policy
 from tremula.jobs.options import as_json
 from tremula.limits.events import RESULT_BYTES_MAX
-from tremula.tasks.asyncio_thread import run_in_asyncio
-from tremula.tasks.callables import resolve
+from tremula.runtime.context import JobContext
+from tremula.runtime.logs import CURRENT_JOB, log
+from tremula.runtime.outcomes import Failed
+from tremula.tasks.asyncio_thread import AsyncioTask
+from tremula.worker.settings import Handler, Program
 
-HAND_OVER_DELAY: Final = "2s"
-
-
-class _Failure(NamedTuple):
-    error: str
-    is_final: bool
+HAND_OVER_S: Final = 2
+_movers: Final = ThreadPoolExecutor(thread_name_prefix="tremula-mover")
 
 
 class Worker:
     """Runs the tasks in one queue of one backend. `allowed` has the patterns of `--task`."""
 
-    def __init__(self, backend: TremulaBackend, queue: str, allowed: Collection[str]) -> None:
-        self.id = f"{socket.gethostname()[:48]}-{os.getpid()}"
+    def __init__(
+        self, worker_id: str, backend: TremulaBackend, queue: str, allowed: Collection[str]
+    ) -> None:
+        self.id = worker_id
         self.queue = queue
         self.job_queue = backend.job_queue(queue)
+        self.connection_settings = backend.connection_settings
         self._backend = backend
         self._allowed = allowed
 
-    async def run(self, stop: trio.Event, how: Working, adopt_unprefixed: bool) -> None:
-        adopt = partial(adopt_tasks, self._backend, self.queue, unprefixed=adopt_unprefixed)
+    def start_adopting(self, *, unprefixed: bool) -> None:
+        adopt = partial(adopt_tasks, self._backend, self.queue, unprefixed=unprefixed)
         Thread(target=adopt, daemon=True).start()  # a long search must not delay the work
-        endpoints, tls, options = self._backend.connection_settings()
-        async with open_client(endpoints, tls=tls, options=options) as client:
-            await work(client, self.job_queue, self._start, stop, how)
 
-    def _start(self, job: BlockingJob) -> object:
+    def run_task(self, _job: object) -> object:
+        """The job function of this queue."""
+        job = CURRENT_JOB.get()
+        assert job is not None, "the runtime has set it"
         payload = results.decode_payload(job.data)
         alias = str(payload.get("backend", self._backend.alias))
         if alias != self._backend.alias and alias in tremula_backends():
-            self._hand_over(job, tremula_backends()[alias])
-            return None
-        # An import error is retried: during a deployment, another worker may have the task.
-        task = load_task(job.name, self._allowed)
-        if "enqueued_ms" not in payload:
-            self._check_declared_queue(task)
+            _movers.submit(self._hand_over, job, tremula_backends()[alias])
+            raise Snooze(f"{HAND_OVER_S}s")
+        task = self._load(job, is_enqueued="enqueued_ms" in payload)
         result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
             results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())
@@ -77,17 +78,34 @@ class Worker:
         unknown = [results.UNKNOWN_WORKER] * (job.attempt - 1 - len(earlier))
         result.worker_ids[:] = [*unknown, *earlier, self.id]
         if inspect.iscoroutinefunction(result.task.func):
-            return self._await_in_trio(result, job)
-        return _settle(job, self._attempt(result, job.attempt, db.close_old_connections))
+            return self._attempt_on_asyncio(result, job)
+        return self._attempt(result, job, db.close_old_connections)
 
-    def _hand_over(self, job: BlockingJob, owner: TremulaBackend) -> None:
+    def _load(self, job: JobContext, *, is_enqueued: bool) -> Any:
+        try:
+            task = load_task(job.name, self._allowed)
+        except ImportError as error:
+            if not (is_enqueued and is_allowed(job.name, self._allowed)):
+                raise
+            # The process that enqueued it has the task, so a deployment is probably under way.
+            job.log.warning(f"waiting for a worker that has this task: {error}")
+            raise Snooze(delay_ms=UNKNOWN_NAME_DELAY_MS) from None
+        if not is_enqueued:
+            self._check_declared_queue(task)
+        return task
+
+    def _hand_over(self, job: JobContext, owner: TremulaBackend) -> None:
         """Pass on a task that was stored while its backend shared this queue."""
-        job.snooze(HAND_OVER_DELAY)  # a running job cannot move
         if owner.queue_prefix != self._backend.queue_prefix:
             log.warning("%r waits for --backend %s --adopt-unprefixed", job, owner.alias)
             return
+        target = owner.job_queue(self.queue)
+        deadline = time.monotonic() + HAND_OVER_S
         try:
-            move_task(self._backend.client, job.queue, job.id, owner.job_queue(self.queue))
+            while time.monotonic() < deadline:  # it cannot move until its snooze is committed
+                time.sleep(POLL_INTERVAL_S)
+                if move_task(self._backend.client, job.queue, job.id, target):
+                    return
         except TremulaError as error:
             log.warning("cannot move %r to the backend %s: %s", job, owner.alias, error)
 
@@ -101,21 +119,28 @@ class Worker:
                 f" of the backend {task.backend}; submit it there"
             )
 
-    async def _await_in_trio(self, result: Any, job: BlockingJob) -> object:
+    def _attempt_on_asyncio(self, result: Any, job: JobContext) -> object:
         async def in_asyncio() -> object:
             async with ThreadSensitiveContext():
-                attempt = sync_to_async(self._attempt)
-                return await attempt(result, job.attempt, db.connections.close_all)
+                return await sync_to_async(self._attempt)(result, job, db.connections.close_all)
 
-        return await resolve(_settle(job, await run_in_asyncio(in_asyncio)))
+        task = AsyncioTask(in_asyncio)
+        try:
+            while not task.ended.done():
+                wait([task.ended], POLL_INTERVAL_S)  # a thread gets `Stopped` only between waits
+        except Stopped:
+            task.cancel()
+            wait([task.ended])
+            raise
+        return task.result()
 
-    def _attempt(self, result: Any, number: int, close: Callable[[], None]) -> object:
+    def _attempt(self, result: Any, job: JobContext, close: Callable[[], None]) -> object:
         """Call the task between its signals, and then `close` this thread's connections."""
         task, sender, now = result.task, type(self._backend), timezone.now()
         results.update(
             result, "RUNNING", started_at=result.started_at or now, last_attempted_at=now
         )
-        context = [base.TaskContext(task_result=result)] if task.takes_context else []
+        context = [TaskContext(task_result=result, job=job)] if task.takes_context else []
         try:
             db.reset_queries()
             db.close_old_connections()
@@ -128,14 +153,15 @@ class Worker:
             close = db.connections.close_all  # a stopped thread is not used again
             raise
         except BaseException as error:
+            _start_traceback_in_task(error, task)
             failure = results.format_failure(error, self.id)
-            if number < _attempts_allowed(task, error):
+            if job.attempt < _attempts_allowed(task, error):
                 log.warning("task %s failed, and will be retried", result.id, exc_info=True)
-                return _Failure(failure, is_final=False)
+                return Failed(failure, cause=error, is_logged=True)
             results.add_error(result, failure)
             results.update(result, "FAILED", finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
-            return _Failure(failure, is_final=True)
+            return Failed(failure, is_final=True, cause=error, is_logged=True)
         else:
             results.update(result, "SUCCESSFUL", finished_at=timezone.now(), _return_value=value)
             signals.task_finished.send_robust(sender, task_result=result)
@@ -144,22 +170,42 @@ class Worker:
             close()
 
 
-async def run_workers(workers: Iterable[Worker], how: Working, adopt_unprefixed: bool) -> None:
-    """Work until SIGTERM or Ctrl-C, and then drain."""
-    for database in db.connections.settings.values():
-        database["CONN_HEALTH_CHECKS"] = True  # the server may restart between two tasks
-    stop, token = trio.Event(), trio.lowlevel.current_trio_token()
+def program_of(workers: Sequence[Worker], command: Sequence[str]) -> Program:
+    """Describe the workers to a supervisor."""
+
+    def load() -> list[Handler]:
+        db.connections.close_all()  # the system checks may have opened some
+        caches.close_all()
+        on_shutdown(db.connections.close_all)
+        on_shutdown(_movers.shutdown)
+        return [Handler(each.job_queue, None, each.run_task, Policy()) for each in workers]
+
+    by_queue = {each.job_queue: each for each in workers}
+    return Program(command, load, lambda queue: by_queue[queue].connection_settings())
+
+
+async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
+    """Work in this process until SIGTERM or Ctrl-C, and then drain."""
+    stop = trio.Event()
+    token = trio.lowlevel.current_trio_token()
+
+    async def run(worker: Worker) -> None:
+        endpoints, tls, options = worker.connection_settings()
+        async with open_client(endpoints, tls=tls, options=options) as client:
+            await work(client, worker.job_queue, worker.run_task, stop, how)
+
     with on_stop_signal(lambda: token.run_sync_soon(stop.set)):
         async with trio.open_nursery() as nursery:
             for worker in workers:
-                nursery.start_soon(worker.run, stop, how, adopt_unprefixed)
+                nursery.start_soon(run, worker)
 
 
-def _settle(job: Any, outcome: object) -> object:
-    """Return the job's result, or fail the job. In async code, its methods return awaitables."""
-    if not isinstance(outcome, _Failure):
-        return outcome
-    return job.give_up(outcome.error) if outcome.is_final else job.fail(outcome.error)
+def _start_traceback_in_task(error: BaseException, task: Any) -> None:
+    code = getattr(inspect.unwrap(task.func), "__code__", None)
+    entry = error.__traceback__
+    while entry is not None and entry.tb_frame.f_code is not code:
+        entry = entry.tb_next
+    error.with_traceback(entry or error.__traceback__)
 
 
 def _attempts_allowed(task: Any, error: BaseException) -> int:
@@ -167,4 +213,5 @@ def _attempts_allowed(task: Any, error: BaseException) -> int:
     if isinstance(error, GiveUp):
         return 1
     default = ATTEMPTS if isinstance(error, db.OperationalError | db.InterfaceError) else 1
-    return task.get_backend().options.get("MAX_ATTEMPTS") or default
+    own = options_of(task).get("max_attempts")
+    return own or task.get_backend().options.get("MAX_ATTEMPTS") or default

@@ -1,5 +1,10 @@
 """A task with job options. Release 0.4, which imports tasks.py, has none."""
 
+import logging
+import os
+import signal
+from typing import Any
+
 from tests.django.project.tasks import task
 from tremula.django.options import job_options
 
@@ -8,3 +13,15 @@ from tremula.django.options import job_options
 @task
 def report(number: int) -> int:
     return number
+
+
+@job_options(max_attempts=3, backoff="1ms")
+@task(takes_context=True)
+def survive(context: Any) -> int:
+    if context.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if context.attempt == 2:
+        raise KeyError
+    logging.getLogger(__name__).info("almost")
+    context.job.progress(90)
+    return int(context.job.id)

@@ -7,7 +7,6 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from tremula.django.backend import TremulaBackend, tremula_backends
-from tremula.django.framework import IS_BACKPORT, PACKAGE
 from tremula.errors import TremulaError
 from tremula.outbox import OutboxError
 
@@ -23,12 +22,13 @@ def find_backend(alias: str) -> TremulaBackend:
 class ServiceCommand(BaseCommand):
     """A command whose method `serve` runs until it is stopped."""
 
+    def set_up_logging(self, level: str) -> None:
+        logging.getLogger("tremula").addHandler(logging.StreamHandler())
+        logging.getLogger("tremula").setLevel(level)
+
     def handle(self, **options: Any) -> None:
-        # With DEBUG, Django already prints what its own loggers get.
-        for name in ["tremula", PACKAGE] if IS_BACKPORT or not settings.DEBUG else ["tremula"]:
-            if not settings.LOGGING:
-                logging.getLogger(name).addHandler(logging.StreamHandler())
-                logging.getLogger(name).setLevel("INFO" if options["verbosity"] else "WARNING")
+        if not settings.LOGGING:
+            self.set_up_logging("INFO" if options["verbosity"] else "WARNING")
         try:
             self.serve(options)
         except Exception as error:

@@ -1,14 +1,28 @@
 """`manage.py tremula_worker`."""
 
+import logging
+import os
+import socket
+from argparse import SUPPRESS
 from typing import Any
 
 import trio
+from django import db
 from django.core.management.base import CommandError
+from django.utils.autoreload import get_child_arguments
 
 from tremula.client.jobs.options import Working
+from tremula.client.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.management.service import ServiceCommand, find_backend
-from tremula.django.worker import Worker, run_workers
+from tremula.django.worker import Worker, program_of, run_in_threads
+from tremula.runtime.logs import worker_log_handler
+from tremula.worker.settings import (
+    WorkerError,
+    WorkerSettings,
+    add_process_options,
+    process_options,
+)
 
 
 class Command(ServiceCommand):
@@ -30,27 +44,79 @@ class Command(ServiceCommand):
         )
         parser.add_argument("--concurrency", type=int, default=1, help="Tasks at once per queue.")
         parser.add_argument("--grace", default="25s", help="Time to finish. Default: %(default)s.")
+        parser.add_argument(
+            "--threads", action="store_true", help="Run tasks in threads, not in processes."
+        )
+        parser.add_argument(
+            "--worker-id", default=f"{socket.gethostname()[:48]}-{os.getpid()}", help=SUPPRESS
+        )
+        add_process_options(parser)
+
+    def set_up_logging(self, level: str) -> None:
+        """Show the tasks' own records too, each with the id of its job."""
+        logging.basicConfig(level=level, handlers=[worker_log_handler()])
+        django = logging.getLogger("django")
+        django.handlers = [each for each in django.handlers if each.name != "console"]
+        django.setLevel(level)
 
     def serve(self, options: dict[str, Any]) -> None:
-        aliases = _as_set(options["backend"] or "default")
-        backends = [find_backend(alias) for alias in sorted(aliases)]
-        chosen = set(options["queues"])
-        workers = [
-            Worker(backend, queue, _as_set(options["task"]))
-            for backend in backends
-            for queue in sorted(chosen or backend.queues or ["default"])
-            if backend.has_queue(queue)
-        ]
-        if chosen - {worker.queue for worker in workers}:
-            known = sorted({queue for backend in backends for queue in backend.queues})
-            raise CommandError(f"expected queues from QUEUES: {', '.join(known)}")
+        for database in db.connections.settings.values():
+            database["CONN_HEALTH_CHECKS"] = True  # the server may restart between two tasks
+        workers = _workers(options)
+        # The processes repeat the command line. That of `call_command` is another program's.
+        if self._called_from_command_line and hasattr(os, "fork") and not options["threads"]:
+            self._supervise(workers, options)
+            return
+        if given := process_options(options):
+            flags = ", ".join(f"--{name.replace('_', '-')}" for name in given)
+            raise CommandError(f"{flags}: not available with --threads, call_command or Windows")
+        self._begin(workers, options)
+        how = Working(concurrency=options["concurrency"], grace=options["grace"])
+        trio.run(run_in_threads, workers, how)
+
+    def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
+        from tremula.worker.supervisor import supervise  # Windows cannot import these
+        from tremula.worker.template_main import take_role
+
+        command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
+        program = program_of(workers, command)
+        take_role(program)
+        grace_s = (in_ms("grace", options["grace"], None) or 0) / 1000
+        settings = WorkerSettings(
+            concurrency=options["concurrency"],
+            grace_s=grace_s,
+            drain_s=grace_s,
+            **process_options(options),
+        )
+        self._begin(workers, options)
+        try:
+            supervise(program, settings)
+        except WorkerError as error:
+            raise CommandError(str(error)) from None
+
+    def _begin(self, workers: list[Worker], options: dict[str, Any]) -> None:
         names = ", ".join(worker.job_queue for worker in workers)
         self.stdout.write(f"Worker {workers[0].id} runs the tasks of: {names}")
-        for alias in sorted(tremula_backends().keys() - aliases):
+        for alias in sorted(tremula_backends().keys() - _as_set(options["backend"] or "default")):
             self.stdout.write(f"The tasks of {alias!r} need a worker with --backend {alias}")
         self.stdout.flush()
-        how = Working(concurrency=options["concurrency"], grace=options["grace"])
-        trio.run(run_workers, workers, how, options["adopt_unprefixed"])
+        for worker in workers:
+            worker.start_adopting(unprefixed=options["adopt_unprefixed"])
+
+
+def _workers(options: dict[str, Any]) -> list[Worker]:
+    backends = [find_backend(alias) for alias in sorted(_as_set(options["backend"] or "default"))]
+    chosen = set(options["queues"])
+    workers = [
+        Worker(options["worker_id"], backend, queue, _as_set(options["task"]))
+        for backend in backends
+        for queue in sorted(chosen or backend.queues or ["default"])
+        if backend.has_queue(queue)
+    ]
+    if chosen - {worker.queue for worker in workers}:
+        known = sorted({queue for backend in backends for queue in backend.queues})
+        raise CommandError(f"expected queues from QUEUES: {', '.join(known)}")
+    return workers
 
 
 def _as_set(option: str | list[str]) -> set[str]:
