@@ -30,4 +30,4 @@ def submit(socket: str) -> None:
             for _ in range(count):
                 no_op.apply_async((program.PAYLOAD,), producer=producer)
 
-    program.obey(send, lambda: redis.llen("celery") + redis.hlen("unacked"))
+    program.serve_commands(send, lambda: redis.llen("celery") + redis.hlen("unacked"))

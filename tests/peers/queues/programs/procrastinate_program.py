@@ -50,7 +50,7 @@ def submit(socket: str) -> None:
             )
             return int(row["jobs"])
 
-        program.obey(defer, unfinished)
+        program.serve_commands(defer, unfinished)
 
 
 def _address(socket: str) -> str:
