@@ -17,8 +17,8 @@ import pytest
 TESTS = Path(__file__).parent
 MOCK_CLOCK = re.compile(r"autojump_clock|MockClock")
 VIRTUAL_MODULE = re.compile(r"^from (tests\.)?simulation\b|^pytestmark = .*idle_clock", re.M)
-REAL_SLEEP = re.compile(r"((time|asyncio)\.)?sleep")
-TRIO_SLEEP = re.compile(r"trio\.sleep(_until)?")
+REAL_SLEEP = re.compile(r"(time\.)?sleep")
+LOOP_SLEEP = re.compile(r"(trio|asyncio)\.sleep(_until)?")
 REAL_ELAPSED = re.compile(r"\b(monotonic|perf_counter|time\.time)\(\) - ")
 TRIO_ELAPSED = re.compile(r"\bcurrent_time\(\) - ")
 
@@ -47,7 +47,7 @@ def violations(source: str) -> Iterator[int]:
 
 def _is_real_sleep(call: ast.Call, is_virtual: bool) -> bool:
     name = ast.unparse(call.func)
-    is_real = REAL_SLEEP.fullmatch(name) or (TRIO_SLEEP.fullmatch(name) and not is_virtual)
+    is_real = REAL_SLEEP.fullmatch(name) or (LOOP_SLEEP.fullmatch(name) and not is_virtual)
     return bool(is_real) and ast.unparse(call.args[0]) != "0"
 
 

@@ -58,8 +58,7 @@ LOOP_ADVICE: Final = {
     for loop, other in (("trio", "asyncio"), ("asyncio", "trio"))
 }
 INLINE_ADVICE: Final = (
-    "simulated and embedded nodes run handlers under trio: replace the asyncio code, in a test"
-    " through `outside`"
+    'set loop="asyncio" or loop="trio" in its decorator; an embedded node has only trio'
 )
 
 

@@ -27,6 +27,20 @@ T = TypeVar("T")
 _HOST: ContextVar[str] = ContextVar("host", default="")
 
 
+@contextmanager
+def as_library(name: str | None) -> Iterator[None]:
+    """Hide the current trio task from code that would run in another thread in production."""
+    task = trio_run.GLOBAL_RUN_CONTEXT.task
+    del trio_run.GLOBAL_RUN_CONTEXT.task
+    library = trio_run.sniffio_library  # type: ignore[attr-defined]
+    library.name = name
+    try:
+        yield
+    finally:
+        trio_run.GLOBAL_RUN_CONTEXT.task = task
+        library.name = "trio"
+
+
 class _RunQueue(deque[trio.lowlevel.Task]):
     """The run queue, which holds back the tasks of stalled hosts."""
 

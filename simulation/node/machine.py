@@ -311,9 +311,7 @@ class Machine:
     async def _run_node(self, config: NodeConfig, ports: Ports, log: NodeLog) -> None:
         try:
             with self._scope:
-                self.node = Node(config, ports, log)
-                self._site.observer.watch(self)
-                await self.node.run(self._stop)
+                await self._serve(config, ports, log)
         except BaseException as problem:
             if not self._is_dying:  # errors of a crashed node are expected
                 if not isinstance(problem, Exception):
@@ -321,6 +319,11 @@ class Machine:
                 self.problem = problem
         finally:
             self._clean_up()
+
+    async def _serve(self, config: NodeConfig, ports: Ports, log: NodeLog) -> None:
+        self.node = Node(config, ports, log)
+        self._site.observer.watch(self)
+        await self.node.run(self._stop)
 
     def _clean_up(self) -> None:
         """Clean up after an exited process, as the operating system does."""

@@ -7,21 +7,24 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from inspect import isawaitable
 from itertools import combinations
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 import trio
 
 from simulation.fault_scenarios import cut_between
 from simulation.node.machine import Machine
 from simulation.testing import expectations
+from simulation.testing.asyncio_clients import open_on_asyncio
 from simulation.testing.expectations import By
 from simulation.testing.handlers import Attempt
 from simulation.testing.outside import CrashTrap, When
 from simulation.testing.programs import Main, Program
 from simulation.testing.run import CHAOS_KINDS, POLL_S, Run
 from simulation.testing.time_skipping import TimeSkipper
+from simulation.testing.virtual_loop import current_loop, in_trio
 from tremula.client import Client
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, closest
@@ -85,7 +88,7 @@ class Cluster:
 
     async def sleep(self, seconds: float | Duration) -> None:
         """Let the cluster run for this long."""
-        await trio.sleep(in_seconds(seconds))
+        await in_trio(partial(trio.sleep, in_seconds(seconds)))
 
     async def advance(self, duration: Duration) -> None:
         """Let a duration such as "3d" pass, and skip the time in which nothing happens.
@@ -95,7 +98,7 @@ class Cluster:
         """
         if not isinstance(duration, Duration):
             raise TypeError(f"advance: expected {EXPECTED_DURATION}, got {duration!r}")
-        await TimeSkipper(self._run).advance(in_seconds(duration))
+        await in_trio(partial(TimeSkipper(self._run).advance, in_seconds(duration)))
 
     async def wait_leader(self, within_s: float = TIMEOUT_S) -> str:
         """Wait for a leader, and return its name."""
@@ -118,13 +121,23 @@ class Cluster:
         An AssertionError counts as false. If time runs out, the last one is raised.
         """
         __tracebackhide__ = True
+
+        async def check() -> Any:
+            __tracebackhide__ = True
+            result = condition()
+            return await result if isawaitable(result) else result
+
+        loop = current_loop()
+        on_its_loop = check if loop is None else partial(loop.run, check)
+        return await in_trio(partial(self._poll, on_its_loop, within_s, what))
+
+    async def _poll(self, check: Callable[[], Awaitable[T]], within_s: float, what: str) -> T:
+        __tracebackhide__ = True
         last: AssertionError | None = None
         with trio.move_on_after(within_s):
             while True:
                 try:
-                    result = condition()
-                    if isawaitable(result):  # an awaitable itself is always true
-                        result = await result
+                    result = await check()
                 except AssertionError as problem:
                     last = problem
                 else:
@@ -141,6 +154,10 @@ class Cluster:
 
         Workflow runs that wait for more than 15 s stay suspended; see `advance`.
         """
+        __tracebackhide__ = True
+        await in_trio(partial(self._settle, within_s))
+
+    async def _settle(self, within_s: float) -> None:
         __tracebackhide__ = True
         self._run.record("test", "settle")
         self._run.heal()
@@ -159,8 +176,14 @@ class Cluster:
     # --- clients ---
 
     def client(self) -> AbstractAsyncContextManager[Client]:
-        """Open a client that can reach every live node: `async with cluster.client() as client`."""
-        return self._run.client()
+        """Open a client that can reach every live node: `async with cluster.client() as client`.
+
+        Under asyncio it is an `AsyncioClient`, which has the same methods.
+        """
+        loop = current_loop()
+        if loop is None:
+            return self._run.client()
+        return cast(AbstractAsyncContextManager[Client], open_on_asyncio(self._run.client(), loop))
 
     def spawn(self, name: str, program: Main) -> None:
         """Start `program(client)` as a separate process, which faults can address by name.
@@ -283,7 +306,7 @@ class Cluster:
         self._run.begin_chaos(seconds, kinds, rate)
         try:
             yield
-            await trio.sleep(max(0.0, until - self.now))
+            await self.sleep(max(0.0, until - self.now))
         finally:
             self.heal()
 

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import wraps
 from importlib.util import module_from_spec
-from inspect import isawaitable
+from inspect import unwrap
 from types import ModuleType
-from typing import Any, cast
+from typing import Any
 
 import trio
 
@@ -29,9 +28,12 @@ from simulation.node.machine import Machine, ProcessKilled
 from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.handlers.context import HookContext
-from tremula.tasks.callables import call_blocking, is_async, is_wrong_loop, resolve
+from tremula.handlers.decorators import CALLBACKS
+from tremula.handlers.references import References, instructions
+from tremula.tasks.callables import is_wrong_loop
 
 HookSource = ModuleType | str | Callable[..., Any]
+_Callback = tuple[str, Callable[[], object]]  # with "startup" or "shutdown"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -58,6 +60,15 @@ class Attempt:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class LoadedHooks:
+    """One copy of the hook modules. The callbacks are in the order in which they run."""
+
+    registry: Registry
+    on_startup: list[Function]
+    on_shutdown: list[Function]
+
+
 class HookModules:
     """The validated hooks of a test."""
 
@@ -66,6 +77,7 @@ class HookModules:
         hooks: Sequence[HookSource],
         outside: Mapping[str, object],
         reload: Sequence[ModuleType] = (),
+        runs_callbacks: bool = True,
     ) -> None:
         """Accept modules, module names or single functions, and raise if one is invalid."""
         if isinstance(hooks, ModuleType | str) or not isinstance(hooks, Sequence):
@@ -81,8 +93,10 @@ class HookModules:
                 self._functions.append(module)
         self._imported = [module for module in reload if module not in self._modules]
         self._outside = tuple(outside)
+        self._runs_callbacks = runs_callbacks
         self._check()
-        registry = self.load(outside)
+        registry, _ = self._execute(outside)
+        self._shared_callbacks = self._find_shared_callbacks(registry)
         definitions, problems = with_registered(HooksConfig(), registry.found)
         if problems:
             raise ValueError("hooks: " + "; ".join(map(str, problems)))
@@ -112,9 +126,35 @@ class HookModules:
                 meant = f' (did you mean "{nearest}"?)' if nearest else ""
                 raise ValueError(f'outside: no hook module defines "{name}"{meant}')
 
-    def load(self, outside: Mapping[str, object]) -> Registry:
+    def load(self, outside: Mapping[str, object]) -> LoadedHooks:
         """Load copies of the modules for one start of a node, with the `outside` names replaced."""
+        registry, own_callbacks = self._execute(outside)
+        callbacks = [*self._shared_callbacks, *own_callbacks] if self._runs_callbacks else []
+        # A fake takes the place of a pool, so that pool is neither opened nor closed.
+        opened = {name for _, each in callbacks for name in _globals(each, "STORE_GLOBAL")}
+        faked = opened & set(outside)
+        callbacks = [
+            (when, each)
+            for when, each in callbacks
+            if not faked & _globals(each, "STORE_GLOBAL", "LOAD_GLOBAL")
+        ]
+        return LoadedHooks(
+            registry,
+            on_startup=[each for when, each in callbacks if when == "startup"],
+            on_shutdown=[each for when, each in reversed(callbacks) if when == "shutdown"],
+        )
+
+    def _find_shared_callbacks(self, registry: Registry) -> list[_Callback]:
+        """Return the callbacks of the modules that the handlers use, but that no node copies."""
+        copied = {module.__name__ for module in (*self._imported, *self._modules)}
+        used: set[str] = set()
+        for function in registry.functions.values():
+            used |= References(function).user_modules - copied
+        return [(when, each) for when, each in CALLBACKS if each.__module__ in used]
+
+    def _execute(self, outside: Mapping[str, object]) -> tuple[Registry, list[_Callback]]:
         registry = Registry()
+        earlier_callbacks = len(CALLBACKS)
         modules = [*self._imported, *self._modules]
         originals = {module.__name__: sys.modules.get(module.__name__) for module in modules}
         try:
@@ -131,11 +171,20 @@ class HookModules:
                 if module in self._modules:
                     registry.collect([copy])
         finally:
+            callbacks = CALLBACKS[earlier_callbacks:]
+            del CALLBACKS[earlier_callbacks:]
             for name, original in originals.items():
                 _install_module(name, original)
         for function in self._functions:
             registry.add(function)
-        return registry
+        return registry, callbacks
+
+
+def _globals(function: Function, *operations: str) -> set[str]:
+    """Return the global names on which a function performs one of these bytecode operations."""
+    code = getattr(unwrap(function), "__code__", None)
+    steps = [] if code is None else instructions(code)
+    return {step.argval for step in steps if step.opname in operations}
 
 
 def _install_module(name: str, module: ModuleType | None) -> None:
@@ -156,40 +205,12 @@ class AttemptRecorder:
         self._now = now
         self.all: list[Attempt] = []
         self.crashes_jobs = False  # once each, after its function has returned
-        self.on_crash: Callable[[str], None] = lambda node: None
         self._crashed_jobs: set[int] = set()
         self._record = note
 
-    def watch(self, registry: Registry, machine: Machine) -> Registry:
-        """Wrap a node's handlers so that they are recorded, and none starts after the node is
-        dead."""
-        for handler_id, function in registry.functions.items():
-            watch = self._watch_async if is_async(function) else self._watch_sync
-            registry.functions[handler_id] = wraps(function)(watch(function, machine))
-        return registry
-
-    def _watch_async(self, function: Function, machine: Machine) -> Function:
-        async def handler(context: HookContext, /, *args: object, **kwargs: object) -> object:
-            with self._recorded(context, machine):
-                return await resolve(function(context, *args, **kwargs))
-
-        return handler
-
-    def _watch_sync(self, function: Function, machine: Machine) -> Function:
-        async def finish(awaitable: Awaitable[object], recording: ExitStack) -> object:
-            with recording:
-                return await resolve(awaitable)
-
-        def handler(context: HookContext, /, *args: object, **kwargs: object) -> object:
-            with ExitStack() as recording:
-                recording.enter_context(self._recorded(context, machine))
-                result = call_blocking(lambda job: function(job, *args, **kwargs), context)
-                return finish(result, recording.pop_all()) if isawaitable(result) else result
-
-        return cast(Function, handler)
-
     @contextmanager
-    def _recorded(self, context: HookContext, machine: Machine) -> Iterator[None]:
+    def recording(self, context: HookContext, machine: Machine) -> Iterator[None]:
+        """Record the attempt that runs in this block. None starts on a dead node."""
         if not machine.is_connected:
             raise ProcessKilled
         attempt = Attempt(
@@ -209,8 +230,6 @@ class AttemptRecorder:
                 self._crashed_jobs.add(context.revision)
                 raise Crashed("before its result was recorded")
         except BaseException as problem:
-            if isinstance(problem, Crashed):
-                self.on_crash(machine.name)
             self._end(attempt, machine, _describe_outcome(problem))
             raise
         self._end(attempt, machine, "returned")

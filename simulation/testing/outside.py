@@ -12,17 +12,21 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import outcome
 import trio
 
 from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine, ProcessKilled
+from simulation.testing.loop_choice import loop_used_by
+from simulation.testing.virtual_loop import VirtualLoop, in_trio
+from tremula.handlers.decorators import Loop
 from tremula.tasks.callables import resolve
 from tremula.tasks.callback_result import CallbackResult
 from tremula.workflows.runtimes.blocking import CALL_IN_LOOP
 
+T = TypeVar("T")
 When = Literal["before", "after"]
 
 LATENCY_S = (0.001, 0.02)
@@ -44,12 +48,28 @@ class CrashTrap:
 class ExternalSystems:
     """The external objects, by the names that the hook modules use for them."""
 
-    def __init__(self, things: Mapping[str, object], random: Random, run: Hosts) -> None:
+    def __init__(
+        self, things: Mapping[str, object], random: Random, run: Hosts, loop: Loop
+    ) -> None:
+        """`loop` is for the async fakes that use neither trio nor asyncio."""
         self.objects = dict(things)
         self.traps: list[CrashTrap] = []
         self.crash_probability = 0.0  # the probability that a call kills its node
         self._random = random
         self._run = run
+        self._default_loop = loop
+        self._loops: dict[str, Loop] = {}  # by the name of a call
+        self._asyncio: VirtualLoop | None = None
+
+    async def run_on(self, loop: Loop, function: Callable[[], Awaitable[T]]) -> T:
+        """Await a fake or the scenario. They share an asyncio loop, which no fault affects."""
+        __tracebackhide__ = True
+        if loop == "trio":
+            return await function()
+        await trio.lowlevel.checkpoint_if_cancelled()  # an unused loop would not be closed
+        if self._asyncio is None:
+            self._asyncio = VirtualLoop(self._run, "")
+        return await self._asyncio.run(function)
 
     def proxies_for(self, machine: Machine) -> dict[str, object]:
         """Return the proxies that replace the external objects for one start of a node."""
@@ -72,13 +92,20 @@ class ExternalSystems:
         if trap is not None and trap.when == "before":
             self._fire(trap, machine)
             raise ProcessKilled
+
+        def send(call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+            if name not in self._loops:
+                self._loops[name] = loop_used_by(function, self._default_loop)
+            on_its_loop = partial(self.run_on, self._loops[name], call)
+            return in_trio(partial(self._run_async_call, machine, on_its_loop, trap))
+
         if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             getattr(function, "__call__", None)  # noqa: B004
         ):
-            return self._run_async_call(machine, call, trap)
+            return send(call)
         result = self._guarded(call)
         if inspect.isawaitable(result):
-            return self._run_async_call(machine, lambda: result, trap)
+            return send(lambda: result)
         if trap is not None:
             self._fire(trap, machine)
             raise ProcessKilled

@@ -10,8 +10,9 @@ import math
 import random as global_random
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
@@ -19,10 +20,12 @@ from typing import Any, TypeVar
 import apsw
 import trio
 
+from cluster.core.config import NodeConfig
+from cluster.core.node.node import Ports
+from cluster.core.system.logs import NodeLog
 from cluster.features.workflows import background as workflows
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.roster import NodeInfo, is_in_scope
-from hooks.registry import Registry
 from pubsub import groups
 from pubsub.jobs import queues
 from simulation.faults import ScheduledFault, draw_fault_schedule
@@ -33,12 +36,15 @@ from simulation.node.machine import Machine
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.options import Options
 from simulation.testing.failure_report import FailureReport
+from simulation.testing.handler_host import HandlerHost
 from simulation.testing.handlers import AttemptRecorder, HookModules
+from simulation.testing.loop_choice import loop_used_by
 from simulation.testing.outside import ExternalSystems
 from simulation.testing.programs import Main, Program
 from tremula.client import Client
 from tremula.errors import unwrap_single
 from tremula.events.event import Event
+from tremula.handlers.decorators import Loop
 from tremula.handlers.delivery import to_delivery
 from tremula.jobs.states import SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -68,8 +74,9 @@ class Run(Hosts):
         labels: Mapping[str, Mapping[str, str]],
         modules: HookModules,
         outside: Mapping[str, object],
+        loop: Loop,
     ) -> None:
-        """`labels` has an entry for every node, by name."""
+        """`labels` has an entry for every node, by name. `loop` is that of the scenario."""
         random = Random(seed)
         drawn = Random(random.getrandbits(64))
         options = Options.draw_node(drawn, len(labels), CHAOS_KINDS, ["hooks"])
@@ -78,8 +85,8 @@ class Run(Hosts):
         self.labels = labels
         self.modules = modules
         self.attempts = AttemptRecorder(self.record, lambda: self.now)
-        self.attempts.on_crash = self._reset_modules
-        self.outside = ExternalSystems(outside, self.fork_random(), self)
+        self.loop = loop
+        self.outside = ExternalSystems(outside, self.fork_random(), self, loop)
         self.faults = NodeFaults(self.stage, [])
         self.log: list[Event] = []  # as far as any node has applied it
         self.crashes: list[tuple[str, float]] = []  # crashes, without clean stops
@@ -112,7 +119,8 @@ class Run(Hosts):
                 try:
                     with self._scope:
                         await self._begin()
-                        results.append(await self._run_with_timeout(limit_s, scenario(cluster)))
+                        play = self.outside.run_on(self.loop, partial(scenario, cluster))
+                        results.append(await self._run_with_timeout(limit_s, play))
                 except BaseException as problem:
                     if any(isinstance(each, trio.Cancelled) for each in errors_in(problem)):
                         raise
@@ -222,8 +230,10 @@ class Run(Hosts):
 
     def read_log(self) -> None:
         """Read the log as far as any live node has applied it."""
-        serving = [machine.node for machine in self.machines.values() if machine.is_connected]
-        nodes = [node for node in serving if node is not None and node.storage is not None]
+        serving = [
+            each.node for each in self.machines.values() if each.is_connected and each.has_core
+        ]
+        nodes = [node for node in serving if node is not None]
         newest = max(nodes, key=lambda node: node.machine.revision, default=None)
         if newest is None or newest.machine.revision <= len(self.log):
             return
@@ -401,17 +411,11 @@ class Run(Hosts):
             self._scenario_clients.append(client)
             yield client
 
-    def load_modules(self, machine: Machine) -> Registry:
-        return self.attempts.watch(self.modules.load(self.outside.proxies_for(machine)), machine)
-
-    def _reset_modules(self, node: str) -> None:
-        machine = self.machines[node]
-        assert machine.registry is not None, "it has made an attempt"
-        machine.registry.functions.update(self.load_modules(machine).functions)
-
     def spawn(self, name: str, main: Main) -> None:
         self._clients += 1
-        self.programs.append(Program(self, name, self._clients, main))
+        self.programs.append(
+            Program(self, name, self._clients, main, loop_used_by(main, self.loop))
+        )
 
 
 class _HookMachine(Machine):
@@ -421,17 +425,30 @@ class _HookMachine(Machine):
         super().__init__(name, run.site, run.initial_members, run.fork_random())
         self.labels = run.labels[name]
         self._run = run
+        self._host: HandlerHost | None = None
 
     def start(self) -> None:
         run = self._run
         if run.is_over:
             return
         if not self.is_alive:
-            self.registry = run.load_modules(self)
+            load = partial(run.modules.load, run.outside.proxies_for(self))
+            self._host = HandlerHost(run, self, load, run.attempts)
+            self.registry = self._host.registry
         super().start()
 
     def crash(self, *, power: bool = False) -> None:
         if self.is_connected and not self._run.is_over:
             self._run.crashes.append((self.name, self._run.now))
             self._run.crashed_s = trio.current_time()
+        if self._host is not None:
+            self._host.loop.kill()
         super().crash(power=power)
+
+    async def _serve(self, config: NodeConfig, ports: Ports, log: NodeLog) -> None:
+        host = self._host
+        assert host is not None, "`start` has made it"
+        with closing(host.loop):
+            await host.start_up()
+            await super()._serve(config, ports, log)
+            await host.shut_down()

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from string import ascii_lowercase
 from types import ModuleType
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 import apsw
 import trio
@@ -16,9 +16,12 @@ import trio
 from cluster.core.machine.state import CHECKSUMS
 from simulation.testing.cluster import Cluster
 from simulation.testing.handlers import HookModules, HookSource
+from simulation.testing.loop_choice import loop_used_by
 from simulation.testing.run import Run
 from simulation.testing.step_crashes import crashing_steps
 from simulation.testing.time_skipping import skip_operation
+from simulation.testing.virtual_loop import ordered_as_completed
+from tremula.handlers.decorators import Loop
 
 T = TypeVar("T")
 
@@ -45,6 +48,8 @@ class SimulatedCluster:
         outside: Mapping[str, object] | None = None,
         reload: Sequence[ModuleType] = (),
         within_s: float = LIMIT_S,
+        loop: Loop | None = None,
+        callbacks: bool = True,
     ) -> T:
         """Run `scenario(cluster)` on a fresh cluster with these hooks, and return its result.
 
@@ -54,23 +59,29 @@ class SimulatedCluster:
         - `outside`: replacements for names in the modules. A dead node cannot call them.
         - `reload`: modules that the hooks import and whose state must die with a node.
         - `within_s`: the virtual seconds that the scenario may take, apart from skipped time.
+        - `loop`: "asyncio" or "trio" for the scenario; by default the one that it uses, or trio.
+        - `callbacks`: whether the nodes run `@on_startup` and `@on_shutdown`.
         """
         __tracebackhide__ = True
         if not inspect.iscoroutinefunction(scenario):
             raise TypeError("scenario: an async function of one argument, the cluster, is expected")
         if trio.lowlevel.in_trio_run():
             raise RuntimeError("run is called from an ordinary test: def, not async def")
+        if loop not in (None, *get_args(Loop)):
+            raise ValueError(f'loop={loop!r}: expected "asyncio" or "trio"')
+        loop = loop or loop_used_by(scenario, "trio")
         _refuse_open_states()
         every = {name: dict[str, str]() for name in _names(nodes)}
         for name, given in (labels or {}).items():
             if name not in every:
                 raise ValueError(f"labels: no node is called {name!r}, only {', '.join(every)}")
             every[name] |= given
-        modules = HookModules(hooks, outside or {}, reload)
+        modules = HookModules(hooks, outside or {}, reload, callbacks)
         self._runs += 1
-        run = self._last = Run(f"{self.seed}/{self._runs}", every, modules, outside or {})
+        run = self._last = Run(f"{self.seed}/{self._runs}", every, modules, outside or {}, loop)
         run.attempts.crashes_jobs = self.crash_steps
-        with skip_operation(), crashing_steps() if self.crash_steps else nullcontext():
+        crashes = crashing_steps() if self.crash_steps else nullcontext()
+        with skip_operation(), ordered_as_completed(), crashes:
             return run.play(Cluster(run), scenario, within_s)
 
     def story(self) -> list[str]:

@@ -38,15 +38,18 @@ def project_loop() -> Loop | None:
     return cast("Loop | None", loop)
 
 
-def choose_loop(function: Any) -> Loop:
-    """Return the function's declared loop, or the project's, or else a guess, which is slow."""
+def choose_loop(function: Any, *, follows_project: bool = True) -> Loop:
+    """Return the function's declared loop, or the project's, or else a guess, which is slow.
+
+    Without `follows_project`, the guess ignores modules that the function does not refer to.
+    """
     declared: Loop | None = getattr(function, LOOP, None)
     if declared in ("asyncio", "trio"):
         return declared
-    return project_loop() or _guess_loop(function)
+    return project_loop() or _guess_loop(function, follows_project)
 
 
-def _guess_loop(function: Any) -> Loop:
+def _guess_loop(function: Any, follows_project: bool) -> Loop:
     """Decide by the nearest evidence: in the function, in its modules, or in the project."""
     found = References(function)
     used = set(map(_classify, found.libraries))
@@ -66,7 +69,8 @@ def _guess_loop(function: Any) -> Loop:
     # The function may share connections with its neighbours, so it follows them.
     nearby = set(map(_classify, _imports(found.user_modules)))
     if not nearby & {"trio", "asyncio", "asyncio library"}:
-        nearby = used | set(map(_classify, _imports(filter(_is_users, list(sys.modules)))))
+        project = filter(_is_users, list(sys.modules)) if follows_project else ()
+        nearby = used | set(map(_classify, _imports(project)))
     return "trio" if "trio" in nearby or nearby <= {"portable", "neutral"} else "asyncio"
 
 

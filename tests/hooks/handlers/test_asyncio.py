@@ -126,8 +126,8 @@ async def test_a_failed_start_up_holds_only_its_handlers_until_it_succeeds(tmp_p
     assert "already gone" in str(error)
 
 
-async def test_a_simulated_node_says_how_to_replace_asyncio_code() -> None:
-    """The runner of the simulator has only trio."""
+async def test_an_embedded_node_refuses_asyncio_code() -> None:
+    """The error says why."""
 
     @hook()
     async def sleeps(context: HookContext) -> None:
@@ -138,7 +138,7 @@ async def test_a_simulated_node_says_how_to_replace_asyncio_code() -> None:
     registry = Registry()
     registry.add(sleeps)
     outcome = await InlineRunner(registry, ListLog()).execute(attempt(definition(name="sleeps")))
-    assert "through `outside`" in str(outcome)
+    assert "has only trio" in str(outcome)
 
 
 NAMES_ITS_LOOP = """

@@ -109,6 +109,8 @@ class AsyncioRuntime(LoopRuntime):
             async with asyncio.timeout(step.timeout_s) as timeout:
                 if is_async(step.function):
                     returned = step.function()
+                elif hasattr(self._loop, "is_simulated"):  # its executor needs no real thread
+                    returned = await asyncio.to_thread(step.function)
                 else:
                     returned = await asyncio.wrap_future(step.start_in_thread())
                 step.cancel = partial(_expire, timeout)

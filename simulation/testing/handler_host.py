@@ -1,0 +1,138 @@
+"""Run the user's functions on a simulated node, each on its loop, as a handler host does."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import partial, wraps
+from inspect import isawaitable
+from typing import NoReturn
+
+import trio
+
+from hooks.limits import DEFAULT_LIMITS
+from hooks.registry import Function
+from simulation.node.hosts import Hosts
+from simulation.node.machine import Machine
+from simulation.testing.asyncio_clients import HandlerClients
+from simulation.testing.handlers import AttemptRecorder, LoadedHooks
+from simulation.testing.step_crashes import Crashed
+from simulation.testing.virtual_loop import VirtualLoop
+from tremula.handlers.context import HookContext
+from tremula.handlers.decorators import Loop
+from tremula.handlers.loop_choice import choose_loop
+from tremula.tasks.callables import ON_ASYNCIO, call_blocking, is_async, resolve
+from tremula.workflows.runtimes.blocking import take_turns
+
+
+class HandlerHost:
+    """The copies of the hook modules, and the asyncio loop, for one start of a node."""
+
+    def __init__(
+        self,
+        run: Hosts,
+        machine: Machine,
+        load: Callable[[], LoadedHooks],
+        attempts: AttemptRecorder,
+    ) -> None:
+        self.loop = VirtualLoop(run, machine.name)
+        self._run = run
+        self._machine = machine
+        self._load = load
+        self._attempts = attempts
+        self._loops: dict[Function, Loop] = {}
+        self._hooks = load()
+        self.registry = self._hooks.registry
+        self._install(self._hooks)
+
+    async def start_up(self) -> None:
+        await self._run_callbacks(self._hooks.on_startup)
+
+    async def shut_down(self) -> None:
+        await self._run_callbacks(self._hooks.on_shutdown)
+
+    async def _run_callbacks(self, callbacks: list[Function]) -> None:
+        """An error fails the test at once, instead of leaving it to wait for held handlers."""
+        for callback in callbacks:
+            name = getattr(callback, "__name__", type(callback).__name__)
+            self._run.record(self._machine.name, f"callback {name}")
+            try:
+                with trio.fail_after(DEFAULT_LIMITS.host_callbacks_ms_max / 1000):
+                    if is_async(callback):
+                        await self._await(callback, callback)
+                    elif isawaitable(returned := callback()):
+                        await self._await(callback, partial(resolve, returned))
+            except Exception as error:
+                error.add_note(
+                    f"raised by the callback {name} on node {self._machine.name}: replace what it"
+                    " opens through `outside`, or pass callbacks=False"
+                )
+                if self._machine.is_connected:
+                    self._run.fail(error)
+                return
+
+    def _install(self, hooks: LoadedHooks) -> None:
+        for handler_id, function in hooks.registry.functions.items():
+            wrap = self._wrap_async if is_async(function) else self._wrap_sync
+            self.registry.functions[handler_id] = wraps(function)(wrap(function))
+
+    async def _restart_after(self, crash: Crashed) -> NoReturn:
+        """Replace the modules, whose state a crash would have destroyed."""
+        hooks = self._load()
+        await self._run_callbacks(hooks.on_startup)
+        self._hooks = hooks
+        self._install(hooks)
+        raise crash
+
+    def _wrap_async(self, function: Function) -> Function:
+        async def handler(context: HookContext, /, *args: object, **kwargs: object) -> object:
+            try:
+                with self._begin_attempt(context):
+                    return await self._await(function, partial(function, context, *args, **kwargs))
+            except Crashed as crash:
+                await self._restart_after(crash)
+
+        return handler
+
+    def _wrap_sync(self, function: Function) -> Function:
+        async def finish(awaitable: Awaitable[object], attempt: ExitStack) -> object:
+            is_sync_workflow = getattr(awaitable, "cr_code", None) is take_turns.__code__
+            try:
+                with attempt:
+                    if is_sync_workflow:
+                        return await awaitable
+                    return await self._await(function, lambda: awaitable)
+            except Crashed as crash:
+                await self._restart_after(crash)
+
+        def handler(context: HookContext, /, *args: object, **kwargs: object) -> object:
+            try:
+                with self._begin_attempt(context) as attempt:
+                    result = call_blocking(lambda job: function(job, *args, **kwargs), context)
+                    return finish(result, attempt.pop_all()) if isawaitable(result) else result
+            except Crashed as crash:
+                return self._restart_after(crash)
+
+        return handler
+
+    def _begin_attempt(self, context: HookContext) -> ExitStack:
+        """Return the block whose end is recorded as the attempt's outcome."""
+        if context.clients is not None:  # in place, because the job runtime refers to the context
+            object.__setattr__(context, "clients", HandlerClients(context.clients, self.loop))
+        attempt = ExitStack()
+        attempt.enter_context(self._attempts.recording(context, self._machine))
+        return attempt
+
+    async def _await(self, function: Function, call: Callable[[], object]) -> object:
+        """Await `call()` on the loop of the user's function."""
+        if function not in self._loops:
+            # A replay of one test must not depend on the other tests that pytest has imported.
+            self._loops[function] = choose_loop(function, follows_project=False)
+        if self._loops[function] == "trio":
+            return await resolve(call())
+
+        async def on_asyncio() -> object:
+            ON_ASYNCIO.set(True)
+            return await resolve(call())
+
+        return await self.loop.run(on_asyncio)
