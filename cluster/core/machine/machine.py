@@ -35,6 +35,7 @@ from cluster.core.machine.operations import (
     UnsupportedEntry,
     unpack,
     unseal,
+    unwrapped,
 )
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_each
@@ -62,6 +63,8 @@ DIGEST_BYTES: Final = 32
 UNCOMMITTED_ENTRIES_MAX: Final = 64
 UNCOMMITTED_BYTES_MAX: Final = 128 << 10
 """The limits of one transaction, which is committed between two steps."""
+WRAPPED_SERIES_SINCE: Final = 12
+"""Before this entry version, a repeated series with an outdated verdict got its first result."""
 _DATA_OPERATIONS: Final = frozenset(
     (EACH, "put", "delete", "publish", "publish_batch", *plugins().data_operations)
 )
@@ -361,6 +364,8 @@ class Machine:
                 if isinstance(passed, Rejection):
                     # Not remembered: the request is retried and evaluated again.
                     known = recall(client_id, seq, apply.actor) if client_id else NEW
+                    if apply.version >= WRAPPED_SERIES_SINCE:
+                        name, _ = unwrapped(name, args)
                     add_result(passed if known is NEW or name == EACH else known)
                     continue
                 name, args, on_first_attempt = passed
