@@ -198,7 +198,7 @@ class EventIndex:
                         await self._follow()
             except apsw.Error as error:
                 # Wait first: a process that is being killed must not touch its files again.
-                self._disconnect()
+                self.close()
                 await trio.sleep(RETRY_S)
                 if isinstance(storage_error(str(self.path), error), CorruptState):
                     self._problem = str(error)
