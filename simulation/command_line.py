@@ -110,6 +110,8 @@ def _workloads(text: str) -> tuple[str, ...]:
         if name and name not in WORKLOADS:
             known = ", ".join(sorted(["registers", *WORKLOADS]))
             raise argparse.ArgumentTypeError(f"{name!r} is not a workload: choose from {known}")
+    if {"erasures", "event_jobs"} <= names:
+        raise argparse.ArgumentTypeError("event_jobs expects intact jobs: run erasures separately")
     return tuple(sorted(names & WORKLOADS.keys()))
 
 

@@ -42,6 +42,8 @@ NODE_LIMITS: Choices = {
     "cluster.core.machine.apply_context:ROWS_MAX": (1, 4),
     "cluster.core.machine.key_history.history:_BUFFERED_BYTES_MAX": (1,),
     "cluster.core.machine.machine:UNCOMMITTED_ENTRIES_MAX": (8, 500),
+    "cluster.core.machine.sessions:SESSION_IDLE_MS": (8_000,),
+    "cluster.core.machine.sessions:SESSION_TOUCH_MS": (500,),
     "cluster.core.machine.sessions:SESSION_RESULTS_MIN": (32,),
     "cluster.core.machine.sessions:SESSION_RESULTS_SLACK": (1, 4),
     "cluster.core.machine.sessions:Sessions.windows_max": (1, 3),
@@ -64,6 +66,7 @@ NODE_LIMITS: Choices = {
     "cluster.core.server.streams:INLINE_EVENTS_MAX": (1,),
     "cluster.features.etcd.range_index:CACHED_SEGMENTS_MAX": (1,),
     # the hook service
+    "limits.hooks.attempts_in_flight_max": (4,),
     "limits.hooks.checkpoint_events": (2, 8),
     "limits.hooks.completed_ahead_max": (16,),
     "limits.hooks.partition_events_max": (8, 16),

@@ -33,6 +33,7 @@ from simulation.node.models.plain import PlainState, check_caches
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
 from simulation.node.workloads.consumer_clients import Competing, Partitioned
+from simulation.node.workloads.controls import Controls
 from simulation.node.workloads.defrags import Defrags
 from simulation.node.workloads.delayed import DelayedEvents
 from simulation.node.workloads.erasures import Erasures
@@ -90,6 +91,7 @@ CLOCK_OFF_MS_MAX = 2_000
 WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "again": Replays,
     "competing": Competing,
+    "controls": Controls,
     "policies": Policies,  # the position decides which seeds get it
     "deliveries": IncomingWebhooks,
     "erasures": Erasures,
@@ -130,6 +132,17 @@ INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
     "rollbacks": Rollbacks,
 }
+NEEDED_DEFAULTS = {
+    # It checks when calls start. A full partition does not wait for a batch, and `priority` orders
+    # only the handlers of one turn.
+    "policies": (
+        "limits.hooks.attempts_in_flight_max",
+        "limits.hooks.completed_ahead_max",
+        "limits.hooks.partition_events_max",
+        "hooks.execution.agenda:TURN_LANES_MAX",
+    ),
+}
+"""The limits that no seed shrinks in a run with this workload."""
 ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
@@ -149,9 +162,7 @@ class World(Environment):
     ) -> None:
         self.seed = seed
         random = Random(f"{seed}/{nodes}")
-        options = options or _draw_options(random, seed, nodes)
-        if workloads is not None:
-            options = replace(options, workloads=workloads)
+        options = options or _draw_options(random, seed, nodes, workloads)
         initial_members = [chr(ord("a") + number) for number in range(nodes)]
         super().__init__(random, options, initial_members, trace or Trace())
         self.registers = Registers(self, self.fork_random())
@@ -363,17 +374,23 @@ def _as_erased(event: Event) -> Event:
     return event._replace(data=erased_data(event.topic, event.data), size_bytes=0)
 
 
-def _draw_options(random: Random, seed: int, nodes: int) -> Options:
+def _draw_options(
+    random: Random, seed: int, nodes: int, workloads: tuple[str, ...] | None
+) -> Options:
     # The sample of workloads is replaced. It is taken from a list of fixed length, so that a new
     # workload changes nothing else that a seed draws, and seeds pinned in tests stay valid.
     options = Options.draw_node(random, nodes, NodeFaults.KINDS, [""] * 13)
+    if workloads is None:
+        workloads = _choose_workloads(seed, nodes)
+    needed = [name for workload in workloads for name in NEEDED_DEFAULTS.get(workload, ())]
+    limits = {name: values for name, values in NODE_LIMITS.items() if name not in needed}
     variation = Random(f"variation/{seed}/{nodes}")  # separate, for the same reason
     return replace(
         options,
-        workloads=_choose_workloads(seed, nodes),
+        workloads=workloads,
         burst_s=variation.choice([0.0, 0.2, 0.5]),
         interference=tuple(name for name in INTERFERENCE if variation.random() < 0.5),
-        limits=draw_limits(variation, NODE_LIMITS),
+        limits=draw_limits(variation, limits),
     )
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from cluster.core.machine import kv, publishing
 from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.machine import Machine
 from cluster.core.machine.sessions import Sessions
 from cluster.core.raft.consensus import Consensus
 from cluster.core.raft.core import Core
@@ -13,6 +14,7 @@ from cluster.core.raft.membership import Membership
 from cluster.core.raft.proposals import Proposals
 from cluster.core.raft.replication import Progress
 from pubsub.apply import Apply
+from pubsub.consumer_groups import group_control
 from pubsub.log import Tail
 from tests.simulation.mutant import Mutant, edit
 
@@ -71,6 +73,12 @@ VARIATION_MUTANTS = [
                 "rows.pop(key, None)", "pass"), f"{PLAIN}|shared", pinned=SHARED),
     Mutant(edit("a_bulk_publish_drops_the_content_type", publishing.publish_plain,
                 "(payload, kind, None)", "(payload, None, None)"), PLAIN, pinned=SHARED),
+    Mutant(edit("a_resent_series_is_applied_again", Machine._run_each,
+                "if result is NEW:", "if result is NEW or type(result) is int:"),
+           "when it was resent", pinned={**SHARED, "interference": ("resends",)}),
+    Mutant(edit("a_skip_is_not_recorded", group_control._skip_partitioned,
+                "_complete_above(apply, row.id, number, revision)", "True"),
+           "the outcomes of event", pinned={**CALM, "workloads": ("controls",)}),
     Mutant(a_rollback_keeps_the_cache, f"NotLinearizable|{PLAIN}",
            pinned={**CALM, "interference": ("rollbacks",)}),
 ]  # fmt: skip

@@ -12,11 +12,12 @@ from random import Random
 import msgpack
 import trio
 
-from cluster.core.machine.operations import pack
+from cluster.core.machine.operations import EACH, pack
 from cluster.core.machine.results import Each
 from cluster.core.node.node import Node
 from simulation.node.environment import Environment
 from simulation.node.workloads import Workload
+from simulation.node.workloads.publishers import IMPOSSIBLE_REVISION
 from simulation.node.workloads.submissions import WRITE
 from simulation.violation import Violation
 from tremula.errors import TremulaError
@@ -26,7 +27,7 @@ PAUSE_S = 1.0  # on average
 BURST = 8
 RECENT = 50
 """How many of the newest entries or events count as recent."""
-IMPOSSIBLE_REVISION = 1 << 40
+SERIES_MARK = msgpack.packb(EACH)
 
 
 class Interference(Workload, ABC):
@@ -57,7 +58,9 @@ class Resends(Interference):
         indexes = list(archive.commands)
         if self.random.random() < 0.5:  # the sessions of older ones are mostly closed
             indexes = indexes[-RECENT:]
-        for index in self.random.sample(indexes, min(BURST, len(indexes))):
+        # Series are rare, and their repetitions take a path of their own.
+        series = [index for index in indexes if SERIES_MARK in archive.commands[index][1]]
+        for index in self.random.sample(indexes, min(BURST, len(indexes))) + series[-2:]:
             _, command = archive.commands[index]
             if not command.startswith(b"\x00"):
                 continue

@@ -59,8 +59,9 @@ class Sharer(LoopingClient[SharedKeys]):
         if random.random() < 0.3:
             lease = (await self.send(client, "lease.grant", TTL_MS)).result
             await self.send(client, "put", random.choice(KEYS), b"leased", None, None, lease)
-        elif random.random() < 0.4:
-            await self.send(client, "put", random.choice(KEYS), b"expiring", TTL_MS)
+        elif random.random() < 0.6:
+            ttl_ms = random.choice([1, TTL_MS])  # the burst may find it expired, but not deleted
+            await self.send(client, "put", random.choice(KEYS), b"expiring", ttl_ms)
         name = random.choice(REQUESTS)
         async with trio.open_nursery() as nursery:
             for _ in range(random.randint(2, BURST_MAX)):
@@ -82,10 +83,12 @@ class Sharer(LoopingClient[SharedKeys]):
                 return [key, value]
             case "publish":
                 return [TOPIC, key, value, random.choice([None, "image/png"]), None]
+            case "range":
+                return [KEYS[0], KEYS[-1]]
             case "batch":
                 return [self._draw_items("put", "delete", "publish")]
             case "txn":
-                return [[], self._draw_items("put", "delete", "publish", "get"), []]
+                return [[], self._draw_items("put", "delete", "publish", "get", "range"), []]
         return [key]
 
     def _draw_items(self, *names: str) -> list[list[object]]:
