@@ -70,7 +70,7 @@ class Lifetime:
 
     def direct(self, kind: type[CallerDriver]) -> Client | None:
         """Return the client on this kind of driver, or None to use the portal. Hot path."""
-        connections = self._connections()
+        connections = self._by_process.get(forks.checked_depth()) or self._connections()
         settings, portal = self._settings, connections.portal
         if settings is None or not kind.is_usable() or (portal and portal.takes_requests):
             return None

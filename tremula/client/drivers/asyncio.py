@@ -163,13 +163,16 @@ class _Connection:
 
     def _watch(self) -> None:
         wait = self.engine.wait()
+        if wait is self._watched and wait.until >= self._timer_at:
+            return
         if wait.readable != self._watched.readable or wait.writable != self._watched.writable:
             self._unwatch()
-            self._watched = wait
+            self._watched = wait  # first, in case the next lines are interrupted
             for channel in wait.readable:
                 self.loop.add_reader(channel.fileno(), self.run, self.engine.step)
             for sock in wait.writable:
                 self.loop.add_writer(sock.fileno(), self.run, self.engine.step)
+        self._watched = wait
         if wait.until < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()

@@ -42,22 +42,22 @@ def complete(awaitable: Awaitable[T]) -> T:
 
 
 class _Exchange(Exchange):
-    __slots__ = ("_runnable", "_signal", "deadline")
+    signal: threading.Lock | None = None  # only if its thread has had to wait for another one
+    deadline = inf
 
     def __init__(self, requests: Sequence[Request], runnable: set[_Exchange]) -> None:
         super().__init__(requests)
-        self.deadline = inf
         self._runnable = runnable
-        self._signal = threading.Lock()
-        self._signal.acquire()
 
     def wake(self) -> None:
         self._runnable.add(self)
-        if self._signal.locked():
-            self._signal.release()
+        if self.signal is not None and self.signal.locked():
+            self.signal.release()
 
-    def sleep(self) -> None:
-        self._signal.acquire(timeout=seconds_until(self.deadline))
+    def prepare_to_sleep(self) -> None:
+        self.deadline = self.unfinished()[0].deadline
+        self.signal = threading.Lock()
+        self.signal.acquire()
 
 
 class BlockingDriver:
@@ -107,8 +107,8 @@ class BlockingDriver:
             while exchange in self._exchanges:
                 if self._reader is exchange:
                     self._poller.wait(self._reader_wait)
-                else:
-                    exchange.sleep()
+                elif exchange.signal is not None:
+                    exchange.signal.acquire(timeout=seconds_until(exchange.deadline))
                 self._locked(self._resume, exchange)
             self._threads.discard(thread)
         except BaseException:
@@ -174,13 +174,14 @@ class BlockingDriver:
             self._engine.catch_up()
         self._exchanges[exchange] = None
         exchange.start(self.dispatcher)
+        if not self._runnable:
+            self._engine.flush()  # first, so that the rest overlaps with the node's work
         self._take_role(exchange)
 
     def _resume(self, exchange: _Exchange) -> None:
         if self._reader is exchange:
             self._reader = None
             self._engine.step()
-            self._engine.flush()
         elif exchange not in self._runnable:
             # Another thread may be stuck, in a DNS lookup or in a signal handler.
             self._runnable.clear()
@@ -196,7 +197,7 @@ class BlockingDriver:
             self._reader = exchange
             self._reader_wait = self._engine.wait()
         else:
-            exchange.deadline = exchange.unfinished()[0].deadline
+            exchange.prepare_to_sleep()
 
     def _abandon(self, exchange: _Exchange) -> None:
         self.dispatcher.abandon(exchange.unfinished())
