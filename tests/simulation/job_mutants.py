@@ -193,8 +193,8 @@ JOB_MUTANTS = [
         "the job events of job.due", pinned=QUEUES,
     ),
     Mutant(
-        edit("backoff_does_not_double", Backoff.delay_ms,
-             " << (attempt - 1)", ""),
+        edit("backoff_doubles_too_early", Backoff.delay_ms,
+             "(attempt - 1)", "attempt"),
         "due_ms", pinned=QUEUES,
     ),
     Mutant(

@@ -6,6 +6,7 @@ Each tenant has 100 jobs and a rate, so a million jobs have 10,000 tenants. All 
 their rate, and each round frees ten tokens. The state machines are in files, and take turns.
 """
 
+import json
 import sys
 from pathlib import Path
 from statistics import median
@@ -34,8 +35,11 @@ class Backlog:
         self._driver.do("group.join", "job.q", "w", 3_600_000)
         for batch in range(self._batches):
             self._driver.wall_ms += ROUND_MS
-            self._submit(batch, JOBS_PER_TENANT + 1)
+            self._submit(batch, 2)
             self._complete(self._claim())
+        self._copy_held_jobs()
+        self._driver.machine.commit()
+        self._driver.connection.wal_checkpoint()
 
     def measure(self, number: int) -> None:
         self._driver.wall_ms += ROUND_MS
@@ -47,6 +51,20 @@ class Backlog:
         self.timer_s.append(admitted - began)
         self._complete(lease)
         self._submit(number % self._batches, 1)
+
+    def _copy_held_jobs(self) -> None:
+        """Fill each tenant's line with copies of its held job. Submitting them takes minutes."""
+        execute = self._driver.connection.execute
+        held = json.dumps([row[0] for row in execute("SELECT id FROM jobs WHERE held_by NOT NULL")])
+        for table in ("jobs", "job_contents", "job_rates", "job_ready_times"):
+            columns = execute("SELECT name FROM pragma_table_info(?) WHERE cid", (table,))
+            self._driver.connection.executemany(
+                f"INSERT INTO {table} SELECT id + ?, {', '.join(name for (name,) in columns)}"
+                f" FROM {table} WHERE id IN (SELECT value FROM json_each(?))",
+                [(copy << 24, held) for copy in range(1, JOBS_PER_TENANT)],
+            )
+        waiting = execute("SELECT count(*) FROM jobs WHERE held_by NOT NULL").get
+        assert waiting == self._batches * BATCH * JOBS_PER_TENANT
 
     def _submit(self, batch: int, jobs_each: int) -> None:
         submissions = []
