@@ -410,12 +410,8 @@ def delete(connection: apsw.Connection, group_id: int, job_ids: Iterable[int]) -
     rows: list[Any] = connection.executemany(
         f"SELECT size_bytes, state IN ({COMPLETED}, {CANCELLED}) FROM jobs WHERE id = ?", chosen
     ).fetchall()
-    listed = (json.dumps([job_id for (job_id,) in chosen]),)
-    for table in TABLES_BY_JOB[:-1]:
-        connection.execute(
-            f"DELETE FROM {table} WHERE id IN (SELECT value FROM json_each(?))", listed
-        )
-    connection.executemany("DELETE FROM jobs WHERE id = ?", chosen)  # its triggers fire in order
+    for table in TABLES_BY_JOB:
+        connection.executemany(f"DELETE FROM {table} WHERE id = ?", chosen)
     connection.execute(
         "UPDATE job_queues SET jobs = jobs - ?, bytes = bytes - ?, ended = ended - ?"
         " WHERE group_id = ?",
