@@ -67,7 +67,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/handlers": "context loop_choice",
-    "tremula/outbox": "metrics relay table term",
+    "tremula/outbox": "metrics relay table term urls",
     "tremula/values/typed_json": "decoding encoding",  # convert UUIDs
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_introspection base blocking on_asyncio on_trio",

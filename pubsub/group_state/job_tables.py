@@ -33,6 +33,10 @@ from tremula.limits.events import JOBS_CHANGED_MAX, JOBS_DELETED_BYTES_MAX, NAME
 SLICED_BY_BYTES_SINCE: Final = 10
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
 _ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)  # its start
+IS_ERASED: Final = (
+    f"SELECT instr(content, x'{_ERASED_CONTENT.hex()}') = 1 FROM job_contents"
+    " WHERE length(content) < 4096"
+)
 _POLICY_HEADERS: Final = frozenset(f"job-{option}" for option in (*POLICY, "unique_ms"))
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS job_queues(
@@ -323,8 +327,7 @@ def summary_of(connection: apsw.Connection, job_id: int) -> Content:
 
 def has_erased_content(connection: apsw.Connection, job_id: int) -> bool:
     """Check whether a job's content was erased, without reading a large one."""
-    query = "SELECT instr(content, ?) = 1 FROM job_contents WHERE id = ? AND length(content) < 4096"
-    return bool(connection.execute(query, (_ERASED_CONTENT, job_id)).get)
+    return bool(connection.execute(f"{IS_ERASED} AND id = ?", (job_id,)).get)
 
 
 def store_summary(connection: apsw.Connection, job_id: int, content: Content) -> None:

@@ -165,7 +165,8 @@ class Execution:
             await self._take_turn(call)
             self.cancellation.on_raised(call, self._root)
             raise RunCancelled
-        await self._take_turn(call)
+        if self.journal.replay.needs_order(entry, is_in_branch=call.is_in_branch):
+            await self._take_turn(call)
         return await call.result(entry)
 
     async def _take_turn(self, call: Call) -> None:

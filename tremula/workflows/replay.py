@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Final
 
-from tremula.workflows.entries import RESTART_ENTRY, Entry
+from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, Entry
 
 PATCH_PREFIX: Final = "#patched "
 
@@ -25,6 +25,17 @@ class Replay:
         self._predecessors = {name: before for before, name in pairwise([None, *names])}
         self._last_position = order[-1][0] if order else 0
         self._received: set[str | None] = {None}
+        before_branches = list(takewhile(lambda entry: not entry.is_in_branch, self.recorded))
+        self.has_branches = len(before_branches) < len(self.recorded)  # or has started one since
+        self._before_branches = {entry.name for entry in before_branches}
+
+    def needs_order(self, entry: Entry, *, is_in_branch: bool) -> bool:
+        """Check whether an outcome needs a position. Most steps do not, because they succeed at
+        once and before the function has any branch. Hot path."""
+        is_plain = entry.kind == "step" and entry.state == COMPLETED and entry.attempts == 1
+        if is_in_branch or entry.position is not None or not is_plain:
+            return True
+        return self.has_branches and entry.name not in self._before_branches
 
     def reach(self, name: str, task: object) -> None:
         entry = self.unreached.pop(name, None)

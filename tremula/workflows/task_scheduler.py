@@ -45,7 +45,7 @@ class TaskScheduler(Scheduler):
         super().__init__(journal, cancellation)
         self._runtime = runtime
         self._calls = OpenCalls(runtime)
-        self._has_branches = any(entry.is_in_branch for entry in journal.replay.recorded)
+        self._replay = journal.replay
         self._has_seen_exception = False  # without one there are no orphans
         self._wakeup = runtime.new_event()
         self._changed_at = runtime.now()
@@ -59,18 +59,18 @@ class TaskScheduler(Scheduler):
     # --- in the function's tasks ---
 
     def open(self, call: Call) -> None:
-        self._has_branches |= call.is_in_branch
+        self._replay.has_branches |= call.is_in_branch
         self._has_seen_exception |= call.is_cleanup
         self._calls.move(call, Stage.BUSY)
 
     def close(self, call: Call, *, has_raised: bool) -> None:
         self._calls.remove(call)
         self._has_seen_exception |= has_raised
-        if self._has_branches:
+        if self._replay.has_branches:
             self._note_change(SETTLE_ROUNDS if has_raised else RESULT_ROUNDS)
 
     async def wait_for_start(self, call: Call) -> None:
-        if self._has_branches or self._has_unrecorded() or self._runtime.is_cancel_pending():
+        if self._replay.has_branches or self._has_unrecorded() or self._runtime.is_cancel_pending():
             await self._resumed(self._block(call, Stage.NEW))
 
     async def wait_for_cluster(self, call: Call) -> None:
@@ -82,7 +82,7 @@ class TaskScheduler(Scheduler):
         await self._resumed(self._block(call, Stage.INTERRUPTED))
 
     async def wait_for_turn(self, call: Call) -> None:
-        if self._has_branches:
+        if self._replay.has_branches:
             await self._runtime.shield(self._resumed(self._block(call, Stage.ENDED)))
 
     async def wait_for_restart(self) -> None:
@@ -101,7 +101,7 @@ class TaskScheduler(Scheduler):
 
     def _block(self, call: Call, stage: Stage) -> Event:
         self._attempt.check()
-        self._note_change(1)
+        self._note_change(1 if self._replay.has_branches else 0)
         return self._calls.block(call, stage)
 
     async def _resumed(self, event: Event) -> None:
@@ -190,7 +190,7 @@ class TaskScheduler(Scheduler):
     async def _decide(self) -> bool:
         """Apply the first rule that fits. Return False if there is nothing to do but wait."""
         calls = self._calls
-        replay = self._journal.replay
+        replay = self._replay
         if calls[Stage.RETURNING] or (not calls.all and self._restart is None):
             return False
         if self._cancellation.is_spreading:
@@ -226,6 +226,8 @@ class TaskScheduler(Scheduler):
 
     def _settle(self) -> bool:
         """Let the tasks run until they are surely blocked. Return False if they have."""
+        if not self._replay.has_branches and self._runtime.is_root_alone():
+            return False
         self._rounds_due = max(0, SETTLE_ROUNDS - self._quiet_rounds)
         return self._rounds_due > 0
 

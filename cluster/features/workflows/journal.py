@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from functools import lru_cache
+from typing import Any, Final
 
 import msgpack
 
@@ -14,7 +15,7 @@ from cluster.features.workflows.details import CallDetails
 from cluster.features.workflows.table import Entry, Run, Task
 from cluster.features.workflows.wait_index import WaitIndex
 from pubsub.group_state.group_tables import truncate_error
-from pubsub.group_state.job_tables import has_erased_content
+from pubsub.group_state.job_tables import IS_ERASED
 from pubsub.jobs.changes import load_job
 from tremula.jobs.states import SCHEDULED
 from tremula.limits.events import NAME_BYTES_MAX
@@ -27,6 +28,15 @@ from tremula.limits.workflows import (
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import CANCELLED, READY, WAITING
+
+_LEASES: Final = (
+    f"SELECT events, ({IS_ERASED} AND id = j.id), j.attempt,"
+    " g.id || ' ' || j.name || ' ' || member, r.*"
+    " FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"
+    " CROSS JOIN competing_leases AS l ON l.group_id = g.id AND l.token = ?"
+    " LEFT JOIN workflow_runs AS r ON r.id = j.id"
+    " WHERE j.id = ? AND g.name = ? AND deadline_ms > ? AND NOT is_cancelling"
+)
 
 
 def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
@@ -45,22 +55,22 @@ def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
 
 def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> Run | None:
     """Return a job's run, which may be new, or None if this lease does not hold it. Hot path."""
-    if apply.version >= details.SINCE and has_erased_content(apply.connection, run_id):
-        return None  # its attempt may still have the erased data, and must not store it again
-    leases = apply.execute(
-        "SELECT events, g.id || ' ' || j.name || ' ' || member, r.*"
-        " FROM jobs AS j CROSS JOIN consumer_groups AS g ON g.id = j.group_id"
-        " CROSS JOIN competing_leases AS l ON l.group_id = g.id AND l.token = ?"
-        " LEFT JOIN workflow_runs AS r ON r.id = j.id"
-        " WHERE j.id = ? AND g.name = ? AND deadline_ms > ? AND NOT is_cancelling",
-        (token, run_id, group, apply.elapsed_ms),
-    ).fetchall()
-    for jobs, handler, *row in leases:
-        if run_id in [job[0] for job in msgpack.unpackb(jobs)]:
+    leases = apply.execute(_LEASES, (token, run_id, group, apply.elapsed_ms)).fetchall()
+    for jobs, is_erased, attempt, handler, *row in leases:
+        if is_erased and apply.version >= details.SINCE:
+            break  # its attempt may still have the erased data, and must not store it again
+        if run_id in _job_ids(jobs):
             run = Run(run_id) if row[0] is None else Run(*row)
             run.handler = handler
+            run.job_attempt = attempt
             return run
     return None
+
+
+@lru_cache(64)
+def _job_ids(lease: bytes) -> frozenset[int]:
+    """Unpack the jobs of a lease. Each of their steps needs this."""
+    return frozenset(job[0] for job in msgpack.unpackb(lease))
 
 
 def open_entry(
@@ -109,9 +119,8 @@ def save(
         (entry.run, entry.number + 1, len(entry.name) + size_bytes),
     )
     # Progress restores the job's attempts, or a long run would die of unrelated crashes.
-    apply.execute(
-        "UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ? AND attempt > 1", (entry.run,)
-    )
+    if run.job_attempt > 1:
+        apply.execute("UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ?", (entry.run,))
     if state == CANCELLED and run.cancellation == table.REQUESTED:
         deliver_cancellation(apply, entry.run)
     return [entry.number, state]

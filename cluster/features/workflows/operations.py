@@ -11,6 +11,7 @@ from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import details, journal, origins, retries, table
+from cluster.features.workflows.origin_table import NO_ORIGIN
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
 from pubsub.group_state import deadlines, job_tables, rates
@@ -46,13 +47,14 @@ def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
     # These two options apply to the start of a run, and not each time that it resumes.
     deadlines.remove_expiry(apply, run.id)
     rates.remove_rate(apply, run.id)
-    query = "SELECT unique_key, submitted_ms FROM jobs WHERE id = ?"
-    unique_key, submitted_ms = apply.execute(query, (run.id,)).get
+    query = "SELECT unique_key, submitted_ms, correlation NOT NULL FROM jobs WHERE id = ?"
+    unique_key, submitted_ms, has_cause = apply.execute(query, (run.id,)).get
     entries = run.next_number - run.first_number
     is_cancelled = run.cancellation == table.REQUESTED
     begun = [unique_key, entries, run.restarts, is_cancelled, submitted_ms]
     if apply.version >= details.SINCE:
-        begun.append(origins.origin_of(apply.connection, run.id).start_revision)
+        origin = origins.origin_of(apply.connection, run.id) if has_cause else NO_ORIGIN
+        begun.append(origin.start_revision)
     return begun
 
 

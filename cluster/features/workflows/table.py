@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, fields
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields
 from enum import IntEnum
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -157,6 +158,7 @@ class Run:
     is_woken: bool = False
     has_died: bool = False
     handler: str | None = None
+    job_attempt: int = field(default=0, init=False)  # not a column; `leased_run` sets it
 
 
 @dataclass(slots=True)
@@ -196,13 +198,15 @@ class Waiter(NamedTuple):
 
 
 _GENERATED_KEY: Final = re.compile(f"(.+)/{GENERATED_ID_PREFIX}([1-9][0-9]{{0,17}})")
-_WRITERS: Final = {
-    kind: (
-        f"REPLACE INTO {name} VALUES({', '.join('?' * len(fields(kind)))})",
-        attrgetter(*(field.name for field in fields(kind))),
-    )
-    for kind, name in ((Run, "workflow_runs"), (Entry, "workflow_entries"))
-}
+
+
+def _writer(kind: type, name: str) -> tuple[str, Callable[[Any], Any]]:
+    """Return the statement that stores a row, and the function that returns its values."""
+    columns = [each.name for each in fields(kind) if each.init]
+    return f"REPLACE INTO {name} VALUES({', '.join('?' * len(columns))})", attrgetter(*columns)
+
+
+_WRITERS: Final = {Run: _writer(Run, "workflow_runs"), Entry: _writer(Entry, "workflow_entries")}
 
 
 def store(connection: apsw.Connection, row: Run | Entry) -> None:

@@ -146,6 +146,10 @@ class LoopRuntime(Runtime):
     def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
         """Return when the first timer is due that the function has set outside of steps."""
 
+    def is_root_alone(self) -> bool:
+        """Check whether the function certainly has no other tasks."""
+        return False
+
     def note_timeout(self) -> None:
         """Remember the timeout around the current task's wait, for `next_timer`."""
 

@@ -103,12 +103,18 @@ class TrioRuntime(LoopRuntime):
     def has_timeout(self) -> bool:
         return isfinite(trio.current_effective_deadline())
 
+    def is_root_alone(self) -> bool:
+        return not self.root.child_nurseries
+
     def note_timeout(self) -> None:
         self._deadlines[self.current_task()] = trio.current_effective_deadline()
 
     def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
+        waiting_tasks = set(waiting_tasks)
         deadlines = [self._deadlines.get(task, inf) for task in waiting_tasks]
         for task in self.all_tasks():
+            if task in waiting_tasks:
+                continue
             for frame, _ in task.iter_await_frames():
                 if frame is not None and frame.f_code is trio.sleep_until.__code__:
                     deadlines.append(frame.f_locals["deadline"])
