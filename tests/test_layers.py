@@ -70,7 +70,8 @@ IO_MODULES = {
     "tremula/outbox": "metrics relay table term urls",
     "tremula/values/typed_json": "decoding encoding",  # convert UUIDs
     "tremula/workflows": "attempt decorator failures fingerprints",
-    "tremula/workflows/runtimes": "asyncio_introspection base blocking on_asyncio on_trio",
+    "tremula/workflows/runtimes": "asyncio_introspection base blocking on_asyncio on_trio"
+    " trio_task_order",
     "tremula/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
@@ -352,7 +353,7 @@ def test_only_one_module_uses_pysyncobj() -> None:
 def test_only_two_modules_use_private_names_of_trio() -> None:
     """They may change with any release of trio. tests/simulation/test_canary.py and
     tests/cluster/net/test_socket_callbacks.py check that they still work."""
-    pattern = re.compile(r"\btrio(\.\w+)*\._(?!_code__)\w")
+    pattern = re.compile(r"\btrio(\.\w+)*\._\w")
     users = [_name(p) for p in _sources(*PACKAGES) if pattern.search(p.read_text())]
     assert users == ["cluster/core/net/socket_callbacks.py", "simulation/node/determinism.py"]
 

@@ -38,7 +38,7 @@ WEBHOOK = {
     "order_by": "key", "concurrency": 2, "priority": 5, "token": "t", "on_failure": "skip",
 }  # fmt: skip
 RUN = ["job.mail", Id.JOB, Id.JOB_LEASE]
-CALL = [1, False, True, [["step", 1]]]
+CALL = [1, False, False, True, [["step", 1]]]
 SOURCES = [["event", "orders.*", "k", 1, 1], ["signal", "go", None, None, None]]
 CHILDREN = [[Id.JOB, [["job.submit", [*JOB[:5], {"delay_ms": HOUR_MS}]]]]]
 DEAD_LETTERS = [[Id.EVENT, 1, "failed"]]

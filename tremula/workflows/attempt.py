@@ -7,7 +7,8 @@ as a lost lease, unwinds it with `Suspended`: a replay would not take the same `
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from tremula import errors
@@ -35,6 +36,7 @@ _TEMPORARY_REASONS: Final = (
     "request_too_old",
     "result_forgotten",
 )
+_NOT_REPEATABLE: Final = ("workflow.spawn", "workflow.restart", "workflow.interrupt")
 POSTPONE_MS: Final = 2_000
 POSTPONE_FOR_SPACE_MS: Final = 300_000  # after a step, which then has to run again
 KEEP_RESULT_S: Final = 30.0  # how long a worker tries to record a step before it gives up its slot
@@ -95,13 +97,16 @@ class Attempt:
             unit.append(traceparent)
         return [unit]
 
-    async def send(self, request: str, *args: Any) -> Any:
+    def send(self, request: str, *args: Any) -> Awaitable[Any]:
         """Send a request with the job's fencing token."""
-        return await self.read(request, *self._lease, *args)
+        return self.read(request, *self._lease, *args)
 
-    async def read(self, request: str, *args: Any) -> Any:
+    def read(self, request: str, *args: Any) -> Awaitable[Any]:
         """Send a request, which the function cannot cancel. Raises one of REFUSALS or Suspended."""
-        return await self.runtime.shield(self._request(request, list(args)))
+        work = partial(self._request, request, list(args))
+        if request in _NOT_REPEATABLE:
+            return self.runtime.shield(work())
+        return self.runtime.shield_repeatable(work)
 
     async def _request(self, request: str, args: list[Any]) -> Any:
         resend_until = self.runtime.now() + KEEP_RESULT_S

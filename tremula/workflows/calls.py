@@ -61,7 +61,13 @@ class Call(ABC):
         journal = self.journal
         receipts = journal.take_receipts()
         if journal.has_details:
-            details = [self.fingerprint, self.is_in_branch, self.is_cancellable, receipts]
+            details = [
+                self.fingerprint,
+                self.is_in_branch,
+                self.is_cleanup,
+                self.is_cancellable,
+                receipts,
+            ]
             args = (*args, details, *last)
         try:
             number, state = await self.attempt.send(request, *args)

@@ -42,12 +42,16 @@ class Cancellation:
     def on_reached(self) -> None:
         self._is_reached = True
 
-    def on_raised(self, call: Call, root: Any) -> None:
+    def on_raised(self, task: Any) -> None:
         """Let a branch, and the tasks to which the exception may propagate, clean up."""
         if not self._is_raised:
             self._is_raised = True
             self._unaware_tasks = set(self._runtime.all_tasks())
-        self._unaware_tasks -= {root, call.task, *self._runtime.ancestors(call.task)}
+        self._unaware_tasks -= {task, *self._runtime.ancestors(task)}
+
+    def is_unaware(self, task: Any) -> bool:
+        """Check whether other branches have received the cancellation, and this one has not."""
+        return task in self._unaware_tasks
 
     async def start_or_cancel(self, call: Call) -> None:
         """Start a call that has no outcome, or record that the cancellation interrupts it."""
@@ -62,7 +66,7 @@ class Cancellation:
 
     async def _interrupts(self, call: Call) -> bool:
         if self._is_raised:
-            return call.task in self._unaware_tasks
+            return self.is_unaware(call.task)
         if self.is_spreading:
             return True
         if not self._was_recorded or call.entry is not None:

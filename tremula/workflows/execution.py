@@ -89,6 +89,8 @@ class Execution:
         self.attempt.check()
         call.task = self._runtime.current_task()
         call.is_in_branch = call.task is not self._root
+        if call.is_in_branch and self._runtime.is_cleanup_task(call.task):
+            call.is_cleanup = True
         self.journal.replay.reach(call.name, call.task)
         self.scheduler.open(call)
 
@@ -121,10 +123,8 @@ class Execution:
             raise self.attempt.give_up(f'"{call.name}": {_OTHER_ARGUMENTS}')
 
     async def _work_until_ended(self, call: Call) -> Entry:
-        # A branch finishes its compensation although a sibling's exception cancels it.
-        is_compensation = call.has_side_effects and call.is_cleanup and sys.exception() is not None
         try:
-            if is_compensation and not self._runtime.has_timeout():
+            if call.is_cleanup and self._must_finish(call):
                 return await self._runtime.shield(self._work(call))
             return await self._work(call)
         except BaseException as error:
@@ -134,6 +134,16 @@ class Execution:
             if is_cancelled:
                 self.scheduler.interruptions.add(call)
             raise
+
+    def _must_finish(self, call: Call) -> bool:
+        """Check whether a branch's cleanup goes on when a sibling's exception cancels the branch.
+
+        A wait after an ordinary failure does not, because it may be a fallback that never ends.
+        """
+        handled = sys.exception()
+        if handled is None or self._runtime.has_timeout():
+            return False
+        return call.has_side_effects or not isinstance(handled, Exception)
 
     async def _work(self, call: Call) -> Entry:
         while True:
@@ -163,7 +173,7 @@ class Execution:
         if entry.state == CANCELLED:
             self.cancellation.on_reached()
             await self._take_turn(call)
-            self.cancellation.on_raised(call, self._root)
+            self.cancellation.on_raised(call.task)
             raise RunCancelled
         if self.journal.replay.needs_order(entry, is_in_branch=call.is_in_branch):
             await self._take_turn(call)

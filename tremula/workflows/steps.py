@@ -50,10 +50,11 @@ def parse_options(options: StepOptions) -> RetryPolicy:
     unknown = options.keys() - StepOptions.__optional_keys__
     if unknown:
         raise TypeError(
-            f'a step has no option "{min(unknown)}", only max_attempts, backoff and timeout: pass'
-            " keyword arguments with functools.partial"
+            f'a step has no option "{min(unknown)}", only max_attempts, backoff, timeout and'
+            " cancellable: pass keyword arguments with functools.partial"
         )
-    return RetryPolicy(**parse_job_options(options, "", b"") or {})
+    retries = {name: value for name, value in options.items() if name != "cancellable"}
+    return RetryPolicy(**parse_job_options(retries, "", b"") or {})
 
 
 class StepCall(Call):
@@ -74,6 +75,7 @@ class StepCall(Call):
         self._function = partial(function, *arguments)
         self._result_type = results.result_type(function)
         self._policy = parse_options(options)
+        self.is_cleanup |= not options.get("cancellable", True)
         self._check_cancellation = check_cancellation
 
     async def start(self) -> None:
@@ -106,7 +108,7 @@ class StepCall(Call):
                 log.warning('step "%s" of run %d failed', self.name, job_id, exc_info=error)
             if isinstance(error, GiveUp | NotRun):
                 retry_ms = None
-            await self._record(error=f"{type(error).__name__}: {error}", retry_ms=retry_ms)
+            await self._record(error=_describe(error), retry_ms=retry_ms)
             return
         try:
             await self._record(result=result, units=self.attempt.units(effects, traceparent))
@@ -169,6 +171,13 @@ class StepCall(Call):
             return None
         data = json.loads(entry.result)
         return self.decode(f'the result of "{self.name}"', data, self._result_type)
+
+
+def _describe(error: BaseException) -> str:
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:
+        return f"{type(error).__name__}: (its __str__ method failed)"
 
 
 class ClockCall(Call):

@@ -29,7 +29,7 @@ from tremula.workflows.journal import Journal
 from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation
 from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole
 from tremula.workflows.scheduler import POLL_S, Scheduler
-from tremula.workflows.types import Suspended
+from tremula.workflows.types import RunCancelled, Suspended
 
 RESULT_ROUNDS: Final = 4  # of the event loop, in which a result reaches a task that waits for it
 SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested task groups
@@ -62,9 +62,13 @@ class TaskScheduler(Scheduler):
         self._replay.has_branches |= call.is_in_branch
         self._has_seen_exception |= call.is_cleanup
         self._calls.move(call, Stage.BUSY)
+        self._runtime.set_in_call(call.task, True)
+        if call.is_in_branch and call.entry is not None:
+            self._note_change(RESULT_ROUNDS)  # the first time, its siblings had time to start
 
     def close(self, call: Call, *, has_raised: bool) -> None:
         self._calls.remove(call)
+        self._runtime.set_in_call(call.task, False)
         self._has_seen_exception |= has_raised
         if self._replay.has_branches:
             self._note_change(SETTLE_ROUNDS if has_raised else RESULT_ROUNDS)
@@ -83,7 +87,8 @@ class TaskScheduler(Scheduler):
 
     async def wait_for_turn(self, call: Call) -> None:
         if self._replay.has_branches:
-            await self._runtime.shield(self._resumed(self._block(call, Stage.ENDED)))
+            await self._runtime.shield_repeatable(self._block(call, Stage.ENDED).wait)
+            self._attempt.check()
 
     async def wait_for_restart(self) -> None:
         if self._restart is None:
@@ -160,7 +165,7 @@ class TaskScheduler(Scheduler):
             while self._rounds_due:
                 self._rounds_due -= 1
                 self._quiet_rounds += 1
-                await self._runtime.sleep(0)
+                await self._runtime.next_round()
             self._attempt.check()
             if self._result is not None and not self._calls.all:
                 return
@@ -191,7 +196,10 @@ class TaskScheduler(Scheduler):
         """Apply the first rule that fits. Return False if there is nothing to do but wait."""
         calls = self._calls
         replay = self._replay
-        if calls[Stage.RETURNING] or (not calls.all and self._restart is None):
+        if calls[Stage.RETURNING]:
+            return False
+        if not calls.all and self._restart is None:
+            self._cancel_blocked_function()
             return False
         if self._cancellation.is_spreading:
             self._stop_running_steps()
@@ -261,12 +269,20 @@ class TaskScheduler(Scheduler):
         self._resume(cancelled, Stage.RETURNING)
         return True
 
+    def _cancel_blocked_function(self) -> None:
+        """Raise a cancellation that has ended only background tasks, on whose event or queue the
+        function would wait for ever."""
+        root = self._runtime.root
+        if self._cancellation.is_unaware(root) and self._runtime.now() >= self._changed_at + POLL_S:
+            self._cancellation.on_raised(root)
+            self._runtime.raise_in_root(RunCancelled())
+
     def _await_interruption(self, call: Call) -> bool:
         """Wait for the cancellation of a task for as long as it took the first time."""
         if self._role_of(call) is TaskRole.ORPHAN:
             self._cancel(call)
             return True
-        if self._runtime.next_timer([call.task]) is not None:
+        if self._runtime.next_timer() is not None:
             self._journal.warn(call.name, TIMER_WARNING)
         entry = self._journal.entries[call.name]
         took_ms = entry.interrupted_after_ms or (entry.ended_ms or 0) - entry.started_ms
@@ -319,7 +335,7 @@ class TaskScheduler(Scheduler):
         waiting = list(self._calls[Stage.WAITING])
         if not waiting:
             return any(map(self._await_interruption, list(self._calls[Stage.INTERRUPTED])))
-        timer = self._runtime.next_timer(call.task for call in self._calls.all)
+        timer = self._runtime.next_timer()
         if timer is not None:
             for call in waiting:
                 self._journal.warn(call.name, TIMER_WARNING)

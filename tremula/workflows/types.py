@@ -44,6 +44,8 @@ class StepOptions(TypedDict, total=False):
     """The delays between attempts, of which the last repeats. The default is 1 s, 10 s, 1 min."""
     timeout: Duration | None
     """The time limit of one attempt."""
+    cancellable: bool
+    """False leaves a cancellation of the run to the next call."""
 
 
 class WaitOptions(TypedDict, total=False):

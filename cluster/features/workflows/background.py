@@ -77,10 +77,7 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
     if task == Task.PURGE:
         return _purge(apply, run_id, number)
     if task == Task.INTERRUPT:
-        # A function that goes on may have abandoned its waits, so its next entry is cancelled.
-        query = "SELECT state IN (?, ?) OR state = ? AND due_ms IS NULL FROM jobs WHERE id = ?"
-        is_idle = apply.execute(query, (COMPLETED, CANCELLED, SCHEDULED, run_id)).get
-        return journal.deliver_cancellation(apply, run_id) if is_idle else 0
+        return _interrupt(apply, run_id)
     if task == Task.LOSE_CHILD:
         lifecycle.end_child(apply, number, CANCELLED)
         return 0
@@ -104,6 +101,21 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
         elif state != COMPLETED:
             _retry_child(apply, table.entry_at(apply.connection, run_id, number), job_id)
     return 0
+
+
+def _interrupt(apply: ApplyContext, run_id: int) -> int:
+    """Cancel the waiting entries of a run that has ended or is suspended, and return how many."""
+    has_ended, is_suspended = apply.execute(
+        "SELECT state IN (?, ?), state = ? AND due_ms IS NULL FROM jobs WHERE id = ?",
+        (COMPLETED, CANCELLED, SCHEDULED, run_id),
+    ).get or (False, False)
+    if not (has_ended or is_suspended):
+        # A function that goes on may have abandoned its waits, so its next entry is cancelled.
+        return 0
+    count = journal.cancel_waiting(apply, run_id, spare_compensation=is_suspended)
+    if count or not table.count_waiting(apply.connection, run_id):
+        journal.mark_cancellation_delivered(apply, run_id)
+    return count
 
 
 def _cancel_child(apply: ApplyContext, job_id: int) -> None:

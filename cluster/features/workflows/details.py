@@ -24,6 +24,7 @@ CREATE TABLE IF NOT EXISTS workflow_entry_details(
     number INTEGER NOT NULL,
     fingerprint INTEGER,             -- this and the rest: see JournalEntry
     is_in_branch INTEGER,
+    is_cleanup INTEGER,              -- see CallDetails
     position INTEGER,
     interrupted_after_ms INTEGER,
     warning TEXT,
@@ -47,6 +48,7 @@ class CallDetails(NamedTuple):
 
     fingerprint: int | None = None
     is_in_branch: bool = False
+    is_cleanup: bool = False
     is_cancellable: bool = False
     receipts: Sequence[Any] = ()
 
@@ -56,10 +58,10 @@ def parse(given: Any) -> CallDetails | Rejection:
     match given:
         case None:
             return CallDetails()
-        case [fingerprint, bool(), bool(), receipts]:
+        case [fingerprint, bool(), bool(), bool(), receipts]:
             if is_count(fingerprint) and is_list_by_name(receipts, is_count):
                 return CallDetails(*given)
-    return malformed("call: expected [fingerprint, is_in_branch, is_cancellable, receipts]")
+    return malformed("call: expected a fingerprint, three flags and receipts")
 
 
 def is_list_by_name(pairs: Any, is_valid: Callable[[Any], bool]) -> bool:
@@ -79,9 +81,9 @@ def store(apply: ApplyContext, run: Run, entry: Entry, call: CallDetails) -> Non
     is_new = entry.number == run.next_number
     if is_new and call.fingerprint is not None:
         apply.execute(
-            "INSERT INTO workflow_entry_details(run, number, fingerprint, is_in_branch)"
-            " VALUES(?, ?, ?, ?)",
-            (run.id, entry.number, call.fingerprint, call.is_in_branch),
+            "INSERT INTO workflow_entry_details(run, number, fingerprint, is_in_branch, is_cleanup)"
+            " VALUES(?, ?, ?, ?, ?)",
+            (run.id, entry.number, call.fingerprint, call.is_in_branch, call.is_cleanup),
         )
     for name, position in call.receipts:
         set_detail(apply, run, name, "position", position)
@@ -97,6 +99,14 @@ def set_detail(
         f" AND name = ?4 ON CONFLICT DO UPDATE SET {column} = ?1",
         (value, run.id, run.restarts, name),
     )
+
+
+def is_compensation(apply: ApplyContext, entry: Entry) -> bool:
+    """Check whether an entry is a step or children with which the function handles an exception."""
+    if entry.kind not in ("step", "children"):
+        return False
+    query = "SELECT is_cleanup FROM workflow_entry_details WHERE run = ? AND number = ?"
+    return bool(apply.execute(query, (entry.run, entry.number)).get)
 
 
 def set_status(apply: ApplyContext, run_id: int, status: str) -> None:

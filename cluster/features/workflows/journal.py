@@ -122,7 +122,8 @@ def save(
     if run.job_attempt > 1:
         apply.execute("UPDATE jobs SET attempt = 1, losses = 0 WHERE id = ?", (entry.run,))
     if state == CANCELLED and run.cancellation == table.REQUESTED:
-        deliver_cancellation(apply, entry.run)
+        mark_cancellation_delivered(apply, entry.run)
+        cancel_waiting(apply, entry.run, spare_compensation=True)
     return [entry.number, state]
 
 
@@ -168,10 +169,12 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
         queue.make_ready(job)
 
 
-def cancel_waiting(apply: ApplyContext, run_id: int) -> int:
+def cancel_waiting(apply: ApplyContext, run_id: int, *, spare_compensation: bool = False) -> int:
     """Cancel the waiting entries of a run and their children, and return how many entries."""
     query = f"SELECT * FROM {table.WAITING_ENTRIES} ORDER BY number"
     entries = [Entry(*row) for row in apply.execute(query, (run_id,)).fetchall()]
+    if spare_compensation:
+        entries = [entry for entry in entries if not details.is_compensation(apply, entry)]
     for entry in entries:
         resolve(apply, entry, CANCELLED)
         if entry.started:
@@ -179,10 +182,9 @@ def cancel_waiting(apply: ApplyContext, run_id: int) -> int:
     return len(entries)
 
 
-def deliver_cancellation(apply: ApplyContext, run_id: int) -> int:
-    """Like `cancel_waiting`, and let later entries pass as the run's cleanup."""
+def mark_cancellation_delivered(apply: ApplyContext, run_id: int) -> None:
+    """Let later entries pass as the run's cleanup."""
     apply.execute(
         "UPDATE workflow_runs SET cancellation = ? WHERE id = ?", (table.DELIVERED, run_id)
     )
     apply.execute("DELETE FROM workflow_tasks WHERE task = ? AND run = ?", (Task.INTERRUPT, run_id))
-    return cancel_waiting(apply, run_id)

@@ -140,7 +140,7 @@ def spawn(
         return jobs
     if first != entry.started or entry.total not in (0, total) or first + len(jobs) > total:
         return malformed(f'"{name}" has started {entry.started} of {entry.total} children')
-    if journal.is_cancelled(run, call):
+    if not call.is_cleanup and journal.is_cancelled(run, call):
         entry.total = total
         table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, run, entry, CANCELLED, call)

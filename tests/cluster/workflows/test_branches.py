@@ -216,6 +216,7 @@ async def test_each_branch_of_a_nursery_finishes_its_cleanup(endpoint: str) -> N
                 await run.wait_for_signal(name)
             except RunCancelled:
                 for letter in name:
+                    await run.sleep(f"before {letter}", "1ms")
                     await run.step(letter, calls.append, letter)
                 raise
 
@@ -300,3 +301,81 @@ async def test_a_retry_repeats_what_the_failure_interrupted(endpoint: str) -> No
         repaired.set()
         await handle.retry()
         assert set((await final_states(handle)).values()) == {"completed"}
+
+
+async def test_trio_tasks_get_the_same_items_in_each_replay(endpoint: str) -> None:
+    """trio's random order would pay one person twice and another never."""
+    paid: list[int] = []
+
+    @workflow("shuffle", strict_replay=True)
+    async def flow(run: Run) -> None:
+        send, receive = trio.open_memory_channel[int](0)
+
+        async def pay(name: str) -> None:
+            async for person in receive:
+                await run.sleep(f"pause {name}", "1ms")
+                await run.step(f"pay {name}", paid.append, person)
+
+        async with trio.open_nursery() as tasks, send:
+            for name in "abc":
+                tasks.start_soon(pay, name)
+            for person in range(9):
+                await send.send(person)
+        await replay_thrice(run)
+
+    async with working(endpoint, flow) as client:
+        await (await client.start_workflow(flow)).wait(timeout=LONG)
+    assert sorted(paid) == list(range(9))
+
+
+def test_a_cancellation_spares_a_compensation_that_is_under_way(endpoint: str) -> None:
+    """Its helper tasks and retries go on, as does a step that is not cancellable."""
+    calls: list[str] = []
+    refunding, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def refund() -> None:
+        refunding.set()
+        await cancelled.wait()
+        calls.append("refund")
+        if current_step().attempt == 1:
+            raise OSError
+
+    @workflow("spared")
+    async def flow(run: Run) -> None:
+        async def undo() -> None:
+            await run.step("refund", refund, backoff=["200ms"])
+
+        try:
+            await run.step("ship", int, "x", max_attempts=1)
+        except StepFailed:
+            await asyncio.gather(undo())
+        await run.step("release", calls.append, "release", cancellable=False)
+        await run.step("next", calls.append, "next")
+
+    async def cancel(handle: Any) -> None:
+        await refunding.wait()
+        await handle.cancel()
+        cancelled.set()
+        await fails(handle, "cancelled")
+
+    run_on_asyncio(endpoint, flow, cancel)
+    assert calls == ["refund", "refund", "release"]
+
+
+def test_a_cancellation_reaches_a_function_that_awaits_an_event(endpoint: str) -> None:
+    """Only a background task has a call that the cluster can cancel."""
+    calls: list[str] = []
+
+    @workflow("condition", deadline="1ms")
+    async def flow(run: Run) -> None:
+        approved = asyncio.Event()
+        listener = asyncio.create_task(run.wait_for_signal("approve"))
+        listener.add_done_callback(lambda task: task.exception() or approved.set())
+        try:
+            await approved.wait()
+        except RunCancelled:
+            await run.step("clean", calls.append, "clean")
+            raise
+
+    run_on_asyncio(endpoint, flow, lambda handle: fails(handle, "cancelled"))
+    assert calls == ["clean"]

@@ -278,7 +278,7 @@ def test_an_interrupted_wait_gives_its_signal_back() -> None:
     """It goes ahead of newer signals."""
     run, source = Worker(driver := Driver()), [["signal", "s", None, None, None]]
     run.do("wait", "first", source), run.signal(b"older"), run.signal(b"newer")
-    run.do("interrupt", "first", "wait", None, 0, [0, True, True, []])
+    run.do("interrupt", "first", "wait", None, 0, [0, True, False, True, []])
     run.do("wait", "second", source)
     assert b"older" in select(driver, "event FROM workflow_entries WHERE event NOT NULL")
     assert b"newer" in select(driver, "event FROM workflow_signals")

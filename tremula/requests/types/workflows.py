@@ -29,6 +29,7 @@ class CallDetails(NamedTuple):
 
     fingerprint: Count
     is_in_branch: bool
+    is_cleanup: Annotated[bool, Doc("It handles an exception. A cancellation spares its work.")]
     is_cancellable: Annotated[bool, Doc("Its branch has not received the run's cancellation.")]
     receipts: Receipts
 

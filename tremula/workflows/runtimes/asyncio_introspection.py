@@ -1,12 +1,14 @@
-"""Find out who waits for an asyncio task, and which timers a workflow function has set.
+"""Find out how asyncio tasks wait for each other, and which timers they have set.
 
-asyncio has no public interface for either, so this module reads private attributes. Where one is
+asyncio has no public interface for that, so this module reads private attributes. Where one is
 missing, as the timers are under uvloop, it finds nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import inspect
 from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import partial
@@ -38,6 +40,25 @@ def _referenced_by(callback: Any) -> list[object]:
 def is_failed_gather(future: asyncio.Future[Any]) -> bool:
     """Check whether a waiter is a `gather` that has ended before all of its children."""
     return future.done() and hasattr(future, "_children")
+
+
+def blocker_of(task: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+    """Return the plain future that a task waits for, directly or through other tasks."""
+    blocker: asyncio.Future[Any] | None = task
+    while isinstance(blocker, asyncio.Task):
+        blocker = getattr(blocker, "_fut_waiter", None)
+    return None if blocker is None or blocker.done() else blocker
+
+
+def is_handling_exception(task: asyncio.Future[Any]) -> bool:
+    """Check whether a task is blocked inside an `except` or `finally` block with an exception."""
+    coroutine = task.get_coro() if isinstance(task, asyncio.Task) else None
+    while inspect.iscoroutine(coroutine):
+        # A suspended coroutine refers to that exception last, after its variables and its stack.
+        if isinstance(gc.get_referents(coroutine)[-1], BaseException):
+            return True
+        coroutine = coroutine.cr_await
+    return False
 
 
 def timers(variable: ContextVar[Any], value: object) -> Iterator[float]:

@@ -83,12 +83,20 @@ class Runtime(ABC):
         """Finish `work` even if the function cancels this task, which its next await notices."""
         return await work
 
+    async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Like `shield`, but cheaper: only a cancellation starts `work` again, shielded."""
+        return await work()
+
     def is_worker_stopping(self) -> bool:
         """Check whether the worker, as opposed to the function, has cancelled the attempt."""
         return False
 
     def has_timeout(self) -> bool:
         """Check whether a timer of the function may cancel the current task."""
+        return False
+
+    def is_cleanup_task(self, task: Any) -> bool:
+        """Check whether a task was started to handle an exception, as by a `gather` in `except`."""
         return False
 
     def all_tasks(self) -> Iterable[Any]:
@@ -143,8 +151,15 @@ class LoopRuntime(Runtime):
         """Check whether the current task will be cancelled at its next await."""
 
     @abstractmethod
-    def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
+    def next_timer(self) -> float | None:
         """Return when the first timer is due that the function has set outside of steps."""
+
+    async def next_round(self) -> None:
+        """Let each of the function's tasks that is ready run once."""
+        await self.sleep(0)
+
+    def set_in_call(self, task: Any, is_in_call: bool) -> None:
+        """Note that a task enters or leaves a call of the run."""
 
     def is_root_alone(self) -> bool:
         """Check whether the function certainly has no other tasks."""
@@ -160,6 +175,9 @@ class LoopRuntime(Runtime):
 
     def cancel(self, task: Any) -> None:
         """Cancel a task that the function has left behind."""
+
+    def raise_in_root(self, error: BaseException) -> None:
+        """Raise an error in the function, which is blocked on something that has ended with it."""
 
     def discard_result(self, task: Any) -> None:
         """Keep the loop from reporting the exception with which a task is about to unwind."""

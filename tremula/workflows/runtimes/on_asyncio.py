@@ -30,6 +30,7 @@ class AsyncioRuntime(LoopRuntime):
         self._shielded: dict[asyncio.Task[Any], None] = {}
         # The tasks whose cancellation `shield` has held back, with their count of cancellations.
         self._deferred: dict[asyncio.Task[Any], int] = {}
+        self._is_cleanup: dict[asyncio.Task[Any], bool] = {}
 
     def now(self) -> float:
         return self._loop.time()
@@ -76,10 +77,25 @@ class AsyncioRuntime(LoopRuntime):
     async def shield(self, work: Coroutine[Any, Any, T]) -> T:
         if _FUNCTION_OF.get() is not self:
             return await work
+        return await self._run_shielded(work, cancellations=0)
+
+    async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        if _FUNCTION_OF.get() is not self:
+            return await work()
+        token = _FUNCTION_OF.set(None)
+        try:
+            return await work()
+        except asyncio.CancelledError:
+            if self.is_worker_stopping():
+                raise
+            return await self._run_shielded(work(), self.current_task().cancelling())
+        finally:
+            _FUNCTION_OF.reset(token)
+
+    async def _run_shielded(self, work: Coroutine[Any, Any, T], cancellations: int) -> T:
         task = self.current_task()
         inner = self._loop.create_task(work, context=_context_for(None))
         self._shielded[inner] = None
-        cancellations = 0
         while True:
             try:
                 await asyncio.wait([inner])
@@ -131,10 +147,16 @@ class AsyncioRuntime(LoopRuntime):
         raise step.error_for_early_end()
 
     def has_timeout(self) -> bool:
-        return self.next_timer(()) is not None
+        return self.next_timer() is not None
 
-    def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
+    def next_timer(self) -> float | None:
         return min(introspection.timers(_FUNCTION_OF, self), default=None)
+
+    def is_cleanup_task(self, task: Any) -> bool:
+        if task not in self._is_cleanup:  # as of its first call
+            ancestors = self.ancestors(task)
+            self._is_cleanup[task] = any(map(introspection.is_handling_exception, ancestors))
+        return self._is_cleanup[task]
 
     def all_tasks(self) -> Iterable[Any]:
         return asyncio.all_tasks()
@@ -160,6 +182,11 @@ class AsyncioRuntime(LoopRuntime):
 
     def cancel(self, task: Any) -> None:
         task.cancel()
+
+    def raise_in_root(self, error: BaseException) -> None:
+        blocker = introspection.blocker_of(self.root)
+        if blocker is not None and not introspection.is_handling_exception(self.root):
+            blocker.set_exception(error)
 
     def discard_result(self, task: Any) -> None:
         task.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from math import inf, isfinite
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 from trio.lowlevel import Task
 
 from tremula.tasks.callables import await_future, is_async, resolve
 from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep
+from tremula.workflows.runtimes.trio_task_order import TaskOrder
 
 T = TypeVar("T")
+
+_ROUNDS_MAX: Final = 32  # so that a task that polls cannot hold up the scheduler
 
 
 class TrioRuntime(LoopRuntime):
@@ -25,17 +28,26 @@ class TrioRuntime(LoopRuntime):
         self._supervisor = trio.lowlevel.current_task()
         self._is_stopping = False
         self._shields: dict[trio.CancelScope, None] = {}
-        self._deadlines: dict[Task, float] = {}
-        self._is_simulated = hasattr(trio.lowlevel.current_clock(), "autojump_threshold")
+        self._order = TaskOrder()
+        self._clock = trio.lowlevel.current_clock()
+        self._is_simulated = hasattr(self._clock, "autojump_threshold")
 
     def now(self) -> float:
-        return trio.current_time()
+        return self._clock.current_time()
 
     def current_task(self) -> Task:
         return trio.lowlevel.current_task()
 
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
+
+    async def next_round(self) -> None:
+        await trio.lowlevel.checkpoint()
+        for _ in range(_ROUNDS_MAX):
+            if self._order.round_ended is None:
+                return
+            await self._order.round_ended.wait()
+            await trio.lowlevel.checkpoint()  # in which the tasks that it has woken get ready
 
     def new_event(self) -> Event:
         return trio.Event()
@@ -52,7 +64,7 @@ class TrioRuntime(LoopRuntime):
         async def run_root() -> None:
             self.root = self.current_task()
             with scope:
-                await main()
+                await self._order.run_root(main())
 
         failure = None
         async with trio.open_nursery() as nursery:
@@ -62,7 +74,8 @@ class TrioRuntime(LoopRuntime):
             except BaseException as error:
                 failure = error  # raised below, so that the nursery does not wrap it in a group
             self._is_stopping = True
-            scope.cancel()
+            if self.root is None or self._order.tasks:
+                scope.cancel()
             for shield in self._shields:
                 shield.shield = False
         self._is_stopping = False
@@ -82,6 +95,12 @@ class TrioRuntime(LoopRuntime):
             finally:
                 del self._shields[scope]
         raise AssertionError("nothing cancels the scope")
+
+    async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        try:
+            return await work()
+        except trio.Cancelled:
+            return await self.shield(work())
 
     async def run_step(self, step: RunningStep) -> Any:
         """A sync function gets a thread, except on the virtual time of a simulation."""
@@ -104,29 +123,28 @@ class TrioRuntime(LoopRuntime):
         return isfinite(trio.current_effective_deadline())
 
     def is_root_alone(self) -> bool:
-        return not self.root.child_nurseries
+        return len(self._order.tasks) == 1
+
+    def set_in_call(self, task: Any, is_in_call: bool) -> None:
+        state = self._order.tasks.get(task)
+        if state is not None:
+            state.is_in_call = is_in_call
+            state.deadline = inf
 
     def note_timeout(self) -> None:
-        self._deadlines[self.current_task()] = trio.current_effective_deadline()
+        state = self._order.tasks.get(self.current_task())
+        if state is not None:
+            state.deadline = trio.current_effective_deadline()
 
-    def next_timer(self, waiting_tasks: Iterable[Any]) -> float | None:
-        waiting_tasks = set(waiting_tasks)
-        deadlines = [self._deadlines.get(task, inf) for task in waiting_tasks]
-        for task in self.all_tasks():
-            if task in waiting_tasks:
-                continue
-            for frame, _ in task.iter_await_frames():
-                if frame is not None and frame.f_code is trio.sleep_until.__code__:
-                    deadlines.append(frame.f_locals["deadline"])
+    def next_timer(self) -> float | None:
+        deadlines = (state.deadline for state in self._order.tasks.values())
         return min(filter(isfinite, deadlines), default=None)
 
-    def all_tasks(self) -> Iterator[Task]:
-        pending = [self.root]
-        while pending:
-            task = pending.pop()
-            yield task
-            for nursery in task.child_nurseries:
-                pending += nursery.child_tasks
+    def is_cleanup_task(self, task: Any) -> bool:
+        return task in self._order.tasks and self._order.tasks[task].is_cleanup
+
+    def all_tasks(self) -> Iterable[Task]:
+        return self._order.tasks
 
     def ancestors(self, task: Any) -> Iterator[Task]:
         while task is not self.root and task.parent_nursery is not None:
