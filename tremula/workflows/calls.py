@@ -25,7 +25,8 @@ class Call(ABC):
         self.name = name  # with its count, if the name is repeated
         self.kind = kind
         self.fingerprint = fingerprint
-        self.is_cleanup = sys.exception() is not None  # it was made in `except` or `finally`
+        self.handled_error = sys.exception()  # if it was made in `except` or `finally`
+        self.is_cleanup = self.handled_error is not None
         self.task: Any = None  # that awaits it
         self.is_in_branch = False  # that task is not the function's own
         self.is_cancellable = False  # a cancellation of the run discards what it is recording

@@ -66,7 +66,8 @@ class Cancellation:
 
     async def _interrupts(self, call: Call) -> bool:
         if self._is_raised:
-            return self.is_unaware(call.task)
+            # A task that was started since then knows no more than those that wait for it.
+            return any(map(self.is_unaware, [call.task, *self._runtime.ancestors(call.task)]))
         if self.is_spreading:
             return True
         if not self._was_recorded or call.entry is not None:

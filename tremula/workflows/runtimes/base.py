@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import outcome
 
@@ -124,6 +124,13 @@ class TaskRole(Enum):
     ORPHAN = auto()  # its `gather` has raised the exception of a sibling
 
 
+class Branch(NamedTuple):
+    """The outermost task around an orphan, and the error with which its `gather` has left it."""
+
+    task: Any
+    error: BaseException | None
+
+
 class LoopRuntime(Runtime):
     """An event loop, on which the function can start tasks.
 
@@ -173,8 +180,11 @@ class LoopRuntime(Runtime):
     def role_of(self, task: Any) -> TaskRole:
         return TaskRole.AWAITED
 
+    def branch_of(self, orphan: Any) -> Branch:
+        return Branch(orphan, None)
+
     def cancel(self, task: Any) -> None:
-        """Cancel a task that the function has left behind."""
+        """Cancel a task that the function has left behind, and the rest of its branch."""
 
     def raise_in_root(self, error: BaseException) -> None:
         """Raise an error in the function, which is blocked on something that has ended with it."""

@@ -10,7 +10,14 @@ from typing import Any, Final, TypeVar
 
 from tremula.tasks.callables import is_async, resolve
 from tremula.workflows.runtimes import asyncio_introspection as introspection
-from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep, TaskRole
+from tremula.workflows.runtimes.base import (
+    Branch,
+    Event,
+    LoopRuntime,
+    Request,
+    RunningStep,
+    TaskRole,
+)
 
 T = TypeVar("T")
 
@@ -180,8 +187,19 @@ class AsyncioRuntime(LoopRuntime):
             return TaskRole.ORPHAN
         return TaskRole.BACKGROUND
 
+    def branch_of(self, orphan: Any) -> Branch:
+        outermost = orphan
+        for waiter in self.ancestors(orphan):
+            if introspection.is_failed_gather(waiter):
+                return Branch(outermost, waiter.exception())
+            outermost = waiter
+        return Branch(outermost, None)
+
     def cancel(self, task: Any) -> None:
-        task.cancel()
+        # A task group ignores a cancelled child, and would go on as if it had succeeded.
+        for each in [task, *self.ancestors(task)]:
+            if isinstance(each, asyncio.Task):
+                each.cancel()
 
     def raise_in_root(self, error: BaseException) -> None:
         blocker = introspection.blocker_of(self.root)
