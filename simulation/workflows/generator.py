@@ -110,12 +110,20 @@ class _Generator:
                 return self._branches("race", [winner, self._loser(channel, depth, "race")])
             case "failing branch":
                 blocks = [(self._failing(),), self._loser(channel, depth, join)]
-                return Try((self._branches(join, blocks),), (self._step("undo"),))
+                return Try((self._branches(join, blocks),), self._cleanup(depth))
             case "timeout":
                 # A run that waits for children loses its timers.
                 return Timeout((self._step(), self._blocked(channel, without="children")))
             case _:
-                return Try((self._failing(),), (self._step("undo"),))
+                return Try((self._failing(),), self._cleanup(depth))
+
+    def _cleanup(self, depth: int) -> Block:
+        undo = (self._step("undo"),)
+        if self._chance(0.1):
+            return (Children(self._name("undo"), ("return",)), *undo)
+        if depth == 0 and self._chance(0.2):  # in a branch, a sibling could cancel its tasks
+            return self._beside(undo, (self._step("undo"),))
+        return undo
 
     def _branches(self, kind: str, blocks: list[Block]) -> Branches:
         self._random.shuffle(blocks)

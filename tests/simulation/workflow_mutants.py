@@ -48,7 +48,7 @@ WORKFLOW_MUTANTS = [
     ),
     Mutant(
         edit("outcomes_are_replayed_in_another_order", TaskScheduler.wait_for_turn,
-             "if self._has_branches:", "if False:"),
+             "if self._replay.has_branches:", "if False:"),
         "but a replay saw", pinned=QUIET,
     ),
     Mutant(

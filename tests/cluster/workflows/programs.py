@@ -33,6 +33,7 @@ from tremula.events.publisher import content
 
 RUNS_AT_ONCE = 25
 SLOTS = 200  # steps that never end must leave enough for the children
+CLIENT_OPTIONS = tremula.ClientOptions(timeout_ms=int(TIMEOUT_S * 1000))
 POLL_S = 0.02
 POLLS_PER_REQUEST = 10
 
@@ -58,7 +59,7 @@ def work(options: argparse.Namespace, cases: dict[str, Case]) -> None:
     functions["async_program"] = with_crashes(program, options.runtime, options.crashes)
 
     async def serve(open_client: Any) -> None:
-        async with open_client(options.endpoint) as client:
+        async with open_client(options.endpoint, options=CLIENT_OPTIONS) as client:
             await client.work(QUEUE, functions, concurrency=SLOTS)
 
     if options.runtime == "asyncio":
@@ -106,7 +107,7 @@ async def find_problems(options: argparse.Namespace) -> dict[int, list[str]]:
             with trio.move_on_after(options.timeout):
                 await drive(client, case)
 
-    async with tremula.open_trio_client(options.endpoint) as client:
+    async with tremula.open_trio_client(options.endpoint, options=CLIENT_OPTIONS) as client:
         await client.request("queue.define", [QUEUE, QUEUE_OPTIONS])
         by_id = {case.id: case for case in cases.values()}
         threading.Thread(target=work, args=(options, by_id), daemon=True).start()
