@@ -106,6 +106,7 @@ class Dispatcher:
         ] = []  # a heap by the time of the next attempt
         self._backoff_count = 0  # breaks ties in the heap
         self._window = SequenceWindow(options.mutations_in_flight_max)
+        self._cluster_id: str | None = None  # of the session
         self._session_open_call: Call | None = None
         self._refusal: TremulaError | None = None  # the most recent temporary error
         self._refused_at = -inf
@@ -228,6 +229,11 @@ class Dispatcher:
         """Resume subscriptions and queued calls on a new link."""
         self.link = link
         self.connector.link_up()
+        if link.cluster_id not in (None, self._cluster_id):
+            # In a new cluster at the same address, the session's number may be another client's.
+            if self._cluster_id is not None:
+                self._window.forget_session(self._window.client_id)
+            self._cluster_id = link.cluster_id
         for subscription in list(self._subscriptions):
             self._start_silence_timer(link)
             subscription.link_up(link)
