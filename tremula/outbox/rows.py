@@ -16,7 +16,12 @@ from tremula.events.publisher import as_text
 from tremula.events.topics import did_you_mean, is_reserved, validate_name, validate_topic
 from tremula.jobs.options import JSON, as_json
 from tremula.jobs.validation import JOB_OPTIONS, QUEUE_PREFIX, validate_options
-from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX
+from tremula.limits.events import (
+    DELAY_MS_MAX,
+    MESSAGE_ID_BYTES_MAX,
+    NAME_BYTES_MAX,
+    SCHEMA_VERSION_BYTES_MAX,
+)
 from tremula.limits.keys import (
     CONTENT_TYPE_BYTES_MAX,
     HEADER_NAME_BYTES_MAX,
@@ -145,6 +150,10 @@ def _problems(name: str, fields: dict[str, Any]) -> Iterator[str | None]:
         yield _too_long(f"header {header}", value, HEADER_VALUE_BYTES_MAX)
     if name == "job.submit":
         yield validate_options(fields.get("options", {}), JOB_OPTIONS)
+    elif options := fields.get("options"):
+        yield _too_long("message_id", options.get("message_id") or "", MESSAGE_ID_BYTES_MAX)
+        version = options.get("schema_version") or ""
+        yield _too_long("schema_version", version, SCHEMA_VERSION_BYTES_MAX)
 
 
 def _too_long(label: str, text: str, bytes_max: int) -> str | None:
