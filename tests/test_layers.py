@@ -69,6 +69,8 @@ IO_MODULES = {
     "tremula/handlers": "context loop_choice",
     "tremula/outbox": "metrics relay table term urls",
     "tremula/values/typed_json": "decoding encoding",  # convert UUIDs
+    "tremula/testing": "fake_cluster fake_jobs fake_server fake_state fake_worker local_cluster"
+    " redirection",
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_introspection base blocking on_asyncio on_trio"
     " trio_task_order",
@@ -118,6 +120,7 @@ RAFT_DEPENDENCIES = (
 READS_ENVIRONMENT = (
     "cluster/cli/",
     "tremula/client/environment.py",
+    "tremula/testing/",
     "tremula/handlers/loop_choice.py",
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
@@ -126,7 +129,7 @@ READS_ENVIRONMENT = (
 
 
 # The public name of the simulator, which `tremula-client` leaves out.
-UPWARD_IMPORTS = ("tremula/testing.py",)
+UPWARD_IMPORTS = ("tremula/testing/__init__.py",)
 
 
 def _sources(*packages: str) -> list[Path]:
@@ -375,6 +378,8 @@ def test_outgoing_requests_use_one_send_path() -> None:
         or (_name(path).startswith(("hooks/", "tremula/")) and resolves.search(text))
     ]
     expected = ["hooks/outgoing/http_client.py", "tremula/net/connecting.py"]
+    # The fixtures connect only to loopback ports that they have bound themselves.
+    expected += ["tremula/testing/fake_server.py", "tremula/testing/local_cluster.py"]
     assert sending == ["cluster/features/tracing/sockets.py", *expected]
 
 

@@ -1,6 +1,6 @@
-"""The pytest plugin of `tremula[testing]`: the `simulated_cluster` fixture, run once per seed.
+"""The pytest fixtures `fake_cluster`, `local_cluster` and `simulated_cluster`.
 
-pytest loads it in every run, so it imports the simulator only when a test uses the fixture.
+pytest loads this plugin in every run, so a fixture imports its cluster only when a test uses it.
 """
 
 from __future__ import annotations
@@ -8,19 +8,20 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
-    from tremula.testing import SimulatedCluster
+    from tremula.testing import FakeCluster, LocalCluster, SimulatedCluster
 
 FIXTURE = "simulated_cluster"
 SEEDS_DEFAULT = 20
 SEEDS_MAX = 100_000
 
 _RUNS = pytest.StashKey["SimulatedCluster"]()
+_LOCAL = pytest.StashKey["LocalCluster"]()
 _FAILED = pytest.StashKey[dict[str, int]]()
 
 
@@ -46,6 +47,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_FAILED] = {}
+    config.addinivalue_line(
+        "markers", "local_cluster(hooks=[], config=''): the arguments of the fixture local_cluster"
+    )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -58,6 +62,32 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         if options.tremula_crash_steps:
             runs |= {f"seed{seed}-crash-steps": (seed, True) for seed in seeds}
         metafunc.parametrize(FIXTURE, list(runs.values()), indirect=True, ids=list(runs))
+
+
+@pytest.fixture
+def fake_cluster() -> Iterator[FakeCluster]:
+    """Record the effects of all clients, and run their jobs with `fake_cluster.run_jobs(...)`.
+
+    See docs/guides/testing.md in Tremula's manual.
+    """
+    from tremula.testing import FakeCluster
+
+    with FakeCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def local_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
+    """A new, real node that all clients connect to. The marker of this name has its arguments.
+
+    See docs/guides/testing.md in Tremula's manual.
+    """
+    from tremula.testing import LocalCluster
+
+    marker = request.node.get_closest_marker("local_cluster") or pytest.mark.local_cluster
+    with LocalCluster(*marker.args, **marker.kwargs) as cluster:
+        request.node.stash[_LOCAL] = cluster
+        yield cluster
 
 
 @pytest.fixture
@@ -82,8 +112,10 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the run's history and a replay command to the report of a failed test."""
+    """Add the node's log, or the run's history and a replay command, to a failure's report."""
     report = yield
+    if _LOCAL in item.stash and report.when == "call" and report.failed:
+        report.sections.append(("log of local_cluster", item.stash[_LOCAL].log()))
     simulated = item.stash.get(_RUNS, None)
     if simulated is not None and report.when == "call" and report.failed:
         item.config.stash[_FAILED].setdefault(_name(item), simulated.seed)

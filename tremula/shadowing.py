@@ -55,6 +55,12 @@ def find(location: str) -> object:
             gc.enable()
 
 
+def require_full_distribution(what: str) -> None:
+    """Raise ImportError if only `tremula-client` is installed."""
+    if not (_ROOT / "cluster/core/node").is_dir():
+        raise ImportError(f"{what} needs a node: install tremula instead of tremula-client")
+
+
 def share_with_folders(folders: Sequence[str]) -> None:
     """Make the modules in these folders importable although our packages have their names."""
     for package in _PACKAGES:

@@ -8,7 +8,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 _HERE = Path(__file__).parent
 _ROOT = _HERE if (_HERE / "tremula").is_dir() else _HERE.parents[1]  # an sdist has its own copy
-_NEED_THE_SERVER = ("tremula/testing.py", "tremula/pytest_plugin.py", "tremula/requests/types/")
+_NEED_THE_SERVER = "tremula/requests/types/"
 
 VERSION = run_path(str(_ROOT / "tremula/version.py"))["VERSION"]
 

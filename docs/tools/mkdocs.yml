@@ -49,6 +49,7 @@ nav:
   - Guides:
       - guides/hooks.md
       - guides/templates.md
+      - guides/testing.md
       - guides/testing-hooks.md
       - guides/jobs.md
       - guides/workers.md

@@ -20,7 +20,8 @@ CLIENT = ROOT / "clients/python"
 IMPORT_ALL = """
 import importlib, pkgutil, tremula
 for each in pkgutil.walk_packages(tremula.__path__, "tremula."):
-    if not each.name.startswith("tremula.django."):  # needs a project; see tests/django/
+    # These need a Django project (see tests/django/) and pytest.
+    if not each.name.startswith(("tremula.django.", "tremula.pytest_plugin")):
         importlib.import_module(each.name)
 """
 
@@ -63,6 +64,17 @@ async def test_the_client_alone_is_small_and_complete(tmp_path: Path, versions: 
     assert b"--reload" in help_of(environment.python.with_name("tremula-worker"))
     node = previous_release(tmp_path / "release") if is_old else {}
     await run_application(RealCluster(tmp_path, "a", environment=node), environment.python)
+
+
+def test_a_fastapi_route_is_tested_with_the_client_alone(tmp_path: Path) -> None:
+    """This is the example of the testing guide. The simulator says what it needs."""
+    environment = Environment(tmp_path / "venv")
+    environment.install("--no-compile", build(CLIENT, tmp_path), "pytest", "fastapi", "httpx")
+    tests = [str(ROOT / "docs/examples" / name) for name in ("test_signup.py", "test_locks.py")]
+    options = ["-p", "no:cacheprovider", "--continue-on-collection-errors"]
+    output = run(environment, "-m", "pytest", *options, *tests).stdout
+    assert "1 passed" in output, output
+    assert "install tremula instead of tremula-client" in output
 
 
 async def test_the_released_client_works_with_a_new_node(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from random import Random
-from typing import Final
+from typing import ClassVar, Final
 
 from tremula.client.options import ClientOptions
 from tremula.client.token_source import TokenSource
@@ -51,11 +51,15 @@ class Affinity:
 class Connector:
     """Chooses the endpoints in turn, and backs off after failures."""
 
+    redirection: ClassVar[Endpoint | None] = None
+    """The cluster of a test (`tremula.testing`), which all clients dial without credentials."""
+
     def __init__(
         self, endpoints: Sequence[Endpoint], options: ClientOptions, random: Random
     ) -> None:
         self.endpoints = list(endpoints)
         self.endpoint = self.endpoints[0]  # of the current attempt
+        self.redirected_to: Endpoint | None = None  # `redirection`, when that attempt began
         self.problem = "not connected yet"  # why there is no link, for error messages
         self.tokens = TokenSource(options)
         self.affinity = Affinity()
@@ -74,6 +78,8 @@ class Connector:
     @property
     def should_follow(self) -> bool:
         """Whether another connection of this client has moved to another endpoint."""
+        if self.redirection is not None:
+            return self.redirection is not self.redirected_to
         return self.affinity.endpoint != self._followed
 
     @property
@@ -88,11 +94,15 @@ class Connector:
 
     def begin_attempt(self, now: float) -> Endpoint:
         """Return the endpoint to dial. Renew the token first. Raises Unauthorized without one."""
+        self.attempt_started_at = now
+        self.redirected_to = self.redirection
+        if self.redirected_to is not None:
+            self.endpoint = self.redirected_to
+            return self.endpoint
         if self.should_follow and self.affinity.endpoint is not None:
             self._followed = self.affinity.endpoint
             self._position = self.endpoints.index(self._followed)
         self.endpoint = self.endpoints[self._position % len(self.endpoints)]
-        self.attempt_started_at = now
         if self.tokens.token is None and self.tokens.problem:
             raise Unauthorized(self.tokens.problem)
         return self.endpoint
@@ -110,13 +120,14 @@ class Connector:
             info["for_others"] = True
             if self._options.caller_certificate:
                 info["caller_certificate"] = self._options.caller_certificate
-        if self.tokens.token is not None:
+        if self.tokens.token is not None and self.redirected_to is None:
             info["token"] = self.tokens.token
         return client_greeting(info)
 
     def link_up(self) -> None:
         """Record that the attempt has established a link."""
-        self.affinity.endpoint = self._followed = self.endpoint
+        if self.redirected_to is None:
+            self.affinity.endpoint = self._followed = self.endpoint
 
     def link_lost(self, now: float) -> None:
         """Record that this link has closed."""
@@ -130,6 +141,8 @@ class Connector:
 
         Call `on_unauthorized` if no node accepts the client's credentials.
         """
+        if self.redirection is not self.redirected_to:
+            return 0.0
         self._record(problem, now)
         # Replace a long-lived link at once, but back off after an early failure. Otherwise a
         # port that accepts and closes would be dialled in a tight loop.

@@ -199,7 +199,7 @@ class Engine:
         tcp = yield from _connect(addresses, deadline)
         tcp.on_close = self._unwatch
         self._tcp = self._channel = tcp
-        if self._tls is not None:
+        if self._tls is not None and self._connector.redirected_to is None:
             from tremula.net.tls_channel import TlsChannel  # slow to import
 
             tls = TlsChannel(tcp, self._tls, False, self._server_name or host)

@@ -120,8 +120,9 @@ class TrioDriver:
     async def _run_attempt(self) -> str | None:
         """Connect, and run the link until it closes. Return the reason."""
         host, port = self._connector.begin_attempt(self._now())
+        tls = self._tls if self._connector.redirected_to is None else None
         with trio.CancelScope() as self._attempt:
-            session = await self._network.connect(host, port, self._tls)
+            session = await self._network.connect(host, port, tls)
         if self._attempt.cancelled_caught:
             return "no response"
         try:

@@ -1,0 +1,95 @@
+"""What only `FakeCluster` does: record, run jobs on request, and refuse the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from typing import Any
+
+import pytest
+import trio
+
+import tremula
+from tremula import Effect, JobContext, Rejected, compare, job, submit
+from tremula.testing import FakeCluster
+
+
+@job("numbers")
+def count_down(job: JobContext, number: int) -> list[Effect]:
+    return [submit(count_down, number - 1)] if number else []
+
+
+@job("numbers")
+async def invert(job: JobContext, number: int) -> None:
+    await job.client.publish("inverted", 1 / number)
+
+
+def test_jobs_run_on_request(fake_cluster: FakeCluster) -> None:
+    """Their follow-up jobs run too, but delayed ones and those of other functions wait."""
+    effects = [
+        submit(count_down, 2),
+        submit(count_down.using(delay="1h", tags=("a",), backoff=("1s",)), 0),
+        submit(invert, 0),
+    ]
+    fake_cluster.client.batch(effects)
+    assert fake_cluster.effects() == effects
+    assert len(fake_cluster.run_jobs(count_down)) == 3
+    assert len(fake_cluster.run_jobs(count_down, scheduled=True)) == 1
+    with pytest.raises(ZeroDivisionError):
+        fake_cluster.run_jobs(invert)
+    assert [each.state for each in fake_cluster.jobs(invert)] == ["scheduled"]
+
+
+def test_an_endless_chain_of_jobs_fails(fake_cluster: FakeCluster) -> None:
+    """The test would otherwise hang."""
+    fake_cluster.client.submit(count_down, -1)
+    with pytest.raises(RuntimeError, match="add a delay"):
+        fake_cluster.run_jobs(count_down)
+
+
+@pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main())])
+def test_async_tests_run_jobs(fake_cluster: FakeCluster, run: Any) -> None:
+    """The blocking method points to the async one."""
+
+    async def main() -> None:
+        with pytest.raises(RuntimeError, match="run_jobs_async"):
+            fake_cluster.run_jobs(invert)
+        assert len(await fake_cluster.run_jobs_async(invert, count_down)) == 2
+
+    fake_cluster.client.batch([submit(invert, 2), submit(count_down, 0)])
+    run(main)
+    assert [event.content() for event in fake_cluster.events("inverted")] == [0.5]
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda client: client.range(prefix="a"),
+        lambda client: client.txn([compare("a", "exists", "=", True)]),
+        lambda client: client.submit(invert, 1).wait(),
+        lambda client: client.lock("a").acquire(),
+        lambda client: next(client.subscribe("a")),
+        lambda client: client.work("numbers", [invert]),
+    ],
+    ids=["range", "txn", "wait", "lock", "subscribe", "work"],
+)
+def test_the_rest_is_refused(fake_cluster: FakeCluster, use: Any) -> None:
+    """Nothing waits or retries."""
+    with pytest.raises(Rejected, match="fixture local_cluster"):
+        use(fake_cluster.client)
+
+
+def test_a_configured_client_follows_each_cluster() -> None:
+    """Its address and credentials are not used, and the environment is restored."""
+    before = dict(os.environ)
+    with FakeCluster():
+        address = os.environ["TREMULA_ENDPOINTS"]
+    with tremula.open_client(address, tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)) as client:
+        for _ in range(20):
+            with FakeCluster() as cluster:
+                client.put("a", "1", expected_revision=0)
+                assert len(cluster.effects()) == 1
+                with pytest.raises(RuntimeError, match="one at a time"):
+                    FakeCluster()
+    assert os.environ == before

@@ -1,0 +1,118 @@
+"""The object behind the `fake_cluster` fixture, which needs only `tremula-client`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from contextvars import copy_context
+from typing import Any, Self
+
+import trio
+
+from tremula.client.blocking import BlockingClient, open_client
+from tremula.client.results import Event
+from tremula.effects import Effect
+from tremula.events.topics import Pattern
+from tremula.handlers.loop_choice import choose_loop
+from tremula.runtime.outcomes import Outcome
+from tremula.tasks.callables import is_async
+from tremula.testing.fake_jobs import SubmittedJob
+from tremula.testing.fake_server import FakeServer
+from tremula.testing.fake_state import FakeState
+from tremula.testing.fake_worker import FakeAttempt, claim_jobs
+from tremula.testing.functions import as_runnable
+from tremula.testing.redirection import redirect_clients
+
+
+class FakeCluster:
+    """Records the effects of every client in this process, and runs their jobs on request.
+
+    Use it in a `with` block. What it does not support raises `Rejected("not_supported")`.
+    """
+
+    def __init__(self) -> None:
+        self._state = FakeState()
+        self._asyncio = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        with ExitStack() as stack:
+            server = FakeServer(self._state.cluster_id, self._state.execute)
+            stack.callback(server.close)
+            stack.enter_context(redirect_clients(server.port))
+            self.client: BlockingClient = stack.enter_context(open_client())
+            """A blocking client for the test."""
+            stack.callback(self._asyncio.close)
+            self._stack = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+
+    def effects(self) -> list[Effect]:
+        """Return all accepted writes in order, to compare with `submit(...)` or `put(...)`."""
+        with self._state.lock:
+            return list(self._state.effects)
+
+    def events(self, topic: str = ">") -> list[Event]:
+        """Return the published events whose topic matches the pattern."""
+        matches = Pattern(topic).matches
+        with self._state.lock:
+            return [event for event in self._state.events if matches(event.topic)]
+
+    def jobs(self, function: Any = ">") -> list[SubmittedJob]:
+        """Return all jobs, or those of a function, a Django task or a pattern of names."""
+        name = function if isinstance(function, str) else as_runnable(function).name
+        matches = Pattern(name).matches
+        with self._state.lock:
+            return [job for job in self._state.jobs.by_id.values() if matches(job.name)]
+
+    def run_jobs(
+        self,
+        *functions: Any,
+        queue: str | None = None,
+        scheduled: bool = False,
+        raise_errors: bool = True,
+    ) -> list[SubmittedJob]:
+        """Run the ready jobs of `@job` functions or Django tasks in this thread, and return them.
+
+        This includes the jobs that they submit for each other.
+
+        - `queue`: take the jobs from this queue instead of each function's own.
+        - `scheduled`: also run, once, the jobs that now wait for a delay or a retry.
+        - `raise_errors`: raise a job's exception, after its failure was recorded.
+        """
+        __tracebackhide__ = True
+        if trio.lowlevel.in_trio_task() or asyncio._get_running_loop() is not None:
+            raise RuntimeError("in an async test, use `await cluster.run_jobs_async(...)`")
+        ran = []
+        for job, function in claim_jobs(self._state, functions, queue, scheduled):
+            attempt = FakeAttempt(self._state, self.client, job, function)
+            begun = None if is_async(attempt.function) else attempt.call()
+            if isinstance(begun, Outcome):
+                outcome = begun
+            elif choose_loop(function) == "trio":
+                outcome = trio.run(attempt.finish, begun)
+            else:
+                outcome = self._asyncio.run(attempt.finish(begun), context=copy_context())
+            ran.append(attempt.settle(outcome, raise_errors=raise_errors))
+        return ran
+
+    async def run_jobs_async(
+        self,
+        *functions: Any,
+        queue: str | None = None,
+        scheduled: bool = False,
+        raise_errors: bool = True,
+    ) -> list[SubmittedJob]:
+        """Like `run_jobs`. Async functions run on the caller's loop, and others in a thread."""
+        __tracebackhide__ = True
+        in_thread: Any = asyncio.to_thread
+        if trio.lowlevel.in_trio_task():
+            in_thread = trio.to_thread.run_sync
+        ran = []
+        for job, function in claim_jobs(self._state, functions, queue, scheduled):
+            attempt = FakeAttempt(self._state, self.client, job, function)
+            begun = None if is_async(attempt.function) else await in_thread(attempt.call)
+            outcome = begun if isinstance(begun, Outcome) else await attempt.finish(begun)
+            ran.append(attempt.settle(outcome, raise_errors=raise_errors))
+        return ran

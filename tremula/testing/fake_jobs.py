@@ -1,0 +1,201 @@
+"""The jobs of a `FakeCluster`. Their time stands still, so nothing becomes due or expires."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from tremula.errors import Rejected
+from tremula.events.publisher import job_content
+from tremula.groups.failures import Failure
+from tremula.jobs.states import priority_of, rank_of
+from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
+from tremula.runtime.outcomes import Completed, Outcome, Postponed
+
+NOT_SUPPORTED: Final = "not_supported"
+_DEFAULT_ATTEMPTS: Final = 5  # of a queue
+_WAITING: Final = ("scheduled", "ready")
+_FILTERS: Final = ("state", "name", "tenant", "unique_key")
+
+
+def unsupported(what: str) -> Rejected:
+    """Return the error for what only a real node does."""
+    advice = "test this with LocalCluster (the fixture local_cluster)"
+    return Rejected(NOT_SUPPORTED, f"FakeCluster does not support {what}: {advice}")
+
+
+def now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SubmittedJob:
+    """A snapshot of a job in a `FakeCluster`."""
+
+    id: int
+    queue: str
+    name: str
+    payload: bytes
+    content_type: str | None
+    headers: dict[str, str] | None
+    options: dict[str, Any]
+    """As they are sent to a node, such as `{"delay_ms": 60000}`."""
+    state: str
+    """One of "scheduled", "ready", "running", "completed", "dead" and "cancelled"."""
+    submitted_ms: int
+    started_ms: int | None = None
+    ended_ms: int | None = None
+    attempt: int = 0
+    result: str | bytes | None = None  # JSON or bytes
+    failures: tuple[Failure, ...] = ()
+    progress: int | None = None
+    log: str = ""
+
+    def content(self) -> Any:
+        """Return the decoded payload."""
+        return job_content(self.payload, self.content_type)
+
+
+class FakeJobs:
+    """The methods that take a queue are requests, with the protocol's arguments and results."""
+
+    def __init__(self) -> None:
+        self.by_id: dict[int, SubmittedJob] = {}
+
+    def update(self, job_id: int, **changes: Any) -> SubmittedJob:
+        self.by_id[job_id] = replace(self.by_id[job_id], **changes)
+        return self.by_id[job_id]
+
+    def submit(
+        self,
+        job_id: int,
+        queue: str,
+        name: str,
+        payload: bytes,
+        content_type: str | None = None,
+        headers: dict[str, str] | None = None,
+        options: dict[str, Any] | None = None,
+    ) -> list[Any]:
+        options = options or {}
+        is_delayed = options.get("delay_ms") or options.get("debounce_ms")
+        is_delayed = is_delayed or (options.get("at_ms") or 0) > now_ms()
+        job = SubmittedJob(
+            id=job_id,
+            queue=queue,
+            name=name,
+            payload=payload,
+            content_type=content_type,
+            headers=headers,
+            options=options,
+            state="scheduled" if is_delayed else "ready",
+            submitted_ms=now_ms(),
+        )
+        known = self._find_duplicate(job)
+        if known is not None and self._absorbs(known, job):
+            return [known.id, False]
+        self.by_id[job_id] = job
+        return [job_id, True]
+
+    def _find_duplicate(self, job: SubmittedJob) -> SubmittedJob | None:
+        key = job.options.get("unique_key")
+        if key is None:
+            return None
+        for known in reversed(self.by_id.values()):
+            holds_key = known.ended_ms is None or job.options.get("unique_ms")
+            if holds_key and (known.queue, known.options.get("unique_key")) == (job.queue, key):
+                return known
+        return None
+
+    def _absorbs(self, known: SubmittedJob, job: SubmittedJob) -> bool:
+        """Apply `if_exists`, and return whether the known job takes the place of the new one."""
+        is_debounced = job.options.get("debounce_ms") is not None
+        if is_debounced and (known.started_ms is not None or "debounce_ms" not in known.options):
+            return False
+        if_exists = job.options.get("if_exists") or (REPLACE if is_debounced else RETURN)
+        if if_exists == REFUSE:
+            key = job.options["unique_key"]
+            raise Rejected("job_exists", f'job {known.id} has the unique key "{key}"')
+        if if_exists == RESCHEDULE and known.state in _WAITING:
+            self.update(known.id, state=job.state)
+            return True
+        if if_exists == CANCEL or (if_exists == REPLACE and known.state in _WAITING):
+            self.cancel(known.queue, [known.id])
+        return if_exists == RETURN
+
+    def cancel(self, queue: str, job_ids: list[int], grace_ms: int | None = None) -> int:
+        jobs = [job for job in self._in(queue) if job.id in job_ids and job.ended_ms is None]
+        if any(job.state == "running" for job in jobs):
+            raise unsupported("cancelling a running job")
+        for job in jobs:
+            self.update(job.id, state="cancelled", ended_ms=now_ms())
+        return len(jobs)
+
+    def show(self, queue: str, job_id: int, level: object = None) -> dict[str, Any]:
+        return _describe(self._find(queue, job_id))
+
+    def wait(self, queue: str, job_id: int, poll_ms: object = None) -> dict[str, Any]:
+        job = self._find(queue, job_id)
+        if job.ended_ms is None:
+            raise unsupported("waiting for a job that run_jobs has not finished")
+        error = job.failures[-1].error if job.failures else None
+        return {"state": job.state, "result": job.result, "error": error}
+
+    def listing(
+        self, queue: str, filters: dict[str, Any] | None, after: int = 0, limit: int | None = None
+    ) -> list[dict[str, Any]]:
+        filters = dict(filters or {})
+        tag = filters.pop("tag", None)
+        if others := filters.keys() - _FILTERS:
+            raise unsupported(f'the filter "{min(others)}"')
+        rows = [_describe(job) for job in self._in(queue) if job.id > after]
+        rows = [row for row in rows if tag is None or tag in row["tags"]]
+        return [row for row in rows if filters.items() <= row.items()][:limit]
+
+    def settle(self, job: SubmittedJob, outcome: Outcome) -> None:
+        """End the attempt of a running job."""
+        if isinstance(outcome, Completed):
+            self.update(job.id, state="completed", result=outcome.result, ended_ms=now_ms())
+        elif isinstance(outcome, Postponed):
+            self.update(job.id, state="scheduled", attempt=job.attempt - 1)
+        else:
+            failure = Failure(job.attempt, job.started_ms, now_ms(), outcome.error)
+            self.update(job.id, state="scheduled", failures=(*job.failures, failure))
+            attempts_max = job.options.get("max_attempts") or _DEFAULT_ATTEMPTS
+            if outcome.is_final or job.attempt >= attempts_max:
+                self.update(job.id, state="dead", ended_ms=now_ms())
+
+    def _in(self, queue: str) -> list[SubmittedJob]:
+        jobs = [job for job in self.by_id.values() if job.queue == queue]
+        if not jobs:
+            raise Rejected("unknown_queue", f'there is no queue "{queue}"')
+        return jobs
+
+    def _find(self, queue: str, job_id: int) -> SubmittedJob:
+        for job in self._in(queue):
+            if job.id == job_id:
+                return job
+        raise Rejected("unknown_job", f'queue "{queue}" has no job {job_id}')
+
+
+def rank(job: SubmittedJob) -> int:
+    """The lowest rank runs first."""
+    return rank_of(job.options.get("priority") or "normal")
+
+
+def policy(job: SubmittedJob) -> dict[str, Any]:
+    """Return the options that a worker receives."""
+    return {name: job.options[name] for name in POLICY if job.options.get(name) is not None}
+
+
+def _describe(job: SubmittedJob) -> dict[str, Any]:
+    fields = {name: value for name, value in vars(job).items() if name != "options"}
+    return fields | {
+        "priority": priority_of(rank(job)),
+        "tenant": job.options.get("tenant"),
+        "order_key": job.options.get("key"),
+        "unique_key": job.options.get("unique_key"),
+        "tags": sorted(set(job.options.get("tags") or ())),
+        "policy": policy(job),
+        "failures": [failure._asdict() for failure in job.failures],
+    }

@@ -1,0 +1,150 @@
+"""Run the jobs of a `FakeCluster` one at a time, in the job runtime of every other worker."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import nullcontext
+from typing import Any, Final
+from unittest.mock import patch
+
+import trio
+
+from tremula.client import open_client
+from tremula.client.asyncio import AsyncioClient
+from tremula.client.blocking import BlockingClient
+from tremula.effects import items
+from tremula.errors import DefiniteError
+from tremula.handlers.context import Origin
+from tremula.handlers.delivery import Delivery
+from tremula.runtime.attempt import await_job, call_job
+from tremula.runtime.context import JobContext, attach
+from tremula.runtime.logs import WorkerLog
+from tremula.runtime.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
+from tremula.runtime.routes import Routes
+from tremula.tasks.callables import ON_ASYNCIO
+from tremula.testing.fake_jobs import NOT_SUPPORTED, SubmittedJob, now_ms, policy, rank, unsupported
+from tremula.testing.fake_state import FakeState, make_event
+from tremula.testing.functions import as_runnable, is_django_task
+from tremula.workflows.starting import DEFINITION as WORKFLOW
+
+CHAIN_JOBS_MAX: Final = 1_000
+"""Jobs in a row that each submit the next. A job that submits itself would never end."""
+
+
+class FakeAttempt:
+    """One attempt of a claimed job. Implements `JobChannel` and `Clients`."""
+
+    is_cancelled: Final = False
+
+    def __init__(
+        self, state: FakeState, client: BlockingClient, job: SubmittedJob, target: Any
+    ) -> None:
+        self.function: Callable[..., Any] = as_runnable(target).function
+        self._is_django_task = is_django_task(target)
+        self._state = state
+        self._client = client
+        self._trio_client: object = None
+        self._job = job
+        options = {POLICY_PREFIX + name: str(value) for name, value in policy(job).items()}
+        data = (job.payload, job.content_type, (job.headers or {}) | options)
+        event = make_event(job.id, job.name, job.options.get("key"), data)
+        self._context = JobContext(
+            deliveries=(Delivery(event, job.name, False, is_job=True),),
+            handler=job.name,
+            attempt=job.attempt,
+            fencing_token=job.attempt,
+            cluster_id=state.cluster_id,
+            log=WorkerLog(job.id, self),
+            clients=self,
+            job=self,
+            queue=job.queue,
+        )
+
+    def call(self) -> Outcome | Awaitable[Outcome]:
+        """Call a sync function."""
+        # Like Django's test client, keep the connection that has the test's transaction.
+        with patch("django.db.close_old_connections") if self._is_django_task else nullcontext():
+            return call_job(self.function, self._context)
+
+    async def finish(self, begun: Awaitable[Outcome] | None) -> Outcome:
+        """Await an async function, or what `call` has returned, on the current loop."""
+        rest = begun or await_job(self.function, self._context)
+        if trio.lowlevel.in_trio_task():
+            async with open_client() as self._trio_client:
+                with trio.CancelScope() as scope:
+                    attach(self._context, scope=scope)
+                    return await rest
+            return Failed("cancelled by its own cancel scope")
+        token = ON_ASYNCIO.set(True)
+        try:
+            return await rest
+        finally:
+            ON_ASYNCIO.reset(token)
+
+    def settle(self, outcome: Outcome, *, raise_errors: bool) -> SubmittedJob:
+        """Commit the outcome together with its effects."""
+        __tracebackhide__ = True
+        with self._state.lock:
+            if isinstance(outcome, Completed) and outcome.effects:
+                try:
+                    self._state.apply_atomically(items(outcome.effects))
+                except DefiniteError as error:
+                    outcome = Failed(str(error), is_final=True, cause=error)
+                    raise_errors = raise_errors or error.code == NOT_SUPPORTED
+            self._state.jobs.settle(self._job, outcome)
+            settled = self._state.jobs.by_id[self._job.id]
+        if raise_errors and isinstance(outcome, Failed):
+            raise outcome.cause or RuntimeError(f"{self._context!r} failed: {outcome.error}")
+        return settled
+
+    def report(self, text: str, percent: int | None) -> None:
+        with self._state.lock:
+            job = self._state.jobs.by_id[self._job.id]
+            progress = job.progress if percent is None else percent
+            self._state.jobs.update(job.id, log=job.log + text, progress=progress)
+
+    def of_async(self, origin: Origin) -> Any:
+        return self._trio_client
+
+    def of_asyncio(self, origin: Origin) -> AsyncioClient:
+        return AsyncioClient(self._client._lifetime, lambda client: client)
+
+    def of_sync(self, origin: Origin) -> BlockingClient:
+        return self._client
+
+
+def claim_jobs(
+    state: FakeState, targets: Sequence[Any], queue: str | None, scheduled: bool
+) -> Iterator[tuple[SubmittedJob, Any]]:
+    """Start each ready job that one of the targets handles, and yield it with that target."""
+    find = _router(targets, queue)
+    jobs = state.jobs
+    states = ("ready", "scheduled") if scheduled else ("ready",)
+    for _ in range(CHAIN_JOBS_MAX):
+        with state.lock:
+            due = [job for job in jobs.by_id.values() if job.state in states and find(job)]
+        if not due:
+            return
+        for job in sorted(due, key=rank):
+            with state.lock:
+                if jobs.by_id[job.id].state not in states:  # an earlier job has cancelled it
+                    continue
+                started = jobs.update(
+                    job.id, state="running", attempt=job.attempt + 1, started_ms=now_ms(), log=""
+                )
+            yield started, find(job)
+        states = ("ready",)
+    raise RuntimeError(f"{CHAIN_JOBS_MAX} jobs in a row have each submitted another: add a delay")
+
+
+def _router(targets: Sequence[Any], queue: str | None) -> Callable[[SubmittedJob], Any]:
+    if not targets:
+        raise TypeError("expected the functions to run, as in run_jobs(send_receipt)")
+    by_queue: dict[str, list[tuple[str, Any]]] = {}
+    for target in targets:
+        if hasattr(target, WORKFLOW):
+            raise unsupported("running a workflow")
+        runnable = as_runnable(target, queue)
+        by_queue.setdefault(runnable.queue, []).append((runnable.name, target))
+    routes = {name: Routes(each) for name, each in by_queue.items()}
+    return lambda job: routes[job.queue].find(job.name) if job.queue in routes else None

@@ -1,0 +1,195 @@
+"""The object behind the `local_cluster` fixture: one real node with an empty state."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from http.client import HTTPConnection, HTTPException
+from importlib.machinery import PathFinder
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import ModuleType
+from typing import Any, Final, Self
+
+from tremula.client.blocking import BlockingClient, open_client
+from tremula.client.jobs.starters import starters_of
+from tremula.errors import Closed
+from tremula.handlers.decorators import MARK
+from tremula.handlers.references import OWN_PACKAGES
+from tremula.shadowing import require_full_distribution
+from tremula.testing.functions import as_runnable, is_django_task
+from tremula.testing.redirection import HOST, redirect_clients
+
+START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes at once
+STOP_TIMEOUT_S: Final = 15.0
+_POLL_S: Final = 0.02
+
+
+class LocalCluster:
+    """A node in a child process, which every client in this process connects to.
+
+    Use it in a `with` block, at whose end the node stops and its data is deleted.
+    """
+
+    def __init__(self, *, hooks: Sequence[ModuleType | str] = (), config: str = "") -> None:
+        """Start the node, and wait until it is ready.
+
+        - `hooks`: modules, or their names, whose handlers, jobs and workflows the node runs.
+        - `config`: the text of its configuration file, without its name, data and addresses.
+        """
+        require_full_distribution("LocalCluster")
+        if isinstance(hooks, ModuleType | str):
+            raise TypeError("hooks: expected a list of modules or their names")
+        self._worker_errors: list[Exception] = []
+        with ExitStack() as stack:
+            self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="tremula-")))
+            ports = {name: _reserve_port(stack) for name in ("client", "peer", "http")}
+            self.endpoint = f"{HOST}:{ports['client']}"
+            """The node's client address, which is also in `TREMULA_ENDPOINTS`."""
+            stack.enter_context(redirect_clients(ports["client"]))
+            self._process = self._start_node(ports, hooks, config)
+            stack.callback(self._stop_node)
+            self._wait_until(partial(_is_ready, ports["http"]), "the node")
+            self.client: BlockingClient = stack.enter_context(open_client())
+            """A blocking client for the test."""
+            if problems := self.client.hooks.settings()["load_problems"]:
+                raise RuntimeError(f"the node could not load its handlers: {problems}")
+            self._wait_until(self._has_registered_handlers, "a handler")
+            self._stack = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+        if self._worker_errors:
+            raise self._worker_errors.pop()
+
+    def log(self) -> str:
+        """Return what the node and its handlers have logged."""
+        return (self._folder / "node.log").read_text(errors="replace")
+
+    def start_worker(self, *functions: Any, queue: str | None = None, concurrency: int = 1) -> None:
+        """Run jobs, workflows or Django tasks in threads of this process, until the cluster stops.
+
+        `queue` overrides each function's own. A Django task stands for all tasks of its queue.
+        """
+        if not functions:
+            raise TypeError("expected the functions to run, as in start_worker(send_receipt)")
+        jobs: dict[str, list[Any]] = {}
+        tasks: dict[str, Any] = {}
+        groups: set[str] = set()  # of the events that start workflows
+        for function in functions:
+            runnable = as_runnable(function, queue)
+            if is_django_task(function):
+                tasks[runnable.queue] = runnable.function
+            else:
+                jobs.setdefault(runnable.queue, []).append(function)
+            for starter in starters_of([function]):
+                groups.add(f"{runnable.queue}.{getattr(starter, MARK).name}")
+        for name, work in [*jobs.items(), *tasks.items()]:
+            client = open_client()
+            arguments = (client, name, work, concurrency)
+            thread = threading.Thread(target=self._work, args=arguments, daemon=True)
+            thread.start()
+            self._stack.callback(thread.join)
+            self._stack.callback(client.close)
+        self._wait_until(
+            lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
+        )
+
+    def _work(self, client: BlockingClient, queue: str, functions: Any, concurrency: int) -> None:
+        try:
+            with suppress(Closed):
+                client.work(queue, functions, concurrency=concurrency)
+        except Exception as error:
+            self._worker_errors.append(error)
+
+    def _start_node(
+        self, ports: dict[str, int], hooks: Sequence[ModuleType | str], config: str
+    ) -> subprocess.Popen[bytes]:
+        file = self._folder / "node.toml"
+        file.write_text(config)
+        settings = {f"LISTEN__{name.upper()}": f"{HOST}:{port}" for name, port in ports.items()}
+        settings |= {"NODE__NAME": "test", "NODE__DATA_DIR": str(self._folder / "data")}
+        if hooks:
+            names = [each if isinstance(each, str) else each.__name__ for each in hooks]
+            settings["HOOKS__MODULES"] = json.dumps(names)
+        # Inherited settings could make it join a real cluster.
+        variables = {
+            name: value for name, value in os.environ.items() if not name.startswith("TREMULA__")
+        }
+        variables |= {f"TREMULA__{name}": value for name, value in settings.items()}
+        variables["PYTHONPATH"] = os.pathsep.join(self._import_path())
+        command = [sys.executable, "-P", "-m", "cluster.cli", "node", "start", "--until-eof"]
+        with (self._folder / "node.log").open("wb") as log:
+            return subprocess.Popen(
+                [*command, "--config", file],
+                stdin=subprocess.PIPE,  # closes even if the tests are killed
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=variables,
+            )
+
+    def _import_path(self) -> list[str]:
+        """Return the test's path. The project's own `hooks.py` or `cluster/` must not hide ours."""
+        ours = str(Path(__file__).parents[2])
+        path = [os.path.abspath(folder) for folder in sys.path]
+        theirs = [folder for folder in path if folder != ours]
+        for package in OWN_PACKAGES:
+            spec = PathFinder.find_spec(package, theirs)
+            if spec is not None:
+                source = Path(next(iter(spec.submodule_search_locations or [str(spec.origin)])))
+                (self._folder / source.name).symlink_to(source)  # a node finds it next to its file
+                path = [ours, *theirs]
+        return path
+
+    def _stop_node(self) -> None:
+        with self._process as process:
+            process.terminate()
+            try:
+                process.wait(STOP_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+
+    def _has_registered_handlers(self) -> bool:
+        """A handler misses the events that precede its registration."""
+        handlers = self.client.hooks.list()
+        return all(each["registered"] for each in handlers if each["enabled"])
+
+    def _wait_until(self, is_ready: Callable[[], bool], what: str) -> None:
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while not is_ready():
+            if self._worker_errors:
+                raise self._worker_errors.pop()
+            if self._process.poll() is not None:
+                raise RuntimeError(f"the node has exited:\n{self.log()}")
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{what} was not ready in {START_TIMEOUT_S:g} s:\n{self.log()}")
+            time.sleep(_POLL_S)
+
+
+def _reserve_port(stack: ExitStack) -> int:
+    """Keep a port bound, so that no parallel test gets it. The node can still listen on it."""
+    reservation = stack.enter_context(socket.socket())
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
+    reservation.bind((HOST, 0))
+    return int(reservation.getsockname()[1])
+
+
+def _is_ready(http_port: int) -> bool:
+    with closing(HTTPConnection(HOST, http_port, timeout=1)) as connection:
+        try:
+            connection.request("GET", "/readyz")
+            with connection.getresponse() as response:
+                return response.status == 200
+        except (OSError, HTTPException):
+            return False
