@@ -85,7 +85,7 @@ async def start_cluster(stack: AsyncExitStack, folder: Path, release: dict[str, 
     """Start three nodes and their workers, from this checkout unless `release` is given."""
     await trio.Path(folder).mkdir()
     await trio.Path(folder / "bench_jobs.py").write_text(JOBS)
-    settings = f'[hooks]\nfiles = ["{folder}/bench_jobs.py"]\n'
+    settings = '[hooks]\nmodules = ["bench_jobs"]\n'
     cluster = await stack.enter_async_context(
         RealCluster(folder, settings=settings, environment=release or None)
     )
@@ -99,7 +99,9 @@ async def start_cluster(stack: AsyncExitStack, folder: Path, release: dict[str, 
 
 async def measure(folder: Path, celery: str, rounds: int) -> None:
     rates = defaultdict(list)
-    prefork = replace(SYSTEMS["celery"], worker_options=("--pool=prefork", "--concurrency=2"))
+    # Celery may prefetch the whole backlog, because it is much slower when it reaches its limit.
+    options = "--pool=prefork", "--concurrency=2", "--prefetch-multiplier=5000"
+    prefork = replace(SYSTEMS["celery"], worker_options=options)
     async with AsyncExitStack() as stack:
         new = await start_cluster(stack, folder / "new", {})
         old = await start_cluster(stack, folder / "old", previous_release(folder / "release", 11))
