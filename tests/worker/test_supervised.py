@@ -19,6 +19,7 @@ from tests.worker import harmful_jobs
 from tests.worker.harmful_jobs import act, act_async
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
 from tremula import Client, JobFailed
+from tremula.processes.process_tree import send_signal
 from tremula.worker.pool import core_count
 
 pytestmark = pytest.mark.slow
@@ -97,16 +98,20 @@ def test_a_crash_fails_only_its_job(start: Start, client: Client, tmp_path: Path
     assert f"[job {crashing.id}]" in worker.log
 
 
+@pytest.mark.full
 def test_a_blocked_loop_costs_its_neighbours_no_attempt(
     start: Start, client: Client, tmp_path: Path
 ) -> None:
     """The neighbour's time runs out first, but it fails only when it has run alone."""
     start("--concurrency=1000")
-    victims = [client.submit(act_async.using(timeout="1s"), "hang") for _ in range(core_count())]
-    spinning = client.submit(act_async.using(timeout="1500ms"), "spin")
+    victims = [client.submit(act_async.using(timeout="10s"), "hang") for _ in range(core_count())]
+    begun(tmp_path, *victims)
+    spinning = client.submit(act_async.using(timeout="11s"), "spin")
     for each in (*victims, spinning):
         fails(each, "no end after")
         assert each.info()["attempt"] == 1
+    starts = (tmp_path / "begun").read_text().split()
+    assert any(starts.count(str(each.id)) > 1 for each in victims)
 
 
 def test_processes_are_replaced(start: Start, client: Client) -> None:
@@ -131,7 +136,7 @@ def test_draining_and_health(start: Start, client: Client, tmp_path: Path) -> No
     ) as http:
         assert http.get("/ready").status_code == 200
         for pid in worker.pids():
-            os.kill(pid, signal.SIGTERM)
+            send_signal(pid, signal.SIGTERM)
         until_sync(lambda: http.get("/ready").text == "draining\n")
         assert http.get("/live").status_code == 200
     late = client.submit(act)
@@ -152,6 +157,19 @@ def test_nothing_survives_the_supervisor(start: Start, client: Client, tmp_path:
     until_sync((tmp_path / "forked").exists)
     os.killpg(worker.process.pid, signal.SIGKILL)
     until_sync(lambda: not worker.pids())
+
+
+def test_the_worker_outlives_its_other_processes(
+    start: Start, client: Client, tmp_path: Path
+) -> None:
+    """The template and the keepers are killed too."""
+    worker = start()
+    hanging = client.submit(act, "hang")
+    begun(tmp_path, hanging)
+    for pid in set(worker.pids()) - {worker.process.pid}:
+        send_signal(pid, signal.SIGKILL)
+    fails(hanging, "SIGKILL")
+    client.submit(act).wait(timeout=LONG)
 
 
 def test_a_paused_supervisor_loses_its_job(start: Start, client: Client, tmp_path: Path) -> None:
@@ -211,6 +229,7 @@ def test_code_that_cannot_be_forked(start: Start, client: Client, tmp_path: Path
     assert (tmp_path / f"{pid}.ended").exists()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("code", "message"),
     [

@@ -13,6 +13,8 @@ from uuid import UUID
 import pytest
 
 from tests.cluster.cli_node import running_node
+from tests.real.previous_release import previous_release
+from tests.real.processes import RealCluster
 from tests.waiting import until_sync
 from tests.worker import typed_jobs as jobs
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
@@ -22,7 +24,9 @@ ORDER = jobs.Order(UUID(int=7), Decimal("1.10"))
 LONG = "90s"
 
 
-@pytest.fixture(scope="module", params=["supervised", "threads", "node"])
+@pytest.fixture(
+    scope="module", params=[pytest.param("supervised", marks=pytest.mark.slow), "threads", "node"]
+)
 def address(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A node whose queue `typed` is served in one of the three ways."""
     folder = tmp_path_factory.mktemp("node")
@@ -88,6 +92,12 @@ def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
         assert str(ROOT / "tremula") not in info["text"]
 
 
+def test_a_job_continues_its_trace(client: Client) -> None:
+    """Without an SDK, the context is passed on unchanged."""
+    traced = client.with_meta(traceparent=f"00-{'a' * 32}-{'b' * 16}-01")
+    assert "a" * 32 in traced.submit(jobs.traced).wait(timeout=LONG)
+
+
 def test_a_log_keeps_its_end(client: Client) -> None:
     """It is bounded, and invalid text does no harm."""
     handle = client.submit(jobs.floods)
@@ -117,6 +127,19 @@ def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
             return client.find_run(jobs.fulfil, "7")
 
     assert until_sync(started).wait(timeout=LONG) == receipt
+
+
+@pytest.mark.full
+async def test_the_worker_needs_no_new_node(tmp_path: Path) -> None:
+    """Typed jobs, logs and workflows run on a node of release 0.4."""
+    release = previous_release(tmp_path / "release", 11)
+    async with (
+        RealCluster(tmp_path, "a", environment=release) as cluster,
+        cluster.client() as client,
+    ):
+        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, *SUPERVISED, jobs.__name__):
+            run = await client.start_workflow(jobs.fulfil, ORDER)
+            assert (await run.wait(timeout=LONG)).order == ORDER
 
 
 def test_bad_calls_are_refused_at_submission() -> None:

@@ -24,7 +24,6 @@ from tremula import (
 )
 
 log = logging.getLogger("shop")
-running: set[int] = set()
 
 
 @dataclass
@@ -75,6 +74,11 @@ def fails(job: JobContext, how: str) -> Any:
 
 
 @job("typed")
+def traced(job: JobContext) -> str | None:
+    return job.traceparent
+
+
+@job("typed")
 def floods(job: JobContext) -> None:
     for number in range(300):
         log.warning("%s \udc80 line %d", "x" * 200, number)
@@ -88,7 +92,8 @@ def for_nodes(context: HookContext, folder: str = "own") -> object:
 
 @job("typed")
 def for_workers(job: Job) -> None:
-    job.complete(job.payload(), [put("completed", str(job.id))])
+    with job:
+        job.complete(job.payload(), [put("completed", str(job.id))])
 
 
 @workflow("typed", on="orders.placed", loop="asyncio")

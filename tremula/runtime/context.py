@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from tremula.effects import Effect, WithEffects
 from tremula.handlers.context import HookContext
@@ -107,6 +107,19 @@ class JobContext(HookContext):
         if self.leased is not None:
             return self.leased.give_up(error)
         return self._decide(Failed(error_text(error), is_final=True))
+
+    def __enter__(self) -> Self:
+        """`with job:` is accepted, as for a `Job`. The end of the function settles it."""
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        pass
 
     @property
     def _is_async(self) -> bool:

@@ -5,6 +5,6 @@
         keeper          ends the runner and its descendants, also without the supervisor
           runner        runs one sync job at a time, or several async ones
 
-`supervisor`, `pool`, `child` and `template` run in the first process; `template_main`, `runner`
-and `loops` in the others.
+`supervisor`, `pool`, `child`, `keeper` and `template` run in the first process; `template_main`,
+`runner` and `loops` in the others.
 """

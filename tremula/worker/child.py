@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import socket
 import tempfile
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
@@ -25,6 +24,7 @@ from tremula.runtime.logs import log
 from tremula.runtime.outcomes import Failed, Outcome, Postponed
 from tremula.values.units import format_size
 from tremula.worker import protocol
+from tremula.worker.keeper import KeeperLink
 from tremula.worker.protocol import Board
 from tremula.worker.settings import WorkerSettings
 from tremula.worker.template import START_S_MAX, Template
@@ -62,15 +62,13 @@ class Child:
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
         self._cancelled: set[int] = set()
         self._kill_at = trio.current_time() + START_S_MAX
-        self._lease_until = inf  # as the keeper knows it
-        self._to_monotonic = time.monotonic() - trio.current_time()
-        self._reports: dict[bytes, int] = {}  # of the keeper
         self._was_killed = False
         self._fault: str | None = None  # why it was killed, if a job is to blame
         self._reader = FrameReader(protocol.FRAME_BYTES_MAX)
         self._output = bytearray()
         self._has_output = trio.Event()
-        self._keeper, keepers_end = _socket_pair()
+        connection, keepers_end = _socket_pair()
+        self._keeper = KeeperLink(connection)
         self._runner, runners_end = _socket_pair()
         with keepers_end, runners_end, _memory_file() as file:
             file.truncate(Board.SIZE_BYTES)
@@ -79,7 +77,7 @@ class Child:
 
     @property
     def takes_jobs(self) -> bool:
-        return not (self._is_retired or self._stopping)
+        return not (self._is_retired or self._stopping or self._keeper.is_ending)
 
     # --- requests of the pool ---
 
@@ -110,9 +108,9 @@ class Child:
         self.send(protocol.STOP, job_id)
         if not self.is_shared:
             self.retire()
-            if self._pid is not None:
-                process_tree.send_signal(self._pid, protocol.STOP_SIGNAL)
-            self._tell_keeper("stop", kill_at)
+            if self._keeper.pid is not None:
+                process_tree.send_signal(self._keeper.pid, protocol.STOP_SIGNAL)
+            self._keeper.stop(kill_at)
 
     def retire(self) -> None:
         """Take no more jobs, and exit after the last one."""
@@ -125,7 +123,7 @@ class Child:
 
     def check(self, now: float) -> None:
         """Pass on leases and cancellations, and enforce the limits. Call this often."""
-        self._set_lease(min(map(_safe_until, self.attempts.values()), default=inf))
+        self._keeper.set_lease(min(map(_safe_until, self.attempts.values()), default=inf))
         for job_id, attempt in self.attempts.items():
             if (
                 attempt.has_begun
@@ -138,20 +136,21 @@ class Child:
         limit = self._settings.kill_memory
         if now >= min([self._kill_at, *self._stopping.values()]):
             self._kill()
-        elif limit and self._pid is not None and process_tree.resident_bytes(self._pid) > limit:
+        elif (
+            limit
+            and self._keeper.pid is not None
+            and process_tree.resident_bytes(self._keeper.pid) > limit
+        ):
             self._kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
     async def run(self) -> None:
         """Serve the process, and end its remaining attempts when it is gone."""
-        with self._keeper, self._runner:  # if this is cancelled, the keeper kills the runner
+        with self._runner:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
-                await self._read_keeper()
+                await self._keeper.wait_ended()
                 nursery.cancel_scope.cancel()
-            self._is_retired = True
-            if b"ended" not in self._reports:
-                await self._kill_session()
             with suppress(BlockingIOError):
                 while self._receive():
                     pass
@@ -166,11 +165,11 @@ class Child:
     def _begin(self, attempt: Attempt, route: int) -> None:
         job = attempt.job
         until = _safe_until(attempt)
-        if until < self._lease_until:
-            self._set_lease(until)
+        if until < self._keeper.lease_until:
+            self._keeper.set_lease(until)
         attempt.begin()
         cluster = job.cluster_id, ancestors_of(job.cluster_id)
-        start_by = until + self._to_monotonic
+        start_by = until + self._keeper.to_monotonic
         self.send(
             protocol.RUN,
             route,
@@ -196,7 +195,9 @@ class Child:
         outcome = protocol.outcome_from_wire(wire)
         self.attempts[job_id].job.traceparent = traceparent
         if peak_bytes > (self._settings.max_memory or inf) and not self._is_retired:
-            log.info("process %s is replaced after using %d MiB", self._pid, peak_bytes >> 20)
+            log.info(
+                "process %s is replaced after using %d MiB", self._keeper.pid, peak_bytes >> 20
+            )
             self._is_retired = True
         if job_id in self._stopping and (is_dirty or not self.is_shared):
             self._held[job_id] = outcome
@@ -212,6 +213,13 @@ class Child:
             self.retire()
         attempt.end(outcome)
 
+    def _kill(self, fault: str | None = None) -> None:
+        if not self._was_killed:
+            self._was_killed = True
+            self._is_retired = True
+            self._fault = fault
+            self._keeper.stop()
+
     def _outcome_after_exit(self, job_id: int) -> Outcome | None:
         """Fail a job only if it is certainly at fault. The others run again, each alone."""
         job = self.attempts[job_id].job
@@ -224,10 +232,10 @@ class Child:
         if job_id in self._stopping:
             was_blocked_by_another = self._board.on_loop not in (0, job_id)
             return Postponed() if was_blocked_by_another else None
-        is_innocent = b"expired" in self._reports or (self._was_killed and self._fault is None)
+        is_innocent = self._keeper.has_expired or (self._was_killed and self._fault is None)
         if is_innocent or len(self.attempts) > 1:
             return Postponed()
-        reason = self._fault or process_tree.describe_status(self._reports.get(b"exited", -9))
+        reason = self._fault or process_tree.describe_status(self._keeper.status)
         log.error("the process of %r died: %s", job, reason, extra={"job_id": job_id})
         return Failed(f"the job's process died: {reason}")
 
@@ -280,55 +288,6 @@ class Child:
             self._kill(f"killed after an invalid message to the supervisor: {error!r}")
             return False
         return bool(data)
-
-    # --- the keeper's socket; see `tremula.processes.keeper_main` ---
-
-    @property
-    def _pid(self) -> int | None:
-        return None if b"exited" in self._reports else self._reports.get(b"started")
-
-    async def _read_keeper(self) -> None:
-        rest = b""
-        with suppress(ConnectionError):
-            while b"ended" not in self._reports:
-                await trio.lowlevel.wait_readable(self._keeper)
-                data = self._keeper.recv(protocol.READ_BYTES)
-                if not data:
-                    return
-                *lines, rest = (rest + data).split(b"\n")
-                for word, number in map(bytes.split, lines):
-                    self._reports[word] = int(number)
-                if self._reports.keys() & {b"exited", b"expired"}:
-                    self._is_retired = True
-                    self._tell_keeper("stop", -inf)
-
-    def _set_lease(self, until: float) -> None:
-        if until != self._lease_until:
-            self._lease_until = until
-            self._tell_keeper("lease", until, until)
-
-    def _kill(self, fault: str | None = None) -> None:
-        if not self._was_killed:
-            self._was_killed = True
-            self._is_retired = True
-            self._fault = fault
-            self._tell_keeper("stop", -inf)
-
-    def _tell_keeper(self, word: str, *times: float) -> None:
-        now = trio.current_time()
-        numbers = " ".join(str(max(each, now) + self._to_monotonic) for each in times)
-        with suppress(OSError):  # It has exited.
-            self._keeper.send(f"{word} {numbers}\n".encode())
-
-    async def _kill_session(self) -> None:
-        """Do the work of a keeper that was killed, as far as the processes can still be found."""
-        session = self._reports.get(b"started", -1)
-        tree = process_tree.ProcessTree(lambda process: process.session == session)
-        with trio.move_on_after(process_tree.KILL_WAIT_S):
-            while True:
-                if not tree.kill():
-                    return
-                await trio.sleep(process_tree.POLL_S)
 
 
 def _safe_until(attempt: Attempt) -> float:

@@ -41,6 +41,7 @@ from tremula.runtime.attempt import await_job, call_job, log_failure
 from tremula.runtime.context import JobContext, attach
 from tremula.runtime.logs import WorkerLog, log
 from tremula.runtime.outcomes import Completed, Failed, Outcome, Postponed
+from tremula.runtime.routes import checked_definition
 from tremula.runtime.tracebacks import error_text
 from tremula.tasks.callables import is_async
 from tremula.tasks.signal_handlers import replace_handler
@@ -263,8 +264,8 @@ class _Runner:
         async with trio.open_nursery() as nursery:
             for handler in self._handlers:
                 for starter in starters_of([handler.function]):
-                    client = self._open_trio_client(handler.queue)
-                    nursery.start_soon(start_runs, client, handler.queue, starter)
+                    queue = checked_definition(handler.function).queue  # `--queue` may differ
+                    nursery.start_soon(start_runs, self._open_trio_client(queue), queue, starter)
             await trio.lowlevel.wait_readable(self._channel.descriptor)
             nursery.cancel_scope.cancel()
 
