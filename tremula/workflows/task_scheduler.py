@@ -20,7 +20,6 @@ from typing import Any, Final
 import outcome
 
 from tremula.handlers.exceptions import Snooze
-from tremula.tasks.callables import errors_in
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
@@ -28,7 +27,8 @@ from tremula.workflows.entries import WAITING
 from tremula.workflows.interruptions import GRACE_S, TIMER_WARNING
 from tremula.workflows.journal import Journal
 from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation
-from tremula.workflows.runtimes.base import Branch, Event, LoopRuntime, TaskRole
+from tremula.workflows.orphans import Orphans
+from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole
 from tremula.workflows.scheduler import POLL_S, Scheduler
 from tremula.workflows.types import RunCancelled, Suspended
 
@@ -219,15 +219,10 @@ class TaskScheduler(Scheduler):
             if not calls[Stage.BUSY] or self._runtime.now() >= self._grace_ends_at:
                 self._restart.set()
             return False
-        roles = self._roles()
-        orphans = {
-            call: self._runtime.branch_of(call.task)
-            for call, role in roles.items()
-            if role is TaskRole.ORPHAN
-        }
-        if self._cancel_orphans(orphans):
+        orphans = self._find_orphans()
+        if orphans is not None and self._cancel_orphans(orphans):
             return True
-        startable = self._startable(roles, orphans)
+        startable = list(calls[Stage.NEW]) if orphans is None else orphans.startable()
         is_active = self._result is None or startable or calls[Stage.WAITING]
         if is_active and self._has_unrecorded():
             await self._record_pending()
@@ -300,44 +295,27 @@ class TaskScheduler(Scheduler):
     def _role_of(self, call: Call) -> TaskRole:
         return self._runtime.role_of(call.task) if self._result is None else TaskRole.ORPHAN
 
-    def _roles(self) -> dict[Call, TaskRole]:
+    def _find_orphans(self) -> Orphans | None:
         """Return the calls that the function is not waiting for, if that matters now."""
         matters = self._calls[Stage.NEW] or not self._calls[Stage.BUSY]
         if self._result is None and not (self._has_seen_exception and matters):
-            return {}
+            return None
         roles = {call: self._role_of(call) for call in self._calls.all}
-        return {call: role for call, role in roles.items() if role is not TaskRole.AWAITED}
+        return Orphans(self._calls, roles, self._runtime)
 
-    def _cancel_orphans(self, orphans: dict[Call, Branch]) -> bool:
-        """Cancel the branches that have no cleanup and no running step. Return False if none."""
-        busy = {branch.task for call, branch in orphans.items() if self._may_finish(call)}
-        idle = [call for call, branch in orphans.items() if branch.task not in busy]
-        for call in idle:
+    def _cancel_orphans(self, orphans: Orphans) -> bool:
+        """Return False if none can be cancelled yet."""
+        is_overdue = self._result is not None and self._runtime.now() >= self._grace_ends_at
+        cancellable = orphans.cancellable(is_overdue=is_overdue)
+        for call in cancellable:
             if call.running is not None:
                 call.running.should_stop = True
             self._cancel(call)
-        return bool(idle)
-
-    def _may_finish(self, orphan: Call) -> bool:
-        if orphan.is_cleanup:
-            return True
-        if orphan not in self._calls[Stage.BUSY]:
-            return False
-        is_overdue = self._result is not None and self._runtime.now() >= self._grace_ends_at
-        return not is_overdue or orphan.running is None or orphan.running.should_stop
+        return bool(cancellable)
 
     def _cancel(self, call: Call) -> None:
         self._runtime.cancel(call.task)
         self._note_change(RESULT_ROUNDS)
-
-    def _startable(self, roles: dict[Call, TaskRole], orphans: dict[Call, Branch]) -> list[Call]:
-        """Return the new calls that no work of an abandoned branch could follow."""
-        new = self._calls[Stage.NEW]
-        if orphans:
-            return [call for call in new if _is_innermost_cleanup(call, orphans)]
-        if any(call.running is not None for call in roles):  # in the background
-            return [call for call in new if call in roles or not call.is_cleanup]
-        return list(new)
 
     async def _handle_idle(self) -> bool:
         """Suspend a run whose calls are all blocked, unless a timer is about to unblock one."""
@@ -353,12 +331,3 @@ class TaskScheduler(Scheduler):
             if timer <= self._changed_at + TIMER_HOLD_S and not has_children:
                 return self._journal.has_notes
         raise await self._suspend(waiting)
-
-
-def _is_innermost_cleanup(call: Call, orphans: dict[Call, Branch]) -> bool:
-    """Check whether a call cleans up in an orphan, and not after a `gather` that has its own."""
-    if not call.is_cleanup or call not in orphans:
-        return False
-    handled = list(errors_in(call.handled_error))
-    others = (each.error for each in orphans.values() if each.error is not orphans[call].error)
-    return not any(error in handled for other in others for error in errors_in(other))
