@@ -3,7 +3,7 @@
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, StrEnum
@@ -221,3 +221,11 @@ def test_an_input_that_would_change_starts_no_run() -> None:
     assert start_workflow(prune, Leaf(b"")) == start_workflow(prune, {"data": ""})
     with pytest.raises(TypeError, match="Needle would be read as Leaf"):
         start_workflow(prune, Needle(b""))
+
+
+def test_an_error_names_the_field_that_does_not_fit() -> None:
+    """Also in a nested record."""
+    line = make_dataclass("Line", [("total", Decimal)])
+    order = make_dataclass("Order", [("lines", list[line])])
+    with pytest.raises(ValueError, match='field "lines": field "total": not a valid Decimal'):
+        decode({"lines": [{"total": "x"}]}, order)

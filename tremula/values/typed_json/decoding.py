@@ -61,7 +61,10 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
     if kind is Any or (type(data) is kind and not arguments):
         return data
     if kind in _PARSERS:
-        return _PARSERS[kind](data)
+        try:
+            return _PARSERS[kind](data)
+        except ArithmeticError:  # that of Decimal has no message
+            raise ValueError(f"not a valid {kind.__name__}") from None
     if is_model(kind):
         return models.validate(data, kind)
     if issubclass(kind, Enum):
@@ -103,7 +106,14 @@ def _decode_enum(data: Any, kind: type[Enum]) -> Enum:
 
 def _decode_fields(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     declared = hints.field_hints(kind, arguments)
-    return {name: decode(item, declared.get(name, Any)) for name, item in data.items()}
+    fields = {}
+    for name, item in data.items():
+        try:
+            fields[name] = decode(item, declared.get(name, Any))
+        except _MISMATCH as error:
+            error.args = (f'field "{name}": {error}',)  # callers may catch its class
+            raise
+    return fields
 
 
 def _decode_dataclass(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
