@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import pairwise, takewhile
+from math import inf
 from typing import Final
 
 from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, Entry
@@ -27,7 +28,13 @@ class Replay:
         self._received: set[str | None] = {None}
         before_branches = list(takewhile(lambda entry: not entry.is_in_branch, self.recorded))
         self.has_branches = len(before_branches) < len(self.recorded)  # or has started one since
-        self._before_branches = {entry.name for entry in before_branches}
+        # An earlier entry may have ended later, beside the branches or in a retry.
+        branched_ms = self.recorded[len(before_branches)].started_ms if self.has_branches else inf
+        self._before_branches = {
+            entry.name
+            for entry in before_branches
+            if entry.ended_ms is not None and entry.ended_ms <= branched_ms
+        }
 
     def needs_order(self, entry: Entry, *, is_in_branch: bool) -> bool:
         """Check whether an outcome needs a position. Most steps do not, because they succeed at

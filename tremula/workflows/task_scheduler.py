@@ -34,6 +34,7 @@ from tremula.workflows.types import RunCancelled, Suspended
 
 RESULT_ROUNDS: Final = 4  # of the event loop, in which a result reaches a task that waits for it
 SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested task groups
+TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer of the event loop
 INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
@@ -79,6 +80,8 @@ class TaskScheduler(Scheduler):
             await self._resumed(self._block(call, Stage.NEW))
 
     async def wait_for_cluster(self, call: Call) -> None:
+        if self._runtime.is_cancel_pending():  # the run must not be suspended before it is raised
+            await self._runtime.sleep(0)
         self._runtime.note_timeout()
         await self._resumed(self._block(call, Stage.WAITING))
 
@@ -330,4 +333,15 @@ class TaskScheduler(Scheduler):
             has_children = any(call.kind == "children" for call in waiting)
             if timer <= self._changed_at + TIMER_HOLD_S and not has_children:
                 return self._journal.has_notes
+        if await self._has_timer_just_fired():
+            return True
         raise await self._suspend(waiting)
+
+    async def _has_timer_just_fired(self) -> bool:
+        """Such a timer is no longer listed, and its cancellation has yet to reach a call."""
+        if self._runtime.is_root_alone():
+            return False
+        before = list(self._calls.all)
+        for _ in range(TIMER_ROUNDS):
+            await self._runtime.next_round()
+        return list(self._calls.all) != before or bool(self._rounds_due)

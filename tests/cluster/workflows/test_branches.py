@@ -379,3 +379,49 @@ def test_a_cancellation_reaches_a_function_that_awaits_an_event(endpoint: str) -
 
     run_on_asyncio(endpoint, flow, lambda handle: fails(handle, "cancelled"))
     assert calls == ["clean"]
+
+
+async def test_a_retried_step_keeps_its_place_among_the_outcomes(endpoint: str) -> None:
+    """Its entry precedes all branches, but its result follows one."""
+    repaired, approved = trio.Event(), trio.Event()
+
+    async def flight() -> None:
+        if not repaired.is_set():
+            raise GiveUp("full")
+        await approved.wait()
+
+    @workflow("retried-order")
+    async def trip(run: Run) -> list[str]:
+        order = []
+
+        async def approval() -> None:
+            await run.step("approve", repaired.wait)
+            order.append("approval")
+            approved.set()
+
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(approval)
+            await run.step("flight", flight)
+            order.append("flight")
+        await replay_thrice(run)
+        return order
+
+    async with working(endpoint, trip) as client:
+        await fails(handle := await client.start_workflow(trip), "full")
+        repaired.set()
+        await handle.retry()
+        assert await handle.wait(timeout=LONG) == ["approval", "flight"]
+
+
+async def test_a_timer_that_fires_while_a_wait_is_recorded_is_not_lost(endpoint: str) -> None:
+    """The run must not be suspended between the timer and the cancellation that it causes."""
+
+    @workflow("early-timer")
+    async def flow(run: Run) -> None:
+        for number in range(20):
+            await run.step("next", abs, number)  # records the previous interruption
+            with trio.move_on_after(0.0002):
+                await run.wait_for_signal("never")
+
+    async with working(endpoint, flow) as client:
+        await (await client.start_workflow(flow)).wait(timeout=LONG)
