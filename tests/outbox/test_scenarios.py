@@ -93,7 +93,14 @@ def test_concurrent_start(empty_url: str) -> None:
         list(threads.map(start, range(2 * barrier.parties)))
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "empty_url",
+    [
+        pytest.param("pgbouncer", marks=pytest.mark.slow),
+        *[pytest.param(name, marks=pytest.mark.full) for name in ("sqlite", "postgres", "mysql")],
+    ],
+    indirect=True,
+)
 @pytest.mark.parametrize("threads", [1, 4], ids=["sync", "threaded"])
 def test_django_under_gunicorn(
     node: Node, client: Client, empty_url: str, topic: str, threads: int
