@@ -55,6 +55,39 @@ def test_psycopg_pipelines_cursors_and_row_factories(url: str) -> None:
 
 
 @only_postgres
+def test_psycopg2_has_a_transaction_in_a_with_block(url: str) -> None:
+    """That holds in autocommit mode too, although it has not sent BEGIN yet."""
+    with closing(pytest.importorskip("psycopg2").connect(url)) as connection:
+        connection.autocommit = True
+        with pytest.raises(OutboxError, match="autocommit"):
+            inbox.record(connection, "a")
+        with connection:
+            assert [inbox.record(connection, "a") for _ in range(2)] == [True, False]
+
+
+def test_other_sqlalchemy_objects_work_or_are_refused(url: str) -> None:
+    """A raw connection stands for the driver's."""
+    from sqlalchemy import NullPool, create_engine
+
+    engine = create_engine(sqlalchemy_url(url), poolclass=NullPool)
+    with closing(engine.raw_connection()) as raw:
+        for end in (raw.rollback, raw.commit):
+            assert inbox.record(raw, "a")
+            outbox.publish(raw, "a", 1)
+            end()
+    assert status(url).backlog == 1
+    with engine.connect() as connection, pytest.raises(TypeError, match="got RootTransaction"):
+        outbox.publish(connection.begin(), "a", 1)
+
+
+@only_postgres
+def test_the_second_host_of_a_url_is_tried(url: str, tmp_path: Path) -> None:
+    """The first is a folder without a socket."""
+    address, name = url.partition("@")[2].split("/")
+    assert status(f"postgresql://postgres@/{name}?host={tmp_path}:1&host={address}").backlog == 0
+
+
+@only_postgres
 def test_async_mistakes_are_refused(url: str) -> None:
     """A coroutine would count as true, and a record that commits alone would outlive a failure."""
     from sqlalchemy.ext.asyncio import create_async_engine
@@ -131,6 +164,10 @@ def test_a_relay_refuses_to_miss_rows_behind_a_policy(client: Client, url: str, 
     )
     with pytest.raises(OutboxError, match="row-level security"):
         drain(client, f"{url}?role={topic}")
+    with outbox.Table(f"{url}?role={topic}") as table:
+        for method in (table.status, table.refused, table.retry):
+            with pytest.raises(OutboxError, match="row-level security"):
+                method()
     execute(url, "CREATE POLICY everything ON tremula_outbox USING (true)")
     drain(client, f"{url}?role={topic}")
 
@@ -154,6 +191,7 @@ def test_a_schema_and_a_role_stay_local(client: Client, pgbouncer_url: str, topi
         ("postgres://h/d?sslmode=verify-ca&ssl=1", "postgres://h/d?sslmode=verify-ca"),
         ("postgres://h/d?options=-c+a%3Db", "postgres://h/d?options=-c%20a=b"),
         ("mysql2://h/d?ssl-mode=VERIFY_IDENTITY&charset=utf8", "mysql://h/d?sslaccept=strict"),
+        ("postgres:///d?host=a:1&host=b&host=[::1]:3", "postgres:///d?host=a,b,::1&port=1,,3"),
         ("spatialite:///a.db\n", "sqlite:///a.db"),
     ],
 )

@@ -70,8 +70,10 @@ def insert(connection: Any, into: str, values: list[str], *, skip_duplicates: bo
     """Insert a row for each value. Return whether any was inserted, or an awaitable of that."""
     rows = _Insert(into, values, skip_duplicates)
     library = library_of(connection)
-    is_connection = hasattr(connection, "commit") or hasattr(connection, "transaction")
-    if not (is_connection and library in ("sqlalchemy", "django", *DRIVER_DIALECTS)):
+    if library == "sqlalchemy" and hasattr(connection, "dbapi_connection"):
+        connection = connection.dbapi_connection  # from `engine.raw_connection()`
+        library = library_of(connection)
+    if not _is_connection(connection, library):
         raise TypeError(
             "expected the session or connection of your transaction, such as a SQLAlchemy Session "
             f"or django.db.connection; got {type(connection).__name__}"
@@ -87,6 +89,13 @@ def insert(connection: Any, into: str, values: list[str], *, skip_duplicates: bo
         if library == "sqlalchemy":
             return _insert_sqlalchemy(connection, rows)
         return _insert_sync(connection, library, rows)
+
+
+def _is_connection(value: object, library: str) -> bool:
+    if library == "sqlalchemy":  # its transactions and its adapters of async drivers can commit too
+        return hasattr(value, "begin_nested")
+    has_transactions = hasattr(value, "commit") or hasattr(value, "transaction")
+    return has_transactions and library in ("django", *DRIVER_DIALECTS)
 
 
 def _insert_sync(connection: Any, library: str, rows: _Insert) -> bool:
@@ -155,6 +164,9 @@ def _insert_sqlalchemy(target: Any, rows: _Insert) -> bool:
 
 
 def _require_transaction(connection: Any) -> None:
+    if library_of(connection) == "psycopg2" and commits_at_once(connection):
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT 1")  # `with connection:` begins only at the first statement
     if commits_at_once(connection):
         raise OutboxError(
             "the connection is in autocommit mode, so the row would stay if your own changes "

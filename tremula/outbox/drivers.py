@@ -11,18 +11,33 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from tremula.outbox.errors import CREATE_HINT, OutboxError, is_missing_table
-from tremula.outbox.urls import INVALID_URL, mysql_arguments, parse_url, refuse_unknown
+from tremula.outbox.errors import (
+    CREATE_HINT,
+    Locked,
+    OutboxError,
+    is_lock_timeout,
+    is_missing_table,
+)
+from tremula.outbox.urls import (
+    INVALID_URL,
+    mysql_arguments,
+    parse_url,
+    refuse_unknown,
+    whole_number,
+)
 
-TIMEOUT_S: Final = 10  # to connect, for a lock, or until a silent host counts as lost
+TIMEOUT_S: Final = 10  # to connect, for SQLite's lock, or until a silent host counts as lost
+LOCK_TIMEOUT_S: Final = 5
+READ_TIMEOUT_S: Final = 30
 _DRIVERS: Final = {"postgresql": "psycopg", "mysql": "pymysql", "sqlite": "sqlite3"}
 # A pooler lends the session to the application between our transactions, so every setting is local.
 _POSTGRES_SETTINGS: Final = (
     "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
+    "SELECT set_config('lock_timeout', '{lock_timeout_s}s', true),"
     # The statistics of a queue are always stale, so insist on the indexes.
-    "SET LOCAL enable_sort = off; SET LOCAL enable_seqscan = off; SET LOCAL jit = off;"
-    "SELECT set_config('synchronous_commit', 'on', true)"
-    " WHERE current_setting('synchronous_commit') = 'off';"
+    " set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true),"
+    " set_config('jit', 'off', true), CASE current_setting('synchronous_commit')"
+    " WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END;"
 )
 _SETTINGS_IN_URL: Final = ("role", "search_path")  # PgBouncer refuses them when connecting
 
@@ -64,7 +79,7 @@ class Database:
             cursor.execute(statement, values)
             return
         # One message is one transaction, which ends even if this process is paused.
-        message = _POSTGRES_SETTINGS
+        message = _POSTGRES_SETTINGS.format(lock_timeout_s=LOCK_TIMEOUT_S)
         for name in self.options.keys() & _SETTINGS_IN_URL:
             message += cursor.mogrify(
                 "SELECT set_config(%s, %s, true);", [name, self.options[name]]
@@ -76,12 +91,17 @@ class Database:
     def explain(self, error: Exception, hint: str) -> OutboxError:
         """Convert a driver's error."""
         cause = str(error).partition("\n")[0]
+        if is_lock_timeout(error):
+            return Locked(f"{self.label}: {cause}; end the transaction that locks the outbox")
         hint = CREATE_HINT if is_missing_table(error) else hint
         return OutboxError(f"{self.label}: {cause}; {hint}")
 
     def _connect_postgres(self) -> Any:
+        from tremula.outbox.response_timeout import TimedConnection  # it imports psycopg
+
         known = [each.keyword.decode() for each in self.driver.pq.Conninfo.get_defaults()]
-        refuse_unknown(self.options, [*known, *_SETTINGS_IN_URL])
+        refuse_unknown(self.options, [*known, *_SETTINGS_IN_URL, "read_timeout"])
+        read_timeout_s = whole_number(self.options, "read_timeout") or READ_TIMEOUT_S
         arguments = {
             "connect_timeout": TIMEOUT_S,
             "keepalives_idle": TIMEOUT_S,
@@ -90,12 +110,14 @@ class Database:
             **self.driver.conninfo.conninfo_to_dict(self._address),
             **{name: value for name, value in self.options.items() if name in known},
         }
-        return self.driver.connect(
+        connection = TimedConnection.connect(
             **arguments,
             autocommit=True,
             prepare_threshold=None,
             cursor_factory=self.driver.ClientCursor,
         )
+        connection.read_timeout_s = read_timeout_s
+        return connection
 
     def _connect_mysql(self) -> Any:
         url = urlsplit(self._address)
@@ -106,7 +128,7 @@ class Database:
             "password": unquote(url.password or "").encode(),
             "database": unquote(url.path[1:]),
             "connect_timeout": TIMEOUT_S,
-            "read_timeout": 6 * TIMEOUT_S,
+            "read_timeout": READ_TIMEOUT_S,
             **mysql_arguments(self.options),
         }
         connection = self.driver.connect(
@@ -119,6 +141,9 @@ class Database:
         if "ssl" in arguments and not has_tls:  # older versions of PyMySQL continue without it
             connection.close()
             raise OutboxError(f"{self.label} does not offer TLS, which the URL requires")
+        connection.query(
+            f"SET innodb_lock_wait_timeout = {LOCK_TIMEOUT_S}, lock_wait_timeout = {LOCK_TIMEOUT_S}"
+        )
         return connection
 
     def _connect_sqlite(self, may_create: bool) -> Any:

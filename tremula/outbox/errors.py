@@ -1,4 +1,4 @@
-"""The outbox's error, and the advice for missing tables."""
+"""The outbox's errors, and the advice for missing tables."""
 
 from typing import Final
 
@@ -10,6 +10,14 @@ CREATE_HINT: Final = (
 
 class OutboxError(Exception):
     """The outbox cannot be used. The message says what to do."""
+
+
+class Locked(OutboxError):
+    """Another transaction has held a lock for too long."""
+
+
+def is_lock_timeout(error: Exception) -> bool:
+    return getattr(error, "sqlstate", None) == "55P03" or error.args[:1] == (1205,)  # MySQL
 
 
 def is_missing_table(error: BaseException | None) -> bool:

@@ -86,7 +86,8 @@ class Identity:
 
     def take_new_name(self, held: BlockingHeldLock, *effects: Effect) -> None:
         """Delete the rows in the receipts, and leave the name to the old server, which may run."""
-        self.begin_term(held)
+        if self.begin_term(held).locked:
+            raise OutboxError("delivered rows are locked; end the transaction that locks them")
         name = random_name()
         self._commit(held, _record(name, self.location.origin), *effects)
         self._table.rename(name)

@@ -101,6 +101,7 @@ def _create_missing_in_postgres() -> str:
     )
     # Writers queue behind a statement that waits for a lock, so it must give up soon.
     return f"""DO $$ BEGIN
+        SET LOCAL lock_timeout = 0;
         PERFORM pg_advisory_xact_lock({_CREATE_LOCK});
         SET LOCAL lock_timeout = '1s';
         PERFORM set_config('search_path', relnamespace::regnamespace::text, true)

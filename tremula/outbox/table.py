@@ -68,6 +68,7 @@ class Table:
 
     def status(self) -> Status:
         """Count the rows."""
+        self.refuse_hidden_rows()
         ((rows, refused, age_ms),) = self._query(
             f"SELECT count(*), count(CASE WHEN {_REFUSED} THEN 1 END), {self._sql.now_ms}"
             f" - min(CASE WHEN {_REFUSED} THEN NULL ELSE created_ms END) FROM tremula_outbox"
@@ -76,6 +77,7 @@ class Table:
 
     def refused(self, limit: int = 100) -> list[RefusedRow]:
         """Return the oldest rows that were set aside or postponed."""
+        self.refuse_hidden_rows()
         rows = self._query(
             "SELECT id, created_ms, error, substr(effect, 1, 1000) FROM tremula_outbox"
             f" WHERE error IS NOT NULL ORDER BY id LIMIT {limit:d}"
@@ -85,8 +87,17 @@ class Table:
 
     def retry(self, ids: Iterable[int] | None = None) -> int:
         """Return these refused rows, or all, to the backlog. Return their number."""
+        self.refuse_hidden_rows()
         chosen = "" if ids is None else f" AND {self._is_in('id', ids)}"
         return self._change(f"UPDATE tremula_outbox SET error = NULL WHERE {_REFUSED}{chosen}")
+
+    def refuse_hidden_rows(self) -> None:
+        """Raise unless this role sees every row."""
+        if self.database.dialect == "postgresql" and self._query(f"SELECT {HIDES_ROWS}")[0][0]:
+            raise OutboxError(
+                "row-level security may hide rows of tremula_outbox from this role; give it "
+                "BYPASSRLS, or a policy with USING (true)"
+            )
 
     def _is_in(self, column: str, numbers: Iterable[int]) -> str:
         listed = str([*map(int, numbers)])[1:-1] or "NULL"
@@ -158,13 +169,6 @@ class RelayTable(Table):
     def locate(self) -> Location:
         return locate(self.database, self._query)
 
-    def refuse_hidden_rows(self) -> None:
-        if self.database.dialect == "postgresql" and self._query(f"SELECT {HIDES_ROWS}")[0][0]:
-            raise OutboxError(
-                "row-level security may hide rows of tremula_outbox from the relay; give its role "
-                "BYPASSRLS, or a policy with USING (true)"
-            )
-
     def listen(self) -> None:
         """Ask Postgres for notifications, unless a pooler would pass them to the application."""
         if self.database.dialect == "postgresql":
@@ -202,6 +206,12 @@ class RelayTable(Table):
         deleted = self._change(f"DELETE {target} FROM {self._sql.by_id} WHERE {self._are(rows)}")
         if deleted < len(rows) and self.read(rows):  # they would be delivered again and again
             raise OutboxError("a trigger or policy prevents deletes in tremula_outbox; remove it")
+
+    def delete_unlocked(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Delete the delivered rows that no other transaction has locked, and return the rest."""
+        select = f"SELECT id, nonce FROM {self._sql.by_id} WHERE {self._are(rows)}"
+        self.delete(self._query(f"{select} FOR UPDATE SKIP LOCKED"))
+        return self._query(select)
 
     def mark(self, rows: Sequence[Row], error: str) -> None:
         """Take rows out of the scans."""

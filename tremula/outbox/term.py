@@ -3,6 +3,7 @@
 A batch is one fenced transaction with the rows' effects and a receipt: a key that lists the rows.
 They are deleted before that key is written again. Any error ends the term, and the next term first
 deletes the rows in the receipts. Its new fencing token has by then decided every unknown outcome.
+A row that another transaction has locked is listed in every receipt until it can be deleted.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from tremula.client.client import Client
 from tremula.client.locks.facade import BlockingHeldLock
 from tremula.jobs.validation import upgrade_advice
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
-from tremula.outbox.errors import OutboxError
+from tremula.outbox.errors import Locked, OutboxError
 from tremula.outbox.postponed import Postponed
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED, RelayTable, Row
@@ -63,13 +64,14 @@ class Term:
         self._refused: dict[str, list[Row]] = defaultdict(list)  # not yet marked, by reason
         self._postponed = Postponed()
         self._resume_at = 0.0
+        self.locked: Sequence[Row] = []  # delivered, but not yet deleted
 
     def recover(self) -> None:
         """Finish the work of the previous term."""
         for key in self._receipts:
             entry = self._client.get(key)
             try:
-                self._table.delete(msgpack.unpackb(entry.value) if entry else [])
+                self._delete(msgpack.unpackb(entry.value) if entry else [])
             except (LookupError, TypeError, ValueError):
                 raise OutboxError(f"another program has overwritten {key}; delete it") from None
         self._table.resume_postponed()
@@ -77,6 +79,8 @@ class Term:
     def deliver(self, stop: Event) -> Iterator[int]:
         """Deliver the backlog. Yield the number that each request has delivered."""
         self._held.check()
+        if self.locked:
+            self.locked = self._table.delete_unlocked(self.locked)
         if self._postponed.reasons and time.monotonic() >= self._resume_at:
             self._table.resume_postponed()
             self._postponed.next_round()
@@ -87,7 +91,7 @@ class Term:
         while stack and not stop.is_set():
             batch = self._without_postponed(stack.pop())
             response = self._send(batch) if batch else None
-            self._table.delete(delivered)
+            self._delete(delivered)
             stack = stack or [*islice(batches, 1)]
             try:
                 if response is not None:
@@ -99,18 +103,28 @@ class Term:
                 delivered = batch
                 self._receipts.reverse()
             yield len(delivered)
-        self._table.delete(delivered)
+        self._delete(delivered)
         self._mark_refused()
+
+    def _delete(self, rows: Sequence[Row]) -> None:
+        try:
+            self._table.delete(rows)
+        except Locked as error:
+            self.locked = self._table.delete_unlocked([*self.locked, *rows])
+            if len(self.locked) > OUTBOX_BATCH_ROWS_MAX:  # this bounds a receipt
+                raise
+            log.warning("%d delivered row(s) will be deleted later: %s", len(self.locked), error)
 
     def _scan(self) -> Iterator[Sequence[Row]]:
         """Yield the rows of each batch. When it resumes, only the last batch may be undeleted."""
-        rows = self._table.scan()
+        rows = self._table.scan(without=self.locked)
         if not rows and not self._table.is_claimed():
             raise Replaced
         yield from (parts := [*_split(rows)])
         while len(parts) > 1 and not (self._refused or self._postponed.reasons):
             self._table.wait(is_idle=False)
-            yield from (parts := [*_split(self._table.scan(without=parts[-1]))])
+            rows = self._table.scan(without=[*parts[-1], *self.locked])
+            yield from (parts := [*_split(rows)])
 
     def _decode(self, rows: Sequence[Row]) -> Batch:
         if (size := rows[0][2]) > OUTBOX_ROW_BYTES_MAX:  # such a row is alone
@@ -141,7 +155,8 @@ class Term:
         return kept
 
     def _send(self, batch: Batch) -> Future[Any]:
-        receipt = ["put", self._receipts[0], msgpack.packb([row[:2] for row in batch])]
+        listed = [row[:2] for row in (*self.locked, *batch)]
+        receipt = ["put", self._receipts[0], msgpack.packb(listed)]
         items = [*[row[2] for row in batch], receipt]
         return self._client._begin(Client.request, "txn", [[self._held.fence], items, []])
 

@@ -16,6 +16,7 @@ INVALID_URL: Final = (
     "sqlite:///FILE, with any special characters percent-encoded"
 )
 _URL: Final = re.compile(r"([\w-]+)(?:\+\w+)?://((?:[^/@]*@)?[^?]*)\??(.*)")
+_HOST_AND_PORT: Final = re.compile(r"([^:]*|\[.*\]):(\d+)")
 _SCHEMES: Final = {
     "postgresql": ("postgresql", "postgres", "postgis", "pgsql", "psql", "timescale"),
     "mysql": ("mysql", "mariadb", "mysql2", "mysqlgis", "mysql-connector"),
@@ -92,9 +93,22 @@ def _parse_options(query: str) -> dict[str, str]:
             options[name] = max(modes, key=list(_TLS_MODES).index)
         elif name == "schema":
             options["search_path"] = '"' + value.replace('"', '""') + '"'
+        elif name in ("host", "port") and name in options:
+            options[name] += f",{value}"
         elif name not in _IGNORED:
             options[name] = value
-    return options
+    return options | _separate_ports(options.get("host", ""))
+
+
+def _separate_ports(addresses: str) -> dict[str, str]:
+    """Convert SQLAlchemy's `host=a:1&host=b:2` to libpq's `host=a,b&port=1,2`."""
+    hosts = []
+    ports = []
+    for address in addresses.split(","):
+        parts = _HOST_AND_PORT.fullmatch(address)
+        hosts.append(parts[1].strip("[]") if parts else address)
+        ports.append(parts[2] if parts else "")
+    return {"host": ",".join(hosts), "port": ",".join(ports)} if any(ports) else {}
 
 
 def _tls_mode(option: str, value: str) -> str:
@@ -110,14 +124,20 @@ def refuse_unknown(options: dict[str, str], known: Collection[str]) -> None:
         raise OutboxError(f"the database URL has unsupported options; remove {unknown}")
 
 
+def whole_number(options: dict[str, str], name: str) -> int:
+    """Return an option's value, or 0 if it is missing."""
+    text = options.get(name, "0")
+    if not text.isdecimal():
+        raise OutboxError(f'the URL\'s option "{name}" must be a whole number')
+    return int(text)
+
+
 def mysql_arguments(options: dict[str, str]) -> dict[str, Any]:
     """Convert options to PyMySQL's arguments. It would take any string as true."""
     refuse_unknown(options, (*_MYSQL_NUMBERS, *_MYSQL_STRINGS, *_MYSQL_TLS))
     arguments: dict[str, Any] = {name: options[name] for name in options.keys() & _MYSQL_STRINGS}
     for name in options.keys() & _MYSQL_NUMBERS:
-        if not options[name].isdecimal():
-            raise OutboxError(f'the URL\'s option "{name}" must be a whole number')
-        arguments[name] = int(options[name])
+        arguments[name] = whole_number(options, name)
     mode = _mysql_tls_mode(options)
     if mode == "disable":
         arguments["ssl_disabled"] = True
