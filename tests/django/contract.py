@@ -2,6 +2,7 @@
 separate process for each version of Django, with TREMULA_ENDPOINTS set."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -107,6 +108,23 @@ def test_a_task_fails_without_a_retry(tasks: Any, how: str, kind: type) -> None:
     assert [error.exception_class for error in result.errors] == [kind]
 
 
+@pytest.mark.parametrize("how", ["raise", "return", "sql"])
+def test_an_abandoned_transaction_fails_only_its_task(tasks: Any, how: str) -> None:
+    """The task must not count as successful, because its changes are lost."""
+    (error,) = finished(tasks.leave_transaction.enqueue(how)).errors
+    assert ("KeyError" if how == "raise" else "left a transaction open") in error.traceback
+    following = finished(tasks.select.enqueue("now() = statement_timestamp()"))
+    assert (following.return_value, following.errors) == (True, [])
+
+
+def test_connections_in_the_threads_of_asyncio_are_checked(tasks: Any) -> None:
+    """A lost one costs the next task no attempt."""
+    for _ in range(3):
+        result = finished(tasks.select_in_thread.enqueue("pg_backend_pid()"))
+        assert result.errors == []
+        tasks.select.call(f"pg_terminate_backend({result.return_value}, 60000)")
+
+
 def test_max_attempts_enables_retries(tasks: Any) -> None:
     """The context has the attempt's number and the earlier errors."""
     task = tasks.succeed_at.using(backend="retrying")
@@ -184,10 +202,13 @@ def test_a_deferred_task_waits_and_can_be_cancelled(tasks: Any) -> None:
 
 
 def test_priorities_and_draining(tasks: Any, tmp_path: Path) -> None:
-    """After SIGTERM, a task that ends in time completes, and another returns to its queue."""
+    """After SIGTERM, a task that ends in time completes, and others return to their queues."""
     priorities = (0, 99, -100, 100, -99, 1)
     results = {p: tasks.position.using(queue_name="a", priority=p).enqueue() for p in priorities}
-    with worker("a", "b", "--grace", "3s") as process:
+    querying = tasks.select_async.using(backend="retrying", queue_name="a").enqueue("pg_sleep(600)")
+    with worker("a", "b", "--backend=default", "--backend=retrying", "--grace=3s") as process:
+        sleepers = "count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        until_sync(lambda: tasks.select.call(sleepers))
         order = sorted(priorities, key=lambda p: finished(results[p]).return_value)
         assert order == sorted(priorities, reverse=True)
         quick, slow = (
@@ -201,6 +222,7 @@ def test_priorities_and_draining(tasks: Any, tmp_path: Path) -> None:
         assert process.wait(TIMEOUT_S) == 0
     assert backend.get_result(quick.id).status == "SUCCESSFUL"
     assert backend.get_result(slow.id) == slow
+    assert backend.get_result(querying.id) == querying
 
 
 def test_other_submitters_can_run_only_tasks(tasks: Any, tmp_path: Path) -> None:
@@ -215,10 +237,26 @@ def test_other_submitters_can_run_only_tasks(tasks: Any, tmp_path: Path) -> None
 
 
 def test_a_task_runs_only_from_its_declared_queue(tasks: Any) -> None:
-    """Django's `using` still overrides the declaration."""
-    with pytest.raises(JobFailed, match="declared for the queue b"):
-        backend.client.submit("default", tasks.only_in_b.module_path).wait(timeout="90s")
-    assert finished(tasks.only_in_b.using(queue_name="default").enqueue()).status == "SUCCESSFUL"
+    """Django's `using` overrides the declaration, but another submitter cannot imitate it."""
+    result = tasks.only_in_b.using(queue_name="default").enqueue({10: 0.1, 9: "é"})
+    assert finished(result).status == "SUCCESSFUL"
+    (job_id,) = backend.client.queue("default").find(unique_key=result.id.partition(":")[2])
+    signed = json.loads(backend.client.job("default", job_id).info()["payload"])
+    for payload in (None, {"enqueued_ms": 1}, {**signed, "args": []}):
+        job = backend.client.submit("default", tasks.only_in_b.module_path, payload)
+        with pytest.raises(JobFailed, match="declared for the queue b"):
+            job.wait(timeout="90s")
+
+
+def test_an_override_from_before_the_upgrade_needs_no_signature(tasks: Any) -> None:
+    """Release 0.4 signed nothing."""
+    queue = backend.client.queue("default")
+    queue.pause()
+    job = backend.client.submit("default", tasks.only_in_b.module_path, {"enqueued_ms": 1})
+    call_command("migrate", "tremula", "0001")
+    call_command("migrate")
+    queue.resume()
+    job.wait(timeout="90s")
 
 
 ENQUEUE_IN_SHARED_QUEUES = """

@@ -26,6 +26,7 @@ from tremula.django import results
 from tremula.django.framework import BaseTaskBackend, exceptions, signals, task_backends
 from tremula.django.loading import load_task, missing_task
 from tremula.django.options import options_of
+from tremula.django.overrides import sign_override
 from tremula.effects import submit
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.events.topics import validate_name
@@ -109,6 +110,7 @@ class TremulaBackend(BaseTaskBackend):
         }
         result = results.new_result(task, {**payload, "args": args, "kwargs": kwargs})
         payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
+        sign_override(task, self.alias, payload)
         alias = self.options.get("OUTBOX")
         if alias:
             refuse_other_django_transaction(connections[alias])

@@ -22,9 +22,10 @@ from django.utils import timezone
 from tremula.client import open_client
 from tremula.client.jobs.options import Working
 from tremula.client.jobs.worker import POLL_INTERVAL_S, UNKNOWN_NAME_DELAY_MS, on_stop_signal, work
-from tremula.django import results
+from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
+from tremula.django.connections import check_connections_in_threads, checked_connections
 from tremula.django.framework import base, signals
 from tremula.django.loading import is_allowed, load_task
 from tremula.django.options import TaskContext, options_of
@@ -71,6 +72,7 @@ class Worker:
             _movers.submit(self._hand_over, job, tremula_backends()[alias])
             raise Snooze(f"{HAND_OVER_S}s")
         task = self._load(job, is_enqueued="enqueued_ms" in payload)
+        self._check_declared_queue(task, job, payload)
         result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
             results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())
@@ -83,16 +85,13 @@ class Worker:
 
     def _load(self, job: JobContext, *, is_enqueued: bool) -> Any:
         try:
-            task = load_task(job.name, self._allowed)
+            return load_task(job.name, self._allowed)
         except ImportError as error:
             if not (is_enqueued and is_allowed(job.name, self._allowed)):
                 raise
             # The process that enqueued it has the task, so a deployment is probably under way.
             job.log.warning(f"waiting for a worker that has this task: {error}")
             raise Snooze(delay_ms=UNKNOWN_NAME_DELAY_MS) from None
-        if not is_enqueued:
-            self._check_declared_queue(task)
-        return task
 
     def _hand_over(self, job: JobContext, owner: TremulaBackend) -> None:
         """Pass on a task that was stored while its backend shared this queue."""
@@ -109,18 +108,26 @@ class Worker:
         except TremulaError as error:
             log.warning("cannot move %r to the backend %s: %s", job, owner.alias, error)
 
-    def _check_declared_queue(self, task: Any) -> None:
-        """Only `using(...).enqueue()` overrides the queue or backend that a task names."""
-        is_own_backend = task.backend in ("default", self._backend.alias)
-        if not (is_own_backend and task.queue_name in ("default", self.queue)):
+    def _check_declared_queue(self, task: Any, job: JobContext, payload: dict[str, Any]) -> None:
+        """Only `using(...).enqueue()` and `--task` override the queue or backend of a task."""
+        alias = self._backend.alias
+        database = self._backend.options.get("OUTBOX") or "default"
+        if not (
+            overrides.is_declared_for(task, alias, self.queue)
+            or job.name in self._allowed
+            or overrides.is_authentic(task, alias, self.queue, payload)
+            or overrides.predates_signatures(job.event.wall_ms, database)
+        ):
             owner = tremula_backends().get(task.backend, self._backend)
             raise GiveUp(
                 f"{task.module_path} is declared for the queue {owner.job_queue(task.queue_name)}"
-                f" of the backend {task.backend}; submit it there"
+                f" of the backend {task.backend}; submit it there, enqueue it with this worker's"
+                f" SECRET_KEY, or allow it here with --task {task.module_path}"
             )
 
     def _attempt_on_asyncio(self, result: Any, job: JobContext) -> object:
         async def in_asyncio() -> object:
+            check_connections_in_threads(asyncio.get_running_loop())
             async with ThreadSensitiveContext():
                 return await sync_to_async(self._attempt)(result, job, db.connections.close_all)
 
@@ -142,10 +149,9 @@ class Worker:
         )
         context = [TaskContext(task_result=result, job=job)] if task.takes_context else []
         try:
-            db.reset_queries()
-            db.close_old_connections()
-            signals.task_started.send(sender, task_result=result)
-            value = base.normalize_json(task.call(*context, *result.args, **result.kwargs))
+            with checked_connections():
+                signals.task_started.send(sender, task_result=result)
+                value = base.normalize_json(task.call(*context, *result.args, **result.kwargs))
             outcome = {"value": value, "worker": self.id}
             if (size := len(as_json(outcome).encode())) > RESULT_BYTES_MAX:
                 raise LimitExceeded("result_bytes_max", size, RESULT_BYTES_MAX)

@@ -17,6 +17,7 @@ DATABASES = {
     }
 }
 DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+SECRET_KEY = "only for tests"
 INSTALLED_APPS = ["tremula.django", *(["django_tasks"] if django.VERSION < (6,) else [])]
 _TREMULA = {"BACKEND": "tremula.django.backend.TremulaBackend", "QUEUES": ["default", "a", "b"]}
 TASKS = {

@@ -8,7 +8,7 @@ from typing import Any
 
 import django
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, transaction
 
 from tests.waiting import until_sync
 
@@ -26,7 +26,7 @@ def echo(*args: object, **kwargs: object) -> object:
 
 
 @task(queue_name="b")
-def only_in_b() -> None:
+def only_in_b(*args: object) -> None:
     pass
 
 
@@ -45,6 +45,21 @@ def select(expression: str) -> object:
 @task
 async def select_async(expression: str) -> object:
     return await sync_to_async(select.func)(expression)
+
+
+@task
+async def select_in_thread(expression: str) -> object:
+    return await asyncio.to_thread(select.func, expression)
+
+
+@task
+def leave_transaction(how: str) -> None:
+    if how == "sql":
+        connection.cursor().execute("BEGIN")
+    else:
+        transaction.atomic().__enter__()
+    if how == "raise":
+        raise KeyError
 
 
 @task

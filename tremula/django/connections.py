@@ -1,0 +1,64 @@
+"""Keep what one task does to its database connections away from the next."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import Any, ParamSpec, TypeVar
+
+from django import db
+from django.db.transaction import TransactionManagementError
+
+from tremula.outbox.transactions import commits_at_once
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@contextmanager
+def checked_connections() -> Iterator[None]:
+    """Begin with usable connections. Roll back a transaction that the block leaves, and raise."""
+    db.reset_queries()
+    db.close_old_connections()
+    try:
+        yield
+    finally:
+        abandoned = list(filter(_has_transaction, db.connections.all(initialized_only=True)))
+        for connection in abandoned:
+            del db.connections[connection.alias]  # once closed inside `atomic`, it never reconnects
+            with suppress(db.Error):
+                connection.close()
+    if abandoned:
+        raise TransactionManagementError(
+            f"the task left a transaction open in the database {abandoned[0].alias!r}, so it was "
+            "rolled back; use `with transaction.atomic():`"
+        )
+
+
+def _has_transaction(connection: Any) -> bool:
+    if connection.in_atomic_block:
+        return True
+    if connection.connection is None or connection.vendor not in ("postgresql", "sqlite"):
+        return False
+    return connection.autocommit and not commits_at_once(connection.connection)  # a BEGIN in SQL
+
+
+class _CheckingExecutor(ThreadPoolExecutor):
+    """Treats each call as a request, because tasks share its threads and so their connections."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        def call() -> T:
+            try:
+                with checked_connections():
+                    return function(*args, **kwargs)
+            finally:
+                db.close_old_connections()
+
+        return super().submit(call)
+
+
+@cache
+def check_connections_in_threads(loop: asyncio.AbstractEventLoop) -> None:
+    """Cover `asyncio.to_thread` and `sync_to_async(thread_sensitive=False)`, once for each loop."""
+    loop.set_default_executor(_CheckingExecutor(thread_name_prefix="asyncio"))
