@@ -143,8 +143,8 @@ class HooksConfig:
     loop: Loop | None = setting(
         choice(get_args(Loop)),
         None,
-        "The event loop for async functions without their own `loop=`. By default it is"
-        " `TREMULA_LOOP`, or else guessed from each function's code.",
+        "The event loop for async functions that neither set `loop=` nor plainly use the other."
+        " By default it is `TREMULA_LOOP`, or else guessed from each function's code.",
     )
     required: bool = setting(
         boolean,

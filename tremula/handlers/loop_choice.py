@@ -39,22 +39,47 @@ def project_loop() -> Loop | None:
 
 
 def choose_loop(function: Any, *, follows_project: bool = True) -> Loop:
-    """Return the function's declared loop, or the project's, or else a guess, which is slow.
+    """Return the loop that a function declares or needs, or the project's, or a guess. Slow.
 
     Without `follows_project`, the guess ignores modules that the function does not refer to.
     """
     declared: Loop | None = getattr(function, LOOP, None)
     if declared in ("asyncio", "trio"):
         return declared
-    return project_loop() or _guess_loop(function, follows_project)
-
-
-def _guess_loop(function: Any, follows_project: bool) -> Loop:
-    """Decide by the nearest evidence: in the function, in its modules, or in the project."""
     found = References(function)
     used = set(map(_classify, found.libraries))
     used |= {loop for loop in ("asyncio", "trio") if f"open_{loop}_client" in found.names}
-    if "trio" in used or (found.names & _STARTS_ASYNCIO and "asyncio.to_thread" not in found.names):
+    default = project_loop()
+    if default is None:
+        return _guess_loop(function, found, used, follows_project)
+    return _needed_loop(found, used) or default
+
+
+def _needed_loop(found: References, used: set[str]) -> Loop | None:
+    """Return the only loop on which the code can work, if that is plain."""
+    if _starts_asyncio(found) and not found.names & {"run_in_executor", "sync_to_async"}:
+        return "trio"
+    uses_trio = "trio" in used or "context.cancel_scope" in found.names
+    if "asyncio" in used:
+        return None if uses_trio else "asyncio"
+    if uses_trio or (_uses_blocking_orm(found, used) and found.names & {"objects", "save"}):
+        return "trio"
+    return None
+
+
+def _starts_asyncio(found: References) -> bool:
+    return bool(found.names & _STARTS_ASYNCIO and "asyncio.to_thread" not in found.names)
+
+
+def _uses_blocking_orm(found: References, used: set[str]) -> bool:
+    """Django refuses blocking queries under asyncio."""
+    is_async = "asyncio library" in used or any(map(_ASYNC_ORM.match, found.names))
+    return "django.db.models.base" in found.libraries and not is_async
+
+
+def _guess_loop(function: Any, found: References, used: set[str], follows_project: bool) -> Loop:
+    """Decide by the nearest evidence: in the function, in its modules, or in the project."""
+    if "trio" in used or _starts_asyncio(found):
         return "trio"
     if "asyncio" in used:
         return "asyncio"
@@ -62,8 +87,8 @@ def _guess_loop(function: Any, follows_project: bool) -> Loop:
         return "trio"
     if "django" in used and any(map(_ASYNC_ORM.match, found.names)):
         return "asyncio"
-    if "django.db.models.base" in found.libraries and "asyncio library" not in used:
-        return "trio"  # Django refuses blocking queries under asyncio
+    if _uses_blocking_orm(found, used):
+        return "trio"
     if "asyncio library" in used:
         return "asyncio"
     # The function may share connections with its neighbours, so it follows them.

@@ -152,7 +152,7 @@ async def declared(context): return put("loop", current_async_library())
 
 
 async def test_the_projects_loop_replaces_the_guess(tmp_path: Path) -> None:
-    """Only a function's own `loop=` overrides it."""
+    """A function's own `loop=` overrides it."""
     async with running(files=write(tmp_path, handlers=NAMES_ITS_LOOP), loop="asyncio") as host:
         assert await run(host, "plain") == Succeeded((put("loop", "asyncio"),))
         assert await run(host, "declared") == Succeeded((put("loop", "trio"),))

@@ -94,6 +94,20 @@ async def asyncio_both(c): await httpx.AsyncClient().get(await asyncpg.connect()
 async def asyncio_pool_that_is_not_open_yet(c): await db.pool.execute()
 """,
 }
+WITH_A_SETTING = """
+import asyncio, httpx, trio
+from django.db.models import Model
+async def nap(): await trio.sleep(0)
+async def trio_direct(c): await trio.sleep(0)
+async def trio_helper(c): await nap()
+async def trio_scope(context): context.cancel_scope.shield = True
+async def trio_own_loop(c): asyncio.run(asyncio.sleep(0))
+async def trio_orm(c): Model.objects.get()
+async def asyncio_direct(c): await asyncio.sleep(0)
+async def LOOP_client_only(c): await c.client.get("k")
+async def LOOP_portable(c): await httpx.AsyncClient().get()
+async def LOOP_either(c): await (trio if c.key else asyncio).sleep(0)
+"""
 CHOOSE = """
 import json, main
 from tremula.handlers.loop_choice import choose_loop
@@ -105,10 +119,21 @@ print(json.dumps({name: choose_loop(vars(main)[name]) for name in names}))
 @pytest.mark.parametrize("project", [MIXED, WITHOUT_TRIO, WITHOUT_ASYNCIO, UNRELATED_TRIO])
 def test_each_function_gets_the_loop_that_it_needs(project: dict[str, str], tmp_path: Path) -> None:
     """The choice follows the user's code, and neither runs nor imports any of it."""
+    check_choices(project, tmp_path)
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "trio"])
+def test_the_projects_loop_yields_to_plain_use_of_the_other(loop: str, tmp_path: Path) -> None:
+    """A released hook that calls trio works on a cluster that `cluster init` has set to asyncio."""
+    check_choices({"main": WITH_A_SETTING.replace("LOOP", loop)}, tmp_path, loop)
+
+
+def check_choices(project: dict[str, str], tmp_path: Path, loop: str = "") -> None:
     for name, text in project.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / f"{name}.py").write_text(text)
-    command, environment = [sys.executable, "-c", CHOOSE], {"PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-c", CHOOSE]
+    environment = {"PYTHONPATH": str(ROOT), "TREMULA_LOOP": loop}
     chosen = json.loads(subprocess.check_output(command, cwd=tmp_path, env=environment))
     assert chosen
     assert chosen == {name: name.partition("_")[0] for name in chosen}
