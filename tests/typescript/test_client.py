@@ -21,6 +21,7 @@ from tremula.version import VERSION
 
 PACKAGE = ROOT / "clients" / "typescript"
 ESBUILD = "esbuild@0.28.2"  # not a dependency of the package, which users build themselves
+SIGNAL_EXIT = ("signal-exit@4.1.0", "signal-exit-3@npm:signal-exit@3.0.7")
 FEW_KEYS = "[limits.client]\nidempotency_bytes_max = 40000\n"
 # The option --revision-margin would need ten restores to get there.
 RESTORE_BEYOND_2_53 = """
@@ -51,6 +52,7 @@ def install(folder: Path) -> Path:
     (project / "package.json").write_text("{}")
     run(project, "npm", "install", "--offline", "--no-audit", source / archive)
     assert [each.name for each in project.glob("node_modules/[!.]*")] == ["tremula-client"]
+    run(project, "npm", "install", "--no-audit", *SIGNAL_EXIT)
     tools = source / "node_modules"
     run(project, tools / ".bin" / "tsc", "--typeRoots", tools / "@types")
     bundling = "--bundle", "--minify", "--platform=node", "--format=esm", "--outfile=bundle.mjs"

@@ -12,6 +12,7 @@ describe("a server drains on SIGTERM and exits", { concurrency: true }, () => {
   for (const [queue, file, mode, status] of [
     ["by-the-signal", "server.mjs", "", [null, "SIGTERM"]],
     ["by-its-listener", "server.mjs", "listens", [0, null]],
+    ["beside-signal-exit", "server.mjs", "signal-exit", [7, null]],
     ["as-a-bundle", "bundle.mjs", "", [null, "SIGTERM"]],
   ] as const) {
     test(queue, async () => {
