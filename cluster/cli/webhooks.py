@@ -228,7 +228,7 @@ async def _test(
     details = [
         ("sent to", found.get("url")),
         *request.get("headers", {}).items(),
-        ("body", request.get("body")),
+        ("body (base64)" if "body_encoding" in request else "body", request.get("body")),
         ("response", found.get("status") or found["error"]),
         *found.get("headers", {}).items(),
         ("body", response.decode(errors="replace")),

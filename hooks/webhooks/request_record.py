@@ -65,8 +65,18 @@ def record_request(
     if len(context.deliveries) > 1:
         details["events"] = len(context.deliveries)
     if context.dry_run:
-        details["request"] = {"headers": _redacted(headers), "body": body.decode(errors="replace")}
+        details["request"] = {"headers": _redacted(headers), **body_fields(body)}
     return details, None
+
+
+def body_fields(body: bytes, bytes_max: int | None = None) -> dict[str, str]:
+    """Return the start of a body as text, or as base64 if the whole is not UTF-8."""
+    start = body[:bytes_max]
+    try:
+        body.decode()
+    except UnicodeDecodeError:
+        return {"body": b64encode(start).decode(), "body_encoding": "base64"}
+    return {"body": start.decode(errors="ignore")}  # the cut may split a character
 
 
 def with_response(exchange: Exchange, response: Response) -> Exchange:

@@ -54,6 +54,17 @@ def test_the_request_of_a_delivery_is_rebuilt(
     assert api("GET", f"{url}/deliveries/1/request").status == 404
 
 
+def test_a_binary_request_keeps_its_bytes(api: Api) -> None:
+    """Its body is marked as base64."""
+    with running_receiver(responding(200)) as receiver:
+        definition = {"url": receiver.url, "pattern": "raw.>", "form": "cloudevents-binary"}
+        api("POST", "/webhooks", {"definition": definition, "options": {"name": "raw"}})
+        api("POST", "/topics/raw.image", b"\xff\0\n", Content_Type="application/octet-stream")
+        until_sync(lambda: api("GET", "/webhooks/ep_raw/deliveries").json)
+    shown = api("GET", "/webhooks/ep_raw/deliveries/1/request").json
+    assert (shown["body"], shown["body_encoding"]) == ("/wAK", "base64")
+
+
 def test_totals_add_up_groups_and_queues(api: Api) -> None:
     """A failed job counts as a failure, and a running or completed one does not."""
     before = api("GET", "/totals").json

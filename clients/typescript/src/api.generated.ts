@@ -149,7 +149,7 @@ export type QueueName = { queue: string };
 export type QueueOptions = { lease_ms?: Integer | null; max_attempts?: Integer | null; backoff_ms?: Array<Integer> | null; backoff_max_ms?: Integer | null; concurrency?: Integer | null; keep_ms?: Integer | null; losses_max?: Integer | null; rate_jobs?: Integer | null; rate_ms?: Integer | null };
 export type ReachableNode = { node: string; uid: string; version: string; entry_version: Integer; held_entry_version: Integer | null; cluster_id: string; cluster_name: string; role: string; leader: string | null; term: Integer; commit_index: Integer; applied_index: Integer; log_first_index: Integer; revision: Integer; digest: string; wall_ms: Integer; time_zone_data: string | null; elapsed_ms: Integer; members: Array<Member>; client_addresses: { [name: string]: string | null }; peers: { [name: string]: PeerProgress }; gateway: GatewayStatus | null; etcd?: GatewayStatus | null; problem: string | null; paused?: boolean; backup?: BackupStatus; failed_attempts?: Integer; recent_failures?: Integer; endpoint: string };
 /** The request of a delivery, without a signature. For a batch, it has only the newest event. */
-export type RebuiltRequest = { headers: { [name: string]: string }; body: string; bytes: Integer; is_truncated: boolean };
+export type RebuiltRequest = { headers: { [name: string]: string }; body: string; body_encoding?: "base64"; bytes: Integer; is_truncated: boolean };
 /** The number of dead letters that are sent again. */
 export type Recovered = { webhook: string; recovered: Integer };
 export type Refused = { revision: Integer; code: string; detail: string | null };
@@ -182,7 +182,7 @@ export type ScheduleDetails = { name: string; definition: ScheduleDefinition; ac
 /** Options of a schedule. */
 export type ScheduleOptions = { missed?: "all" | "latest" | "none" | null; times?: Integer | null; pause_after?: Integer | null };
 /** A request to a receiver, without credentials. */
-export type SentRequest = { headers: { [name: string]: string }; body: string };
+export type SentRequest = { headers: { [name: string]: string }; body: string; body_encoding?: "base64" };
 export type Settled = { refused: Array<Refused> };
 /** The outcome of a fetched event or job. */
 export type Settlement = { receipt: string; verdict?: "ack" | "dead" | "extend" | "later" | "nack"; result?: unknown; result_encoding?: "base64" | "utf-8"; delay_ms?: Integer | null; error?: string | null; lease_ms?: Integer | null; effects?: Array<JsonEffect> | null };

@@ -15,6 +15,7 @@ from hooks.configuration.definition import group_name
 from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.replicated import attempt_log
 from hooks.webhooks import formats, secret_files, signing
+from hooks.webhooks.request_record import body_fields
 from pubsub import log
 from pubsub.group_state import dead_letter_copies
 from pubsub.group_state.group_tables import load_group
@@ -53,7 +54,7 @@ async def rebuild(node: Node, webhook: str, number: int) -> dict[str, Any]:
         raise Rejected("no_code", f"node {node.name} cannot read the body template") from None
     return {
         "headers": {**headers, **({signing.ID: attempt["id"]} if "id" in attempt else {})},
-        "body": body[:SHOWN_BYTES_MAX].decode(errors="replace"),
+        **body_fields(body, SHOWN_BYTES_MAX),
         "bytes": len(body),
         "is_truncated": len(body) > SHOWN_BYTES_MAX,
     }

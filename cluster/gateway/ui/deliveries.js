@@ -115,6 +115,7 @@ export function exchange(delivery, webhook) {
     request instanceof Problem
       ? errorAlert(request)
       : request && message(`POST ${delivery.url ?? ""}`, request.headers, request.body),
+    request?.body_encoding && remark("The body is binary, and is shown as Base64."),
     request?.bytes !== undefined && remark(rebuiltNote(request, delivery.bytes)),
     !request && remark("None was sent."),
     h("h3", {}, "Response"),

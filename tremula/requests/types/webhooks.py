@@ -110,6 +110,7 @@ class SentRequest(TypedDict):
 
     headers: Headers
     body: str
+    body_encoding: NotRequired[Annotated[Literal["base64"], Doc("Set if the body is not UTF-8.")]]
 
 
 class RebuiltRequest(SentRequest):
