@@ -50,7 +50,7 @@ SPACE_MUTANTS = [
     ),
     Mutant(
         a_restart_forgets_quotas,
-        "differ", pinned={**QUOTAS, "faults": {"crash": 1.0}, "fault_rate": 1.0},
+        f"{MISCHARGED}|differ", pinned={**QUOTAS, "faults": {"crash": 1.0}, "fault_rate": 1.0},
     ),
     Mutant(
         edit(
