@@ -47,8 +47,8 @@ Operation = list[object]  # `[name, argument, ...]`, an item of a batch or trans
 class Effect:
     """One replicated operation, with the name and arguments that the state machine expects."""
 
-    name: str
-    arguments: tuple[object, ...]
+    name: str  # a request of docs/reference/requests.md
+    arguments: tuple[object, ...]  # its arguments, in order
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the name and the argument list, like a hand-written effect."""
@@ -71,8 +71,8 @@ class Effect:
 class WithEffects(Generic[T]):
     """The result of a job, a step or a workflow, and effects that commit with it."""
 
-    result: T
-    effects: Iterable[Effect]
+    result: T  # the value that the caller receives
+    effects: Iterable[Effect]  # the changes to apply exactly once
 
 
 def put(

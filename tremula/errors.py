@@ -35,7 +35,7 @@ REPLACED_BYTES = "replaced_bytes"  # a limit that a smaller batch would satisfy
 class TremulaError(Exception):
     """The base class of all errors that Tremula's interfaces raise."""
 
-    kind: ClassVar[str]
+    kind: ClassVar[str]  # the name of the error's class in the protocol
     _template: ClassVar[str]  # the message, unless the class overrides `message`
 
     @property
@@ -167,8 +167,8 @@ class Rejected(DefiniteError):
     """The state machine rejected the operation. `reason` is a stable code."""
 
     kind = "rejected"
-    reason: str
-    detail: str = ""
+    reason: str  # a code of docs/reference/errors.md
+    detail: str = ""  # an explanation for people
 
     @classmethod
     def of(cls, rejection: Rejection) -> DefiniteError:

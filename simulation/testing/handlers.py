@@ -40,17 +40,18 @@ _Callback = tuple[str, Callable[[], object]]  # with "startup" or "shutdown"
 class Attempt:
     """One attempt of a handler at an event, on one node. Seconds are virtual."""
 
-    handler: str
-    node: str
-    revision: int
-    key: str | None
-    number: int
-    began_s: float
-    ended_s: float | None = None
-    outcome: str = "running"
+    handler: str  # the handler's name
+    node: str  # the node's name
+    revision: int  # the event's revision
+    key: str | None  # the event's key
+    number: int  # the number of the attempt, from 1
+    began_s: float  # the time of its start
+    ended_s: float | None = None  # the time of its end, or None while it runs
+    outcome: str = "running"  # a description of how it ended
 
     @property
     def is_running(self) -> bool:
+        """Whether the attempt has not ended yet."""
         return self.ended_s is None
 
     def __str__(self) -> str:

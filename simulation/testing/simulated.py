@@ -33,8 +33,8 @@ class SimulatedCluster:
     """Runs scenarios. The same seed gives the same runs."""
 
     def __init__(self, seed: int, *, crash_steps: bool = False) -> None:
-        self.crash_steps = crash_steps
-        self.seed = seed
+        self.crash_steps = crash_steps  # whether to inject crashes at the steps of workflows
+        self.seed = seed  # determines every random choice
         self._runs = 0
         self._last: Run | None = None
 

@@ -96,7 +96,7 @@ class Delivery:
         holder: DeliveryOwner,
         origin: object,
     ) -> None:
-        self.event = event
+        self.event = event  # the event to process
         self.revision = event.revision  # its position in the group; a replay has its own
         self.replayed = False  # delivered again by a replay or a redrive
         self.redrives = 0  # how often it was redriven

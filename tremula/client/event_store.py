@@ -15,15 +15,15 @@ from tremula.values.units import Duration
 class EventFilter(TypedDict, total=False):
     """Conditions that events must meet. All bounds are inclusive."""
 
-    pattern: str | None
-    key: str | None
-    actor: str | None
-    correlation_id: Identifier | None
-    causation_id: Identifier | None
-    from_revision: int | None
-    to_revision: int | None
-    from_ms: int | None
-    to_ms: int | None
+    pattern: str | None  # a pattern of topics, such as "orders.>"
+    key: str | None  # the event's key
+    actor: str | None  # the principal that caused it
+    correlation_id: Identifier | None  # the chain that it belongs to
+    causation_id: Identifier | None  # its cause
+    from_revision: int | None  # the lowest revision
+    to_revision: int | None  # the highest revision
+    from_ms: int | None  # the earliest Unix time
+    to_ms: int | None  # the latest Unix time
 
 
 class EventStore(Requesting):

@@ -26,7 +26,7 @@ class Group:
     """A handle for a consumer group, which need not exist yet."""
 
     def __init__(self, requesting: Requesting, name: str) -> None:
-        self.name = name
+        self.name = name  # the group's name
         self._requesting = requesting
 
     async def create(

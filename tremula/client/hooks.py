@@ -26,8 +26,8 @@ Rows = list[Details]
 class Handled(NamedTuple):
     """The outcome of an event for one handler."""
 
-    handler: str
-    revision: int
+    handler: str  # the handler's name
+    revision: int  # the event's revision
     state: str  # "done", "dead_letter", "skipped" or "no_match"
     because: str | None  # the reason, unless the state is "done"
 

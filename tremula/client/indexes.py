@@ -40,34 +40,34 @@ class Index:
     or set of those for several entries, or None for no entry. It must depend only on its argument.
     """
 
-    name: str
-    function: Callable[[Any], Any]
+    name: str  # identifies the index in queries
+    function: Callable[[Any], Any]  # returns what to index a value by
     _: KW_ONLY
-    unique: bool = False
+    unique: bool = False  # refuse a second record with the same indexed value
 
 
 class Record(NamedTuple):
     """A record of a collection."""
 
-    id: tuple[Element, ...]
-    value: Any
-    revision: int
+    id: tuple[Element, ...]  # its primary key
+    value: Any  # the decoded value
+    revision: int  # the revision of its last write
 
 
 class Violation(NamedTuple):
     """A record that has the same value in a unique index as the record `owner`."""
 
-    index_name: str
-    value: tuple[Element, ...]
-    id: tuple[Element, ...]
-    owner: tuple[Element, ...]
+    index_name: str  # the unique index
+    value: tuple[Element, ...]  # the duplicate value
+    id: tuple[Element, ...]  # the record that conflicts
+    owner: tuple[Element, ...]  # the record that has the index entry
 
 
 @dataclass(eq=False)
 class UniqueViolation(Rejected):
     """A write or a backfill found a value twice in a unique index."""
 
-    violations: list[Violation] = field(default_factory=list)
+    violations: list[Violation] = field(default_factory=list)  # the conflicts that were found
 
     @classmethod
     def listing(cls, violations: list[Violation]) -> UniqueViolation:

@@ -34,10 +34,11 @@ class ClientOptions:
     # Backoff after a temporary error (no leader, overloaded). It doubles up to the maximum, and is
     # multiplied by a random factor between 0.5 and 1.
     backoff_s: float = 0.02
+    # The longest backoff.
     backoff_s_max: float = 0.5
-    # With requests in flight, how long a node may be silent before it is pinged, and before the
-    # client switches to another endpoint.
+    # With requests in flight, how long a node may be silent before it is pinged.
     ping_after_s: float = 1.0
+    # How long it may be silent before the client switches to another endpoint.
     silence_s_max: float = 2.5
     # The slowest link speed assumed. It extends the silence limit for large requests, because a
     # node cannot respond before it has received them.

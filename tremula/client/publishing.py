@@ -156,8 +156,8 @@ def _rows(events: Iterable[Effect | Sequence[Any]]) -> list[list[Any]]:
 class Meta(TypedDict, total=False):
     """Trace metadata of a request."""
 
-    correlation_id: str | int | None
-    causation_id: str | int | None
+    correlation_id: str | int | None  # the same for all events of one chain
+    causation_id: str | int | None  # the id or revision of the cause
     hops: int | None  # length of the handler chain that led to it
     traceparent: str | None  # W3C trace context
 

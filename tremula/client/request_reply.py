@@ -32,16 +32,16 @@ Replies are kept for longer, so one that is missing by then was never accepted.
 
 
 class RequestOptions(TimeoutOptions, total=False):
-    """Options of a request, as for `publish`."""
+    """Options of a request, as for `publish`, in addition to `TimeoutOptions`."""
 
-    key: str | None
-    content_type: str | None
-    headers: dict[str, str] | None
-    message_id: str | None
-    schema_version: str | None
-    correlation_id: str | int | None
-    causation_id: str | int | None
-    traceparent: str | None
+    key: str | None  # the event's key
+    content_type: str | None  # the media type of the payload
+    headers: dict[str, str] | None  # metadata for the receiver
+    message_id: str | None  # an id with which the cluster detects a repeated request
+    schema_version: str | None  # the version of the payload's format
+    correlation_id: str | int | None  # the same for all events of one chain
+    causation_id: str | int | None  # the id or revision of the cause
+    traceparent: str | None  # the W3C trace context
 
 
 class RequestReply(Requesting):

@@ -28,12 +28,12 @@ class Event(events.Event):
 class Entry(NamedTuple):
     """A key with its value. `value` is None for a keys-only read."""
 
-    key: str
-    value: bytes | None
-    create_revision: int
-    mod_revision: int
-    version: int
-    expires_ms: int | None
+    key: str  # the whole key
+    value: bytes | None  # the stored bytes
+    create_revision: int  # the revision that created the key
+    mod_revision: int  # the revision of its last write
+    version: int  # the number of writes since it was created
+    expires_ms: int | None  # the Unix time at which its TTL ends, if it has one
 
     @property
     def lease(self) -> int | None:
@@ -48,29 +48,29 @@ class _LeasedEntry(Entry):
 class Page(NamedTuple):
     """One page of a key range, read at `revision`."""
 
-    entries: list[Entry]
-    more: bool
-    revision: int
+    entries: list[Entry]  # the keys with their values
+    more: bool  # whether another page follows
+    revision: int  # the cluster's revision at the read
 
 
 class Written(NamedTuple):
     """The consecutive revisions that a batch produced."""
 
-    first_revision: int
-    number: int
+    first_revision: int  # the revision of its first event
+    number: int  # the number of its events
 
 
 class Decided(NamedTuple):
     """The result of a transaction. `results` has one item per operation of the branch taken."""
 
-    succeeded: bool
-    results: list[Any]
+    succeeded: bool  # whether all comparisons held
+    results: list[Any]  # a revision for a write, `[id, is_new]` for a job, an `Entry` for a read
 
 
 class LogPage(NamedTuple):
     """One page of the log. An empty page is not necessarily the last."""
 
-    events: list[Event]
+    events: list[Event]  # the matching events, in log order
     next_revision: int  # where the next page starts
     newest_revision: int  # the end of the log
 
@@ -78,7 +78,7 @@ class LogPage(NamedTuple):
 class EventPage(NamedTuple):
     """One page of a query. An empty page is not necessarily the last."""
 
-    events: list[Event]
+    events: list[Event]  # the matching events
     cursor: int | None  # for the next page; None after the last
     newest_revision: int  # the end of the log
 
@@ -86,36 +86,36 @@ class EventPage(NamedTuple):
 class Trace(NamedTuple):
     """The events of a correlation."""
 
-    events: list[Event]
+    events: list[Event]  # the events that were found
     more: bool  # whether there may be more events
 
 
 class DelayedEvent(NamedTuple):
     """A pending delayed event."""
 
-    id: int
-    due_ms: int
-    topic: str
-    key: str | None
-    size_bytes: int
+    id: int  # the argument for `cancel_delayed`
+    due_ms: int  # the Unix time at which it is published
+    topic: str  # the topic that it is published to
+    key: str | None  # the event's key
+    size_bytes: int  # its stored size
 
 
 class DelayedPage(NamedTuple):
     """One page of delayed events."""
 
-    events: list[DelayedEvent]
-    more: bool
+    events: list[DelayedEvent]  # the pending events
+    more: bool  # whether another page follows
 
 
 class Reply(NamedTuple):
     """The reply to a request."""
 
     id: int  # the request ID
-    payload: bytes
-    content_type: str | None
-    headers: dict[str, str] | None
+    payload: bytes  # the data as it was sent
+    content_type: str | None  # the media type of the payload
+    headers: dict[str, str] | None  # the sender's headers
     actor: str | None  # the sender of the reply
-    wall_ms: int
+    wall_ms: int  # the Unix time of the reply
 
     def fields(self) -> dict[str, Any]:
         """Return the reply as named values, like `Event.fields`."""
@@ -135,23 +135,23 @@ class Reply(NamedTuple):
 class Topic(NamedTuple):
     """A topic that was published to."""
 
-    name: str
-    newest_revision: int
+    name: str  # the topic, such as "orders.created"
+    newest_revision: int  # the revision of its newest event
 
 
 class TopicPage(NamedTuple):
     """One page of topics."""
 
-    topics: list[Topic]
-    more: bool
+    topics: list[Topic]  # the topics of this page
+    more: bool  # whether another page follows
 
 
 class Member(NamedTuple):
     """A member of the cluster."""
 
-    name: str
-    uid: str
-    address: str
+    name: str  # the node's name
+    uid: str  # the identity of its data directory
+    address: str  # its peer address
     role: str  # "voter" or "learner"
 
 

@@ -52,7 +52,7 @@ def unpack(key: str) -> tuple[Element, ...]:
 class Subspace:
     """The keys of a tuple and of its extensions. Use `prefix` for grants, watches and ranges."""
 
-    prefix: str
+    prefix: str  # the string that all of its keys start with
 
     def __init__(self, key: Key = (), *, raw_prefix: str = "") -> None:
         """`raw_prefix`, such as "app/", precedes every key without being encoded."""

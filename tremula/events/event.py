@@ -170,17 +170,17 @@ class Event(NamedTuple):
     this size takes three times as long to build.
     """
 
-    revision: int
-    topic: str
-    key: str | None
-    data: tuple[Any, ...]
-    actor: str | None
-    correlation_id: Identifier | None
-    causation_id: Identifier | None
-    hops: int
-    traceparent: str | None
-    wall_ms: int
-    log_index: int
+    revision: int  # its position in the event log
+    topic: str  # its type, such as "orders.created"
+    key: str | None  # its subject, which determines the order of delivery
+    data: tuple[Any, ...]  # the raw fields (docs/reference/protocol-events.md)
+    actor: str | None  # the principal that caused it
+    correlation_id: Identifier | None  # the same for all events of one chain
+    causation_id: Identifier | None  # the id or revision of its cause
+    hops: int  # the length of the handler chain that led to it
+    traceparent: str | None  # the W3C trace context
+    wall_ms: int  # the Unix time of its log entry
+    log_index: int  # the position of that entry in the Raft log
     ordinal: int  # position among the events of its log entry
     size_bytes: int  # stored size, which counts towards a reader's byte limits
 

@@ -68,11 +68,11 @@ class HookContext:
     """The argument of a handler: its events, and details of the current attempt."""
 
     deliveries: tuple[Delivery, ...]  # more than one only for a batch handler
-    handler: str
-    attempt: int  # from 1
+    handler: str  # the handler's name
+    attempt: int  # the number of this attempt, from 1
     fencing_token: int  # higher than any earlier owner's, for external systems to compare
-    cluster_id: str
-    log: Log
+    cluster_id: str  # the ID of the cluster
+    log: Log  # a logger with fields, as in `log.info("reserving", order=7)`
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
     traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
     scope: trio.CancelScope | None = None  # see `cancel_scope`
@@ -176,10 +176,12 @@ class HookContext:
 
     @property
     def key(self) -> str | None:
+        """The event's key."""
         return self.delivery.event.key
 
     @property
     def revision(self) -> int:
+        """The event's position in the log."""
         return self.delivery.event.revision
 
     @property

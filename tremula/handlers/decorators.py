@@ -122,15 +122,15 @@ def hook(
 
 
 class JobSettings(JobOptions, total=False):
-    """The defaults of a function's jobs, and the arguments of `hook` that apply to jobs."""
+    """The options of `@job`: these, and all `JobOptions` as the defaults of its jobs."""
 
-    name: str | None
-    loop: Loop | None
-    version: int | None
-    scope: str | None
-    selector: Mapping[str, str] | None
-    enabled: bool | None
-    required: bool | None
+    name: str | None  # the job's name, by default the function's
+    loop: Loop | None  # "asyncio" or "trio", for an async function
+    version: int | None  # on nodes: the version of the handler's policy
+    scope: str | None  # on nodes: which of them run it (docs/guides/hooks.md)
+    selector: Mapping[str, str] | None  # with `scope="selector"`: the labels that a node needs
+    enabled: bool | None  # on nodes: whether the handler is enabled initially
+    required: bool | None  # on nodes: do not start if the function cannot load
 
 
 class JobDecorator(Protocol):

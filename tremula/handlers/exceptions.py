@@ -43,7 +43,7 @@ class Snooze(Exception):
         if not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
             raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
         super().__init__(f"not for {format_duration(found)}")
-        self.delay_ms = found
+        self.delay_ms = found  # the time until the job runs again
 
 
 class Stopped(BaseException):

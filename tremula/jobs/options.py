@@ -33,55 +33,58 @@ class JobOptions(TypedDict, total=False):
     """The options of a job; see docs/guides/job-options.md."""
 
     priority: Literal["critical", "high", "normal", "low"] | int
-    delay: Duration | None
+    """From -100 to 100; higher runs first."""
+    delay: Duration | None  # the time before it may start
     delay_ms: int | None
-    at: datetime | str | None  # a time without a zone is local time
+    at: datetime | str | None  # the earliest start; a time without a zone is local time
     at_ms: int | None
-    key: str | None
-    concurrency_key: str | None
-    concurrency: int | None
-    tenant: str | None
-    unique_key: str | None
-    unique: Duration | bool | None  # without a key, the name and payload decide
+    key: str | None  # jobs with the same key run one at a time
+    concurrency_key: str | None  # jobs with this key share the limit `concurrency`
+    concurrency: int | None  # how many jobs with its `concurrency_key` may run together
+    tenant: str | None  # tenants take turns in the queue
+    unique_key: str | None  # only one unfinished job can have this key
+    unique: Duration | bool | None
+    """How long the unique key stays reserved; without one, the name and payload decide."""
     unique_ms: int | None
     if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
-    tags: Iterable[str]
-    timeout: Duration | None
+    """What a duplicate does; by default it returns the existing job."""
+    tags: Iterable[str]  # labels to search by
+    timeout: Duration | None  # the time limit of one attempt
     timeout_ms: int | None
-    max_attempts: int | None
-    backoff: Duration | Iterable[Duration] | None
+    max_attempts: int | None  # the number of attempts, by default the queue's
+    backoff: Duration | Iterable[Duration] | None  # the delays between attempts; the last repeats
     backoff_ms: Iterable[int] | None
     backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
     backoff_max_ms: int | None
-    max_age: Duration | None
+    max_age: Duration | None  # it is not retried later than this after its submission
     max_age_ms: int | None
-    deadline: Duration | None  # after its submission; it is then cancelled
+    deadline: Duration | None  # it is cancelled this long after its submission
     deadline_ms: int | None
-    expires: Duration | None  # after it is due; it is then cancelled if it waits
+    expires: Duration | None  # it is cancelled if it still waits this long after it is due
     expires_ms: int | None
-    rate: str | None  # such as "10/1m"
+    rate: str | None  # a limit on starts for its `rate_key`, such as "10/1m"
     rate_key: str | None  # by default the tenant, or else the job's name
-    debounce: Duration | None
+    debounce: Duration | None  # it is due once no duplicate was submitted for this long
     debounce_ms: int | None
-    debounce_max: Duration | None
+    debounce_max: Duration | None  # the longest such wait, by default ten times `debounce`
     debounce_max_ms: int | None
 
 
 class QueueOptions(TypedDict, total=False):
     """The options of a queue. None restores the default."""
 
-    lease: Duration | None
+    lease: Duration | None  # a worker that is silent for this long loses its job; default "30s"
     lease_ms: int | None
-    max_attempts: int | None
-    backoff: Duration | Iterable[Duration] | None
+    max_attempts: int | None  # the number of attempts of a job; default 5
+    backoff: Duration | Iterable[Duration] | None  # the delays between attempts; the last repeats
     backoff_ms: Iterable[int] | None
     backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
     backoff_max_ms: int | None
-    concurrency: int | None
-    rate: str | None
-    keep: Duration | None
+    concurrency: int | None  # how many jobs may run together; default 10,000
+    rate: str | None  # a limit on starts, such as "100/1m"
+    keep: Duration | None  # how long finished jobs are kept; default "1h"
     keep_ms: int | None
-    losses_max: int | None
+    losses_max: int | None  # a job is dead after losing this many workers; default 3
 
 
 _DURATIONS: Final = (

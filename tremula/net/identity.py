@@ -21,8 +21,8 @@ class CertificateError(Exception):
 
     def __init__(self, path: Path, detail: str) -> None:
         super().__init__(path, detail)
-        self.path = path
-        self.detail = detail
+        self.path = path  # the file that cannot be used
+        self.detail = detail  # the reason
 
     def __str__(self) -> str:
         return f"{self.path}: {self.detail}"

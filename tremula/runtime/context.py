@@ -28,7 +28,7 @@ class _Ready(int):
 class JobContext(HookContext):
     """A job and its current attempt. It has the members of both `HookContext` and `Job`."""
 
-    queue: str
+    queue: str  # the name of the job's queue
     leased: Any = None  # in `client.work`: the `Job`, `AsyncioJob` or `TrioJob`
     # what `complete`, `fail`, `snooze` or `give_up` has put in the place of the return value
     decided: list[object] = field(default_factory=list)

@@ -33,24 +33,24 @@ def now_ms() -> int:
 class SubmittedJob:
     """A snapshot of a job in a `FakeCluster`."""
 
-    id: int
-    queue: str
-    name: str
-    payload: bytes
-    content_type: str | None
-    headers: dict[str, str] | None
+    id: int  # the job ID
+    queue: str  # the name of its queue
+    name: str  # the job's name
+    payload: bytes  # as it was sent; see `content`
+    content_type: str | None  # the media type of the payload
+    headers: dict[str, str] | None  # the headers given at submission
     options: dict[str, Any]
     """As they are sent to a node, such as `{"delay_ms": 60000}`."""
     state: str
     """One of "scheduled", "ready", "running", "completed", "dead" and "cancelled"."""
-    submitted_ms: int
-    started_ms: int | None = None
-    ended_ms: int | None = None
-    attempt: int = 0
+    submitted_ms: int  # the Unix time of its submission
+    started_ms: int | None = None  # the Unix time at which its last attempt started
+    ended_ms: int | None = None  # the Unix time at which it ended
+    attempt: int = 0  # the number of its last attempt, or 0 before the first
     result: str | bytes | None = None  # JSON or bytes
-    failures: tuple[Failure, ...] = ()
-    progress: int | None = None
-    log: str = ""
+    failures: tuple[Failure, ...] = ()  # the failed attempts, each with `number` and `error`
+    progress: int | None = None  # the percentage that it reported last
+    log: str = ""  # the text that it logged
 
     def content(self) -> Any:
         """Return the decoded payload."""

@@ -87,9 +87,9 @@ class Suspended(BaseException):
 class On:
     """Something that `Run.first` can wait for."""
 
-    kind: str
-    name: str
-    of_key: str | None = None
+    kind: str  # "event" or "signal"
+    name: str  # the pattern of topics, or the name of the signal
+    of_key: str | None = None  # the key that the event must have
 
     @classmethod
     def event(cls, pattern: str, *, key: str | None = None) -> On:
@@ -110,10 +110,10 @@ class On:
 class Message(NamedTuple):
     """The event, key change or signal that ended a wait."""
 
-    source: On
-    topic: str  # or the name of the signal
-    key: str | None
-    event: Event
+    source: On  # the alternative that ended the wait
+    topic: str  # the event's topic, or the name of the signal
+    key: str | None  # the event's key
+    event: Event  # the whole event
 
     def content(self, kind: Any = Any) -> Any:
         """Return the data as `HookContext.content` does, converted to a type if one is given."""
@@ -123,8 +123,8 @@ class Message(NamedTuple):
 
 
 class _StepFields(NamedTuple):
-    name: str
-    attempt: int  # from 1
+    name: str  # the step's name in the journal
+    attempt: int  # the number of this attempt, from 1
     idempotency_key: str  # the same for all attempts, for deduplication in other systems
 
 

@@ -62,13 +62,13 @@ JobIds = list[int]  # `list` is a method below
 class Filters(TypedDict, total=False):
     """Conditions that jobs must all meet."""
 
-    state: str | None
-    name: str | None
-    tag: str | None
-    key: str | None
-    concurrency_key: str | None
-    unique_key: str | None
-    tenant: str | None
+    state: str | None  # a state of docs/guides/jobs.md, such as "dead"
+    name: str | None  # the job's name
+    tag: str | None  # one of its tags
+    key: str | None  # its ordering key
+    concurrency_key: str | None  # the key of its concurrency limit
+    unique_key: str | None  # the key that identifies its duplicates
+    tenant: str | None  # the tenant that it was submitted for
     error: str | None  # a substring of an error
     search: str | None  # an ID, or a substring of a name, key, tenant, tag or error
     text: str | None  # the same, or a substring of the payload
@@ -80,8 +80,8 @@ class Filters(TypedDict, total=False):
 class Changes(TypedDict, total=False):
     """Options that can be changed on a waiting job."""
 
-    priority: Literal["critical", "high", "normal", "low"] | int
-    delay: Duration  # from now
+    priority: Literal["critical", "high", "normal", "low"] | int  # the new priority
+    delay: Duration  # the time from now until it may start
     delay_ms: int
 
 
@@ -96,8 +96,8 @@ class JobHandle(Generic[Result_co]):
         is_new: bool = False,
         result_type: Any = Any,
     ) -> None:
-        self.queue = queue
-        self.id = identity
+        self.queue = queue  # the name of the job's queue
+        self.id = identity  # the job ID, for `client.job(queue, id)`
         self.is_new = is_new  # False if the submission matched an existing job
         self.result_type = result_type
         self._requesting = requesting
@@ -206,7 +206,7 @@ class Queue:
     """A handle for a queue, which need not exist yet."""
 
     def __init__(self, requesting: Requesting, name: str) -> None:
-        self.name = name
+        self.name = name  # the queue's name
         self._requesting = requesting
 
     async def define(self, **options: Unpack[QueueOptions]) -> None:

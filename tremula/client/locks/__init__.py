@@ -37,24 +37,24 @@ class LockOptions(TypedDict, total=False):
 class Contender(NamedTuple):
     """A holder of a lock or a waiter for it. A leader is the holder of an election."""
 
-    key: str
-    token: int
-    lease: int
-    is_holder: bool
+    key: str  # its key, `NAME/LEASE`
+    token: int  # its fencing token
+    lease: int  # the ID of its lease
+    is_holder: bool  # false while it waits
     kind: str | None  # None for a key that was written with a plain put
-    limit: int
-    actor: str | None
-    value: bytes | None
+    limit: int  # the number of holders that the lock allows
+    actor: str | None  # the principal that requested the lock
+    value: bytes | None  # the value of its key, such as a leader's address
 
 
 class LockSummary(NamedTuple):
     """A lock with the number of its holders and waiters."""
 
-    name: str
-    kind: str | None
-    limit: int
-    holders: int
-    waiters: int
+    name: str  # the lock's name
+    kind: str | None  # "lock", "semaphore" or "election"
+    limit: int  # the number of holders that it allows
+    holders: int  # the number of current holders
+    waiters: int  # the number of contenders that wait
 
 
 class OpenBlocks(Generic[T]):
@@ -82,7 +82,7 @@ class Lock:
     """
 
     def __init__(self, client: Requesting, settings: LockSettings) -> None:
-        self.name = settings.name
+        self.name = settings.name  # the lock's name
         self._settings = settings
         self._client = client
         self._blocks: OpenBlocks[HeldLock] = OpenBlocks()
