@@ -12,9 +12,7 @@ from tremula.shadowing import find
 
 if TYPE_CHECKING:
     from tremula import effects, errors
-    from tremula.client import Client as TrioClient
-    from tremula.client import ClientOptions, Entry, Event
-    from tremula.client import open_client as open_trio_client
+    from tremula.client import ClientOptions, Entry, Event, TrioClient, TrioLease, open_trio_client
     from tremula.client.asyncio import AsyncioClient, AsyncioJob
     from tremula.client.asyncio import open_client as open_asyncio_client
     from tremula.client.asyncio_coordination import AsyncioHeldLock, AsyncioLease
@@ -24,7 +22,6 @@ if TYPE_CHECKING:
     from tremula.client.blocking import open_client
     from tremula.client.indexes import Index, Record, UniqueViolation
     from tremula.client.jobs.handle import Job as TrioJob
-    from tremula.client.leases.lease import Lease as TrioLease
     from tremula.client.locks.facade import BlockingHeldLock as HeldLock
     from tremula.client.locks.held_lock import HeldLock as TrioHeldLock
     from tremula.client.tuples import Subspace, pack, unpack
@@ -200,7 +197,7 @@ __all__ = [
 ]
 _NAMES_BY_MODULE = {
     "tremula.errors": " ".join(__all__),  # unless listed below
-    "tremula.client": "ClientOptions Entry Event",
+    "tremula.client": "ClientOptions Entry Event TrioClient TrioLease open_trio_client",
     "tremula.client.asyncio": "AsyncioClient AsyncioJob",
     "tremula.client.asyncio_coordination": "AsyncioHeldLock AsyncioLease",
     "tremula.client.blocking": "open_client",
@@ -227,15 +224,12 @@ _ALIASES = {
     "HeldLock": "tremula.client.locks.facade:BlockingHeldLock",
     "Job": "tremula.client.blocking:BlockingJob",
     "Lease": "tremula.client.blocking:BlockingLease",
-    "TrioClient": "tremula.client:Client",
     "TrioHeldLock": "tremula.client.locks.held_lock:HeldLock",
     "TrioJob": "tremula.client.jobs.handle:Job",
-    "TrioLease": "tremula.client.leases.lease:Lease",
     "__version__": "tremula.version:VERSION",
     "effects": "tremula.effects:",
     "errors": "tremula.errors:",
     "open_asyncio_client": "tremula.client.asyncio:open_client",
-    "open_trio_client": "tremula.client:open_client",
 }
 _HOMES = {
     name: f"{module}:{name}" for module, names in _NAMES_BY_MODULE.items() for name in names.split()

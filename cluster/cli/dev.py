@@ -25,7 +25,7 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.core.node.nonblocking_output import NonBlockingStreams
 from cluster.features.support.diagnosis import named_problem
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import Client, ClientOptions, open_trio_client
 from tremula.net.tls import client_context
 
 READY_TIMEOUT_S = 30.0
@@ -280,7 +280,7 @@ def _client(nodes: list[DevNode], cluster: DevCluster) -> AbstractAsyncContextMa
     options, tls = ClientOptions(token=cluster.token), None
     if cluster.ca and cluster.certificate and cluster.key:
         tls = client_context(Path(cluster.ca), Path(cluster.certificate), Path(cluster.key))
-    return open_client([node.config.listen.client for node in nodes], tls=tls, options=options)
+    return open_trio_client([node.config.listen.client for node in nodes], tls=tls, options=options)
 
 
 COMMANDS = {"dev": _dev}

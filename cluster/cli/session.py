@@ -19,7 +19,7 @@ from cluster.cli.dev_file import dev_file_path, read_dev_file
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
-from tremula.client import Client, ClientOptions, Endpoint, environment, open_client
+from tremula.client import Client, ClientOptions, Endpoint, environment, open_trio_client
 from tremula.errors import unwrap_single
 from tremula.tasks import tracing
 from tremula.values.traceparent import normalized
@@ -114,7 +114,7 @@ class Cli:
         """Open a client for the cluster, or for the given nodes."""
         timeout_ms = int((timeout_s or self.timeout_s) * 1000)
         options = replace(self.options, timeout_ms=timeout_ms)
-        return open_client(endpoints or self.endpoints, tls=self.tls, options=options)
+        return open_trio_client(endpoints or self.endpoints, tls=self.tls, options=options)
 
     async def request(self, name: str, args: Sequence[Any] = ()) -> Any:
         """Connect, and send one request."""

@@ -27,7 +27,7 @@ from cluster.features.support.diagnosis import (
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
 from hooks.control.stage import merge
-from tremula.client import ClientOptions, Endpoint, open_client
+from tremula.client import ClientOptions, Endpoint, open_trio_client
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.lifetime import Lifetime
 from tremula.client.portal import Host, Portal
@@ -146,7 +146,7 @@ class Nodes:
 
         async with trio.open_nursery() as outer:
             network = _NamedDialer(TcpNetwork(outer), queried)
-            connect = partial(open_client, tls=self._tls, options=options, network=network)
+            connect = partial(open_trio_client, tls=self._tls, options=options, network=network)
             async with trio.open_nursery() as nursery:
                 for endpoint in queried:
                     nursery.start_soon(query, endpoint)

@@ -18,7 +18,7 @@ from simulation.node.observer import Observer
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.options import Options
 from simulation.trace import Trace, kind_of
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import Client, ClientOptions, open_trio_client
 
 
 class Hosts(ABC):
@@ -97,7 +97,7 @@ class Hosts(ABC):
         names = random.sample(self.names, len(self.machines))
         if first is not None:
             names.sort(key=lambda name: name != first)
-        return open_client(
+        return open_trio_client(
             [(name, CLIENT_PORT) for name in names],
             network=self.site.links.at(client_host(number)),
             random=random,

@@ -1,6 +1,10 @@
-"""The Python client of a cluster."""
+"""The trio client, on which the blocking and the asyncio client are built.
 
-from tremula.client.client import Client, open_client
+Applications import from `tremula`. Unlike there, `open_client`, `Client` and `Lease` are the trio
+forms here; prefer their names `open_trio_client`, `TrioClient` and `TrioLease`.
+"""
+
+from tremula.client.client import Client, open_client, open_trio_client
 from tremula.client.connector import Endpoint
 from tremula.client.consumer import Consumer
 from tremula.client.delivery import Delivery
@@ -16,6 +20,9 @@ from tremula.client.subscription import Start, Subscription
 from tremula.client.tokens import Tokens
 from tremula.client.vetoes import Vetoes
 from tremula.client.webhooks import Webhooks
+
+TrioClient = Client
+TrioLease = Lease
 
 __all__ = [
     "Client",
@@ -38,7 +45,10 @@ __all__ = [
     "Start",
     "Subscription",
     "Tokens",
+    "TrioClient",
+    "TrioLease",
     "Vetoes",
     "Webhooks",
     "open_client",
+    "open_trio_client",
 ]

@@ -1,12 +1,12 @@
 """The asyncio client.
 
-    async with open_client("127.0.0.1:7470") as client:
+    async with open_asyncio_client("127.0.0.1:7470") as client:
         await client.put("greeting", b"hello")
         async with client.group("billing").consume() as deliveries:
             async for delivery in deliveries:  # acks the previous one
                 print(delivery.event.payload)
 
-`client = open_client(...)` stays open until `await client.aclose()`.
+`client = open_asyncio_client(...)` stays open until `await client.aclose()`.
 
 The methods are those of `tremula.client.Client`, with the same arguments, results and errors. The
 client makes requests on the caller's event loop (drivers/asyncio.py). Cancelling a coroutine stops

@@ -1,6 +1,6 @@
 """The trio client, whose requests the other clients also run, on their own drivers.
 
-    async with open_client([("127.0.0.1", 7470)]) as client:
+    async with open_trio_client([("127.0.0.1", 7470)]) as client:
         revision = await client.put("greeting", b"hello")
 
 Any node serves requests. A request is retried on other nodes while that is safe, until its timeout.
@@ -449,7 +449,7 @@ def make_client(
 
 
 @asynccontextmanager
-async def open_client(
+async def open_trio_client(
     endpoints: Endpoints | None = DEFAULT_ENDPOINTS,
     *,
     tls: ssl.SSLContext | None = None,
@@ -457,7 +457,7 @@ async def open_client(
     network: Dialer | None = None,
     random: Random | None = None,
 ) -> AsyncIterator[Client]:
-    """Open a client for the duration of the block.
+    """Open a trio client for the duration of an `async with` block.
 
     It connects in the background to the first endpoint that responds. Requests wait for the
     connection until their timeout. Without `endpoints`, the TREMULA_* variables apply, as in the
@@ -482,7 +482,7 @@ async def open_client(
             )
             if network is None:
                 client.settings = ConnectionSettings(addresses, tls, options)
-                client.open_another = lambda: open_client(addresses, tls=tls, options=options)
+                client.open_another = lambda: open_trio_client(addresses, tls=tls, options=options)
             try:
                 yield client
             except trio.Cancelled as error:
@@ -502,6 +502,9 @@ async def open_client(
         problem = problem or unwrap_single(group)
     if problem is not None:
         raise problem
+
+
+open_client = open_trio_client  # its name until 0.4
 
 
 def _result(item: list[Any], result: Any) -> Any:

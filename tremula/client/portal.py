@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tremula.client import forks
 from tremula.client.call import is_permanent
-from tremula.client.client import Client, open_client, record_exit_error
+from tremula.client.client import Client, open_trio_client, record_exit_error
 from tremula.client.connector import Affinity, Endpoint
 from tremula.client.delivery import Delivery, Effect, verdict_of
 from tremula.client.drivers import REENTERED
@@ -70,7 +70,7 @@ class Portal:
         host: Host | None = None,
     ) -> None:
         """`network` replaces the real network while its nursery runs, and `host` the thread."""
-        self._open = partial(open_client, endpoints, tls=tls, options=options)
+        self._open = partial(open_trio_client, endpoints, tls=tls, options=options)
         self._network = network
         self._client: Client | None = None
         self._nursery: trio.Nursery | None = None

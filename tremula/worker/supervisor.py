@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from tremula.client import open_client
+from tremula.client import open_trio_client
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.worker import Work
 from tremula.runtime.logs import log
@@ -123,7 +123,7 @@ class _Supervisor:
     async def _work(self, queue: str, task_status: trio.TaskStatus[None]) -> None:
         settings = self._settings
         endpoints, tls, options = self._program.connection_of(queue)
-        async with open_client(endpoints, tls=tls, options=options) as client:
+        async with open_trio_client(endpoints, tls=tls, options=options) as client:
             jobs = Jobs(client, queue, concurrency=settings.concurrency)
             worker = Work(jobs, self._pool, grace_s=settings.grace_s, drain_s=settings.drain_s)
             self._workers[queue] = worker
