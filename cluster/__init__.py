@@ -1,4 +1,4 @@
-"""The node: Raft, state machine, protocol, client, command line, security, configuration."""
+"""The node and its features, the gateways and the command line. The client is in `tremula`."""
 
 from typing import Final
 

@@ -1,6 +1,6 @@
-"""The ordered event log: topics, events, subscriptions and consumer groups.
+"""The ordered event log: publishing, retention, subscriptions, consumer groups and job queues.
 
-This is the lowest package and imports none of the others. All of it is pure code: synchronous,
+Of our other packages, it imports only `tremula`. All of it is pure code: synchronous,
 deterministic, and working on the SQLite connection that it is given. It uses no clock, randomness,
 sockets or logging.
 """

@@ -1,4 +1,4 @@
-"""Bugs planted into the Raft core. Each removes one rule of the hardening."""
+"""Bugs planted into the Raft core. Each removes one rule of cluster/core/raft/README.md."""
 
 from __future__ import annotations
 

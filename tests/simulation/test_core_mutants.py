@@ -19,7 +19,7 @@ SEEDS_MAX = 40
 """Each seed runs with three and with five nodes."""
 NODES = (3, 5)
 WORLDS: dict[str, Callable[..., World]] = {
-    # The core without one rule of the hardening.
+    # The core without one of its rules.
     **{core.__name__: partial(World, core_class=core) for core in mutants.CORES},
     **{driver.__name__: partial(World, driver_class=driver) for driver in mutants.DRIVERS},
     # Without persistent votes, compared clocks, or the identity of a data directory.

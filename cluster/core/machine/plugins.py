@@ -75,7 +75,7 @@ class MachinePlugin:
     on_members_replaced: tuple[Callable[[Connection, str, list[str]], None], ...] = ()
     """`(connection, node, old members)`: a restore is about to replace them with a new node."""
 
-    # --- keys with a value in the `lease` column; a plain put calls no hook ---
+    # --- keys with a value in the `lease` column; a plain put calls none of these ---
 
     check_attach: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
     """`(apply, lease, row id or None, size of the value)`: may reject a put before it writes."""

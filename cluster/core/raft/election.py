@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
+from pysyncobj.dns_resolver import DnsCachingResolver
+
 from cluster.core.raft.log import LogEntry, LogStore
 from cluster.core.raft.messages import Message
 
@@ -33,6 +35,9 @@ def _private_copy() -> ModuleType:
     module.monotonicTime = lambda: 0.0  # type: ignore[attr-defined]
     module.createJournal = lambda journal: journal  # type: ignore[attr-defined]
     module.createPoller = lambda kind: _NoPoller()  # type: ignore[attr-defined]
+    # Each new object writes its settings to the resolver, which the whole process would share.
+    resolver = DnsCachingResolver(cacheTime=0, failCacheTime=0)
+    module.globalDnsResolver = lambda: resolver  # type: ignore[attr-defined]
     module.pickle = None  # type: ignore[attr-defined]  # nothing may reach it
     return module
 
