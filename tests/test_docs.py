@@ -1,6 +1,7 @@
 """Check the documentation: links, file names, generated sections and runnable examples."""
 
 import ast
+import inspect
 import json
 import os
 import re
@@ -13,10 +14,11 @@ from pathlib import Path
 
 import pytest
 
+import tremula.outbox
 import tremula.testing
 from cluster import __version__
 from cluster.gateway.manual import render
-from docs.tools import generate
+from docs.tools import generate, python_reference
 from tests.cluster.cli_node import run
 
 ROOT = Path(__file__).parents[1]
@@ -27,7 +29,7 @@ PACKAGES = ("pubsub", "hooks", "cluster", "simulation", "tremula")
 PACKAGE_READMES = tuple(
     sorted(page for name in PACKAGES for page in (ROOT / name).rglob("README.md"))
 )
-HARDENING = ROOT / "cluster" / "core" / "raft" / "README.md"
+RAFT_README = ROOT / "cluster" / "core" / "raft" / "README.md"
 DOCUMENTS = (
     *sorted(ROOT.glob("*.md")), *sorted((ROOT / "tests").rglob("README.md")),
     *PACKAGE_READMES, *sorted((ROOT / "docs").rglob("*.md")),
@@ -152,9 +154,9 @@ def _methods(source: str) -> Iterator[tuple[str, str]]:
                     yield node.name, item.name
 
 
-def test_the_hardening_names_tests_and_methods_that_exist() -> None:
+def test_the_raft_readme_names_tests_and_methods_that_exist() -> None:
     """The Raft README refers only to existing code."""
-    text = HARDENING.read_text()
+    text = RAFT_README.read_text()
     files = (path for folder in ("tests", *PACKAGES) for path in (ROOT / folder).rglob("*.py"))
     sources = [path.read_text() for path in files]
     tests = set(re.findall(r"def (test_\w+)\(", "".join(sources)))
@@ -201,12 +203,14 @@ def _write_example(page: Path, folder: Path) -> None:
 
 @pytest.mark.usefixtures("only_dev_cluster")
 def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
-    """Every `cluster` command succeeds against three real nodes, and the hook writes its key."""
+    """Every `cluster` command succeeds on three real nodes. The hook, job and workflow all run."""
     _write_example(README, tmp_path)
     (commands,) = _commands(README)
     output = _dev(tmp_path, commands, "--hooks", "hooks.toml")
     assert "hello" in output
     assert "handled/order-1" in output
+    assert "3 x tea" in output
+    assert "sold a book" in output
 
 
 @pytest.mark.slow
@@ -247,7 +251,8 @@ def test_the_index_lists_every_page() -> None:
     pages = {
         page.relative_to(DOCS).as_posix()
         for page in DOCS.rglob("*.md")
-        if page not in DECISIONS and page.parent.name != "runbooks"  # both have their own index
+        # These have their own indexes.
+        if page not in DECISIONS and page.parent.name not in ("runbooks", "python")
     }
     assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md", *MOVED}
 
@@ -268,12 +273,39 @@ def test_no_install_command_needs_pypi() -> None:
 
 
 def test_the_python_reference_has_every_public_name() -> None:
-    """The trio form stands for all three forms of a class, and errors have their own page."""
-    listed = re.findall(r"^::: .*\.(\w+)$", (DOCS / "reference/python.md").read_text(), re.M)
-    errors = re.findall(r"`(\w+)`", (DOCS / "reference/errors.md").read_text())
-    public = {*tremula.__all__, *tremula.testing.__all__} - {"__version__", "effects", "errors"}
-    others = public - {*listed, *errors}
-    assert [name for name in others if f"Trio{name.removeprefix('Asyncio')}" not in listed] == []
+    """The index names the async forms of a class, and errors have their own page."""
+    listed = {item.name.rpartition(".")[2] for item in python_reference.items()}
+    text = "".join((DOCS / f"reference/{page}.md").read_text() for page in ("python", "errors"))
+    public = {*tremula.__all__, *tremula.testing.__all__, *tremula.outbox.__all__}
+    others = public - listed - set(re.findall(r"`(\w+)`", text))
+    assert others == {"__version__", "effects", "errors", "inbox", "BlockingRun"}
+
+
+def test_the_python_reference_has_every_method_and_option() -> None:
+    """`cluster docs` prints them, on pages that the index links to."""
+    pages = [f"python/{page}.md" for page in python_reference.PAGES]
+    assert set(pages) <= set(_LINK.findall((DOCS / "reference/python.md").read_text()))
+    text = "".join(run("docs", page).out for page in pages)
+    methods = {name for name, _ in inspect.getmembers(tremula.Client, inspect.isfunction)}
+    public = {name for name in methods if not name.startswith("_")}
+    assert public == set(re.findall(r"### `Client\.(\w+)`", text))
+    options = set(re.findall(r"Unpack\[(\w+)\]", text))
+    assert options <= set(re.findall(r"## Class `(\w+)`", text))
+
+
+def test_the_python_reference_has_every_member() -> None:
+    """It reads the source, so it could miss a member that is defined in an unusual way."""
+    for item in python_reference.items():
+        if inspect.isclass(item.value):
+            internal = python_reference.INTERNAL.get(item.name, [])
+            known = {*item.members, *internal, *dir(dict), *dir(tuple), *dir(Exception)}
+            missing = [name for name in dir(item.value) if name[0] != "_" and name not in known]
+            assert missing == [], item.name
+
+
+def test_every_public_name_has_a_description() -> None:
+    """Add a docstring or a comment, or list the name as internal in python_pages.toml."""
+    assert list(python_reference.undescribed()) == []
 
 
 @pytest.mark.slow
@@ -287,9 +319,7 @@ def test_the_site_builds(tmp_path: Path) -> None:
     assert build.returncode == 0, build.stderr
     assert (tmp_path / "search/search_index.json").exists()
     assert [name for name in RELEASED if not (tmp_path / f"{name}.html").exists()] == []
-    api = (tmp_path / "reference/python.html").read_text()
-    for method in ("put", "publish", "submit", "lock"):  # from the class and from its bases
-        assert f'id="tremula.TrioClient.{method}"' in api
+    assert 'id="clientput"' in (tmp_path / "reference/python/keys.html").read_text()
 
 
 def _dev(folder: Path, lines: list[list[str]], *options: str) -> str:

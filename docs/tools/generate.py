@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from docs.tools import sections, typescript
+from docs.tools import python_reference, sections, typescript
 from docs.tools.commands import render_commands
 from docs.tools.configuration import render_reference
 from docs.tools.limits import render_limits
@@ -31,6 +31,10 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "requests": render_markdown,
     "limits": render_limits,
     "job-states": sections.render_job_states,
+    **{
+        f"python-{page}": partial(python_reference.render_page, page)
+        for page in python_reference.PAGES
+    },
     **{prefix: partial(sections.render_events, f"{prefix}.") for prefix in _EVENT_PREFIXES},
     **{
         f"{group}-metrics": partial(sections.render_metrics, group)

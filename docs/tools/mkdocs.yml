@@ -11,28 +11,6 @@ not_in_nav: |
 hooks: [repository_links.py]
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [../..]
-          options:
-            preload_modules: [cluster, hooks, pubsub, simulation]  # `tremula` re-exports their names.
-            filters:  # Private names, and those that only the parts of the client use.
-              - "!^(_|link_|take_)"
-              - "!^(dispatcher|driver|nursery|random|consumers|renewer|open_leases|open_another)$"
-              - "!^(client_closed|tell_news|lose_session|stand_for|verdict_name|start_span)$"
-              - "!^(end_nowait|lose|detach|finish|again|holder|exchange|clients|to_wire)$"
-              - "!^(of|listing|traces_outcomes)$"
-            heading_level: 3
-            inherited_members: true
-            members_order: source
-            separate_signature: true
-            show_bases: false
-            show_if_no_docstring: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 theme:
   name: material
   font: false  # Web fonts would need internet access.
@@ -114,8 +92,22 @@ nav:
       - concepts/guarantees.md
       - concepts/glossary.md
       - adr/README.md
-  - Reference:
+  - Python API:
       - reference/python.md
+      - Connecting: reference/python/connecting.md
+      - Keys: reference/python/keys.md
+      - Events: reference/python/events.md
+      - Consumers: reference/python/consumers.md
+      - Hooks: reference/python/hooks.md
+      - Effects: reference/python/effects.md
+      - Jobs: reference/python/jobs.md
+      - Workflows: reference/python/workflows.md
+      - Leases and locks: reference/python/locks.md
+      - Collections: reference/python/collections.md
+      - Administration: reference/python/administration.md
+      - SQL outbox: reference/python/outbox.md
+      - Testing: reference/python/testing.md
+  - Reference:
       - reference/workflows.md
       - reference/values.md
       - reference/cli.md

@@ -44,7 +44,7 @@ in_ms = raises_malformed(durations.in_ms)
 class TimeoutOptions(TypedDict, total=False):
     """A timeout that overrides the client's default."""
 
-    timeout: Duration | None  # like "5s"
+    timeout: Duration | None  # how long to wait for the result, such as "5s"
     timeout_ms: int | None
 
 

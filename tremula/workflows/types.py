@@ -39,7 +39,7 @@ class StepOptions(TypedDict, total=False):
     """The options of a step."""
 
     max_attempts: int
-    """The default is 3."""
+    """The number of attempts, by default 3."""
     backoff: Iterable[Duration]
     """The delays between attempts, of which the last repeats. The default is 1 s, 10 s, 1 min."""
     timeout: Duration | None

@@ -73,7 +73,7 @@ class Filters(TypedDict, total=False):
     search: str | None  # an ID, or a substring of a name, key, tenant, tag or error
     text: str | None  # the same, or a substring of the payload
     from_ms: int | None  # the earliest time of submission
-    to_ms: int | None  # the latest
+    to_ms: int | None  # the latest time of submission
     runs: bool | None  # only workflow runs, or only other jobs
 
 
@@ -425,7 +425,8 @@ class Queueing(Requesting):
         """Run a function for each job of a queue, until SIGTERM or Ctrl-C.
 
         `functions` is one function, a list of functions with `@job` or `@workflow`, or a mapping
-        from job names to functions. Async functions run under trio, and others in threads.
+        from job names to functions. Sync functions run in threads. Async ones run on the loop of
+        an async client; the blocking client picks asyncio or trio, whichever their code uses.
         docs/guides/workers.md compares this with the supervised worker.
         """
         from tremula.client.jobs import worker as job_worker

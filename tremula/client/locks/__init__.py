@@ -41,7 +41,7 @@ class Contender(NamedTuple):
     token: int  # its fencing token
     lease: int  # the ID of its lease
     is_holder: bool  # false while it waits
-    kind: str | None  # None for a key that was written with a plain put
+    kind: str | None  # "lock", "semaphore" or "election"; None if a plain put wrote the key
     limit: int  # the number of holders that the lock allows
     actor: str | None  # the principal that requested the lock
     value: bytes | None  # the value of its key, such as a leader's address

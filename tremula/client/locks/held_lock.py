@@ -65,7 +65,7 @@ class HeldLock:
     def __init__(self, client: Requesting, settings: LockSettings) -> None:
         self.name = settings.name  # the lock's name
         self.key = ""  # the holder's key, `NAME/LEASE`
-        self.lease = 0  # the id; keys that are attached to it are deleted after the release
+        self.lease = 0  # the ID of its lease; attached keys are deleted after the release
         self.token = 0  # the fencing token, which is greater for each later holder
         self.margin_s = min(settings.ttl_ms * 0.001 * MARGIN_SHARE, MARGIN_S_MAX)
         self.on_lost: Callable[[], object] = lambda: None  # called in the client's thread
