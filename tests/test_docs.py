@@ -231,7 +231,9 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
     assert "greeting" not in keys
 
 
-@pytest.mark.parametrize("page", generate.generated_pages(), ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "page", generate.generated_pages(), ids=lambda path: path.relative_to(DOCS).as_posix()
+)
 def test_generated_sections_are_current(page: Path) -> None:
     """The committed reference matches the code."""
     is_current = generate.render(page) == page.read_text()

@@ -138,8 +138,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     ) -> Any:
         """Send any request of docs/reference/protocol.md, and return its result.
 
-        `trace` is [correlation ID, causation ID, hops, traceparent]. `identity` is a write's own client
-        ID and request number. With it, the caller must repeat the write after an unknown outcome.
+        `trace` is [correlation ID, causation ID, hops, traceparent]. `identity` is a write's own
+        client ID and request number; the caller must then repeat it after an unknown outcome.
         """
         if timeout is not None or timeout_ms is not None:
             timeout_ms = in_ms("timeout", timeout, timeout_ms)

@@ -33,10 +33,10 @@ class Status(NamedTuple):
 class RefusedRow(NamedTuple):
     """A row that was set aside or postponed, with the first 1,000 bytes of its effect."""
 
-    id: int
-    created_ms: int
-    error: str
-    effect: str
+    id: int  # the row's id, for `retry`
+    created_ms: int  # the Unix time of its insert
+    error: str  # the reason
+    effect: str  # the start of its JSON text
 
 
 class Table:
