@@ -103,7 +103,11 @@ ACCESS_MUTANTS = [
     Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS),
     Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS),
     Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS),
-    Mutant(reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS),
+    Mutant(
+        reads_keep_the_rights_that_they_arrived_with,
+        "revoked token read",
+        pinned={**TOKENS, **LAGGING},
+    ),
     Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=TOKENS),
     Mutant(a_ticket_never_expires, "ticket outlives its lifetime", pinned=TOKENS),
     Mutant(

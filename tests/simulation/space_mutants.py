@@ -42,7 +42,7 @@ SPACE_MUTANTS = [
             "a_series_is_not_charged",
             Machine._run_each, " and not (apply.quotas and apply.is_metered)", "",
         ),
-        MISCHARGED, pinned=QUOTAS,
+        f"{MISCHARGED}|caches and fast paths", pinned=QUOTAS,
     ),
     Mutant(
         edit("a_duplicate_is_charged", quotas._run_and_charge, " or not has_written", ""),
