@@ -138,6 +138,10 @@ class Postgres(Server):
     url_prefix = "postgresql://postgres"
     crash_signal = signal.SIGQUIT
 
+    def drop_database(self, url: str) -> None:
+        with self._connect() as connection:
+            connection.execute(f"DROP DATABASE {url.rpartition('/')[2]} WITH (FORCE)")
+
     def _initialize_command(self) -> list[Any]:
         options = "-D data -U postgres --auth=trust --encoding=UTF8 --no-locale --no-sync"
         return [self.executable.with_name("initdb"), *options.split()]
@@ -248,8 +252,10 @@ def mysql() -> Iterator[Server]:
 
 
 @pytest.fixture
-def postgres_url(postgres: Server) -> str:
-    return postgres.create_database()
+def postgres_url(postgres: Postgres) -> Iterator[str]:
+    url = postgres.create_database()
+    yield url
+    postgres.drop_database(url)  # deleting its files is slow once they have reached the disk
 
 
 @pytest.fixture
