@@ -121,9 +121,8 @@ async def measure(folder: Path, celery: str, rounds: int) -> None:
                 rates[f"{queue} of 0.4"].append(await drain_rate(old, queue, "empty", count))
             rates["CPU, one process"].append(await drain_rate(new, "one", "busy", 8))
             rates["CPU, two processes"].append(await drain_rate(new, "two", "busy", 16))
+            print("; ".join(f"{name}: {rates[name][-1]:.1f}/s" for name in rates), flush=True)
         print(f"a slot is free after {await slot_delay_s(new):.2f} s")
-    for name, values in rates.items():
-        print(f"{name}: {', '.join(f'{each:.1f}' for each in values)} jobs/s")
     for name, baseline in RATIOS:
         print(f"{name} / {baseline}: {median(rates[name]) / median(rates[baseline]):.2f}")
 
