@@ -24,7 +24,8 @@ from tremula.client.blocking import BlockingClient, BlockingJob
 from tremula.client.connector import Endpoint
 from tremula.client.effects import put, submit
 from tremula.errors import Closed, JobFailed
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.handlers.decorators import hook
+from tremula.handlers.exceptions import GiveUp, Snooze, Stopped
 
 ROOT = Path(__file__).parents[3]
 
@@ -100,6 +101,9 @@ def test_functions_are_selected_by_job_name(worker: Worker, client: BlockingClie
         (ValueError("bad"), "ValueError: bad"),
         (GiveUp("never"), "never"),
         (SystemExit(3), "exit(3)"),
+        (KeyboardInterrupt(), "KeyboardInterrupt"),
+        (asyncio.CancelledError(), "ancelled"),
+        (Stopped(), "Stopped"),
     ],
 )
 def test_a_function_that_raises_fails_its_job(
@@ -111,14 +115,23 @@ def test_a_function_that_raises_fails_its_job(
         if job.payload():
             raise error
 
+    def on(loop: Any) -> Any:
+        @hook(loop=loop)
+        async def fail_async(job: Any) -> None:
+            fail(job)
+
+        return fail_async
+
     queue = f"raises{type(error).__name__}"
     client.queue(queue).define(max_attempts=1)
-    worker.start(queue, fail)
-    failed = client.submit(queue, "any", 1)
-    client.submit(queue, "any", 0).wait()
-    with pytest.raises(JobFailed) as raised:
-        failed.wait()
-    assert expected_text in str(raised.value)
+    functions = {"sync": fail, "trio": on("trio"), "asyncio": on("asyncio")}
+    worker.start(queue, functions)
+    for name in functions:
+        failed = client.submit(queue, name, 1)
+        client.submit(queue, name, 0).wait(timeout="90s")
+        with pytest.raises(JobFailed) as raised:
+            failed.wait()
+        assert expected_text in str(raised.value)
 
 
 def test_a_function_can_snooze_its_job(worker: Worker, client: BlockingClient) -> None:

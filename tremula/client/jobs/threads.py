@@ -32,7 +32,7 @@ from tremula.runtime.logs import WorkerLog
 from tremula.runtime.outcomes import Failed, Outcome
 from tremula.runtime.routes import Routes, checked_definition, policy_of
 from tremula.runtime.tracebacks import error_text
-from tremula.tasks.callables import is_async, is_wrong_loop, validate_callable
+from tremula.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
 
 if TYPE_CHECKING:  # slow to import
     from asyncio import AbstractEventLoop
@@ -134,6 +134,10 @@ class ThreadExecutor:
         try:
             with self._scopes[attempt] as scope:
                 outcome = await self._call(route, attempt.job, context, scope, call)
+        except BaseException as error:  # it would end every worker that takes this job
+            if any(isinstance(each, trio.Cancelled) for each in errors_in(error)):
+                raise
+            outcome = Failed(error_text(error), cause=error)
         finally:
             del self._scopes[attempt]
             if outcome is None and call.wait is not None:
@@ -205,17 +209,20 @@ async def _await_on_asyncio(
 ) -> Outcome:
     from tremula.tasks.asyncio_thread import AsyncioTask  # slow to import
 
-    task = AsyncioTask(function, loop)
+    async def run() -> Outcome:
+        try:
+            return await function()
+        except KeyboardInterrupt as error:  # it would stop the program's loop
+            return Failed(error_text(error), cause=error)
+
+    task = AsyncioTask(run, loop)
     call.wait = task.wait
     try:
         await task.wait()
     except trio.Cancelled:
         task.cancel()
         raise
-    try:
-        outcome: Outcome = task.result()
-    except Exception as error:
-        return Failed(error_text(error), cause=error)
+    outcome: Outcome = task.result()
     return outcome
 
 
