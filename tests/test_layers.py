@@ -60,9 +60,9 @@ IO_MODULES = {
     "hooks/handlers": "cancellation file_runner file_updater host host_main host_process"
     " inprocess managed_file orphans output_capture shell threads"
     " asyncio_attempts callbacks",
-    "hooks/jobs": "attempts pool progress_reports workers",
+    "hooks/jobs": "attempts pool workers",
     "hooks/outgoing": "http_client http_connection",
-    "hooks/processes": "command keeper_main process_tree watchdog",
+    "hooks/processes": "command watchdog",
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "lazy_imports pytest_plugin",
@@ -74,12 +74,14 @@ IO_MODULES = {
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_introspection base blocking on_asyncio on_trio"
     " trio_task_order",
+    "tremula/runtime": "context logs tracebacks",
     "tremula/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
     "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
     "cluster/core/security/", "tremula/client/", "tremula/django/", "tremula/net/",
+    "tremula/processes/", "tremula/worker/",
 )  # fmt: skip
 PURE_IN_IO_FOLDERS = (
     "tremula/client/call.py",
@@ -124,7 +126,8 @@ READS_ENVIRONMENT = (
     "tremula/handlers/loop_choice.py",
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
-    "hooks/processes/keeper_main.py",
+    "tremula/processes/keeper_main.py",
+    "tremula/worker/template",  # passes it on to the worker's processes
 )
 
 

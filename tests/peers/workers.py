@@ -99,7 +99,7 @@ async def start_cluster(stack: AsyncExitStack, folder: Path, release: dict[str, 
 
 async def measure(folder: Path, celery: str, rounds: int) -> None:
     rates = defaultdict(list)
-    # Celery may prefetch the whole backlog, because it is much slower when it reaches its limit.
+    # Celery may prefetch the whole backlog, so that its limit does not slow it down.
     options = "--pool=prefork", "--concurrency=2", "--prefetch-multiplier=5000"
     prefork = replace(SYSTEMS["celery"], worker_options=options)
     async with AsyncExitStack() as stack:

@@ -59,6 +59,8 @@ def _misbehave(how: str, lock: int) -> None:
         for _ in range(1_000):
             print("x" * 10_000)
             logging.getLogger("flood").info("x" * 100)
+    elif how == "command":
+        subprocess.run(["sh", "-c", "touch forked; until [ -e go ]; do sleep .1; done"], check=True)
     elif how == "fifo":
         Path("fifo").read_text()
 
@@ -81,6 +83,9 @@ async def act_async(job: JobContext, how: str = "") -> WithEffects[int]:
     with _alone(job) as lock:
         if how == "hang":
             await asyncio.Event().wait()
+        elif how == "task":
+            os.dup(lock)  # as if the task had it
+            await asyncio.wait([asyncio.create_task(asyncio.Event().wait())])
         elif how == "thread":
             await asyncio.to_thread(_misbehave, "hang", os.dup(lock))
         elif how == "fork":

@@ -19,7 +19,7 @@ from tests.worker import harmful_jobs
 from tests.worker.harmful_jobs import act, act_async
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
 from tremula import Client, JobFailed
-from tremula.processes.process_tree import send_signal
+from tremula.processes.process_tree import read_strings, send_signal
 from tremula.worker.pool import core_count
 
 pytestmark = pytest.mark.slow
@@ -63,7 +63,7 @@ def test_a_timeout_ends_a_job_and_its_descendants(start: Start, client: Client) 
             client.submit(function.using(key=f"k{n}", timeout="300ms"), how),
             client.submit(act.using(key=f"k{n}")),
         )
-        for n, (function, how) in enumerate([*cases, (act_async, "thread")])
+        for n, (function, how) in enumerate([*cases, (act_async, "thread"), (act_async, "task")])
     ]
     for harmful, following in pairs:
         fails(harmful, "no end after 300ms")
@@ -125,10 +125,11 @@ def test_processes_are_replaced(start: Start, client: Client) -> None:
 
 
 def test_draining_and_health(start: Start, client: Client, tmp_path: Path) -> None:
-    """SIGTERM may reach every process, as under systemd. A second one returns the jobs."""
+    """SIGTERM may reach all of its own processes. A second one returns the jobs."""
     (port,) = free_port_numbers(1)
     worker = start(f"--health=127.0.0.1:{port}")
-    waiting = client.submit(act, "wait")
+    waiting = client.submit(act, "command")
+    until_sync((tmp_path / "forked").exists)
     hanging = client.submit(act, "hang")
     begun(tmp_path, waiting, hanging)
     with httpx.Client(
@@ -136,7 +137,8 @@ def test_draining_and_health(start: Start, client: Client, tmp_path: Path) -> No
     ) as http:
         assert http.get("/ready").status_code == 200
         for pid in worker.pids():
-            send_signal(pid, signal.SIGTERM)
+            if b"tremula.worker" in read_strings(pid, "cmdline"):
+                send_signal(pid, signal.SIGTERM)
         until_sync(lambda: http.get("/ready").text == "draining\n")
         assert http.get("/live").status_code == 200
     late = client.submit(act)
@@ -185,7 +187,7 @@ def test_a_paused_supervisor_loses_its_job(start: Start, client: Client, tmp_pat
 
 
 def test_an_unknown_job_waits_for_new_code(start: Start, client: Client, tmp_path: Path) -> None:
-    """With --reload, the worker gets that code itself, and survives a syntax error."""
+    """With --reload, the worker gets that code itself, and survives a broken import."""
     source = tmp_path / "app.py"
     code = 'from tremula import job\n@job("harm")\ndef {0}(job): return "{0}"\n'
     source.write_text(code.format("old"))
@@ -195,6 +197,8 @@ def test_an_unknown_job_waits_for_new_code(start: Start, client: Client, tmp_pat
     source.write_text("def (")
     worker.wait_for("did not load")
     assert client.submit("harm", "old").wait(timeout=LONG) == "old"
+    source.write_text("import logging, signal; logging.info('hanging'); signal.pause()")
+    worker.wait_for("hanging")
     source.write_text(code.format("new"))
     worker.wait_for("running up to", 2)
     new.retry()
@@ -245,6 +249,56 @@ def test_bad_code_fails_the_start(start: Start, tmp_path: Path, code: str, messa
     worker = start(module="app")
     assert worker.process.wait(TIMEOUT_S) == 1
     assert message in worker.log
+
+
+def test_a_deploy_in_place(start: Start, client: Client, tmp_path: Path) -> None:
+    """A process that imports newer code runs no job with the wrong function. SIGHUP reloads."""
+    head = "import threading\nfrom tremula import job\n"
+    head += "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+
+    def deploy(*names: str) -> None:
+        functions = [f'@job("harm")\ndef {each}(job): return "{each}"\n' for each in names]
+        (tmp_path / "app.py").write_text(head + "".join(functions))
+
+    deploy("greet")
+    worker = start("--max-jobs=1", module="app")
+    assert client.submit("harm", "greet").wait(timeout=LONG) == "greet"
+    deploy("delete", "greet")
+    assert client.submit("harm", "greet").wait(timeout=LONG) == "greet"
+    deploy("other")
+    worker.process.send_signal(signal.SIGHUP)
+    worker.wait_for("running up to", 3)
+    assert client.submit("harm", "other").wait(timeout=LONG) == "other"
+
+
+HANGING_CALLBACKS = """
+import os, threading
+from tremula import job, on_shutdown, on_startup
+on_startup(lambda: os.path.exists("hang") and threading.Event().wait())
+on_shutdown(lambda: threading.Event().wait(20) or open("not-killed", "w"))
+@job("harm")
+def work(job, code: int = 0): return code and os._exit(code)
+"""
+
+
+@pytest.mark.full
+def test_callbacks_that_hang(start: Start, client: Client, tmp_path: Path) -> None:
+    """At the start, the job returns to its queue. At the end, --drain bounds the wait."""
+    (tmp_path / "app.py").write_text(HANGING_CALLBACKS)
+    worker = start("--drain=1s", module="app")
+    fails(client.submit("harm", "work", {"code": 3}), "exit status 3")
+    (tmp_path / "hang").touch()
+    waiting = client.submit("harm", "work")
+    queue = client.queue("harm")
+    until_sync(lambda: waiting.info()["state"] == "running")
+    queue.pause()
+    worker.wait_for("a process did not start")
+    until_sync(lambda: waiting.info()["attempt"] == 0)
+    (tmp_path / "hang").unlink()
+    queue.resume()
+    waiting.wait(timeout=LONG)
+    assert worker.stop() == 0
+    assert not (tmp_path / "not-killed").exists()
 
 
 LOCAL_SENTRY = """

@@ -70,7 +70,8 @@ class _Witness:
 class Keeper:
     """Supervises the command. `group` is the wrapper's process group, or -1 for a new session."""
 
-    def __init__(self, control: int, group: int) -> None:
+    def __init__(self, control: int, group: int, *, forwards_signals: bool = True) -> None:
+        self._forwarded = FORWARDED if forwards_signals else ()
         self._control, self._group, self._input = control, group, b""
         self._term_at = self._lease_term_at = self._kill_at = self._lease_kill_at = _NEVER
         self._forward_at = _NEVER
@@ -171,7 +172,7 @@ class Keeper:
             with suppress(ConnectionError):
                 data = os.read(descriptor, _READ_BYTES)
             if descriptor == self._signals:
-                self._received.update(number for number in data if number in FORWARDED)
+                self._received.update(number for number in data if number in self._forwarded)
             elif not data:  # The wrapper was killed.
                 self._control, self._kill_at = -1, now
             else:

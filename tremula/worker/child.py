@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any, Final
@@ -26,8 +26,8 @@ from tremula.values.units import format_size
 from tremula.worker import protocol
 from tremula.worker.keeper import KeeperLink
 from tremula.worker.protocol import Board
-from tremula.worker.settings import WorkerSettings
-from tremula.worker.template import START_S_MAX, Template
+from tremula.worker.settings import RouteKey, WorkerSettings
+from tremula.worker.template import Template
 
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
@@ -53,15 +53,16 @@ class Child:
         self.ended = trio.Event()
         self.was_dismissed = False  # it was told to exit
         self.attempts: dict[int, Attempt] = {}  # by job id
+        self._template = template
         self._settings = settings
         self._on_suspect = on_suspect
         self._is_retired = False
         self._jobs_taken = 0
-        self._unsent: dict[int, int] = {}  # the routes of the attempts that wait for the start
+        self._unsent: dict[int, RouteKey] = {}  # the attempts that wait for the start
         self._stopping: dict[int, float] = {}  # when each stopped attempt is killed
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
         self._cancelled: set[int] = set()
-        self._kill_at = trio.current_time() + START_S_MAX
+        self._kill_at = trio.current_time() + template.start_s_max
         self._was_killed = False
         self._fault: str | None = None  # why it was killed, if a job is to blame
         self._reader = FrameReader(protocol.FRAME_BYTES_MAX)
@@ -81,7 +82,7 @@ class Child:
 
     # --- requests of the pool ---
 
-    def add(self, attempt: Attempt, route: int) -> None:
+    def add(self, attempt: Attempt, route: RouteKey) -> None:
         """Run an attempt as soon as the process is ready. Hot path."""
         job_id = attempt.job.id
         self.attempts[job_id] = attempt
@@ -135,13 +136,13 @@ class Child:
                 self.send(protocol.CANCEL, job_id)
         limit = self._settings.kill_memory
         if now >= min([self._kill_at, *self._stopping.values()]):
-            self._kill()
+            self.kill()
         elif (
             limit
             and self._keeper.pid is not None
             and process_tree.resident_bytes(self._keeper.pid) > limit
         ):
-            self._kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
+            self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
     async def run(self) -> None:
         """Serve the process, and end its remaining attempts when it is gone."""
@@ -162,7 +163,7 @@ class Child:
 
     # --- attempts ---
 
-    def _begin(self, attempt: Attempt, route: int) -> None:
+    def _begin(self, attempt: Attempt, route: RouteKey) -> None:
         job = attempt.job
         until = _safe_until(attempt)
         if until < self._keeper.lease_until:
@@ -180,7 +181,12 @@ class Child:
             start_by,
         )
 
-    def _on_ready(self) -> None:
+    def _on_ready(self, described: Sequence[object]) -> None:
+        if frozenset(described) != self._template.described:
+            log.warning("the jobs' definitions have changed on disk")
+            self._template.is_outdated = True
+            self.kill()
+            return
         self.is_ready = True
         self.started.set()
         if not self.was_dismissed:
@@ -213,7 +219,7 @@ class Child:
             self.retire()
         attempt.end(outcome)
 
-    def _kill(self, fault: str | None = None) -> None:
+    def kill(self, fault: str | None = None) -> None:
         if not self._was_killed:
             self._was_killed = True
             self._is_retired = True
@@ -279,13 +285,13 @@ class Child:
                 if kind == protocol.DONE:
                     self._on_done(*fields)
                 elif kind == protocol.READY:
-                    self._on_ready()
+                    self._on_ready(*fields)
                 elif attempt := self.attempts.get(fields[0]):
                     attempt.report(*fields[1:])
         except ConnectionError:
             return False
         except (ValueError, TypeError, LookupError) as error:  # a job may write to any descriptor
-            self._kill(f"killed after an invalid message to the supervisor: {error!r}")
+            self.kill(f"killed after an invalid message to the supervisor: {error!r}")
             return False
         return bool(data)
 

@@ -4,16 +4,45 @@ import os
 import sys
 import threading
 import traceback
-from typing import Final
+from functools import cache
+from typing import Any, Final
 
 from tremula.handlers.references import is_user_file
 from tremula.processes.process_tree import ProcessTree
+from tremula.runtime.context import JobContext
+from tremula.runtime.logs import CURRENT_JOB
 
 _POOL_CALLS: Final = ("_WorkItem.run", "WorkerThread._handle_job")  # of asyncio and of trio
 
+_jobs_of_tasks: Final[dict[Any, JobContext]] = {}  # the asyncio tasks that have not ended
 
-def has_leftovers() -> bool:
-    """Return whether this runner has a descendant or a busy thread. Their job is unknown."""
+
+@cache
+def track_asyncio_tasks() -> None:
+    """Record which job starts each task. Unlike trio's, they can outlive it."""
+    import asyncio  # slow to import
+
+    from tremula.tasks.asyncio_thread import asyncio_loop
+
+    previous = asyncio_loop().get_task_factory()
+
+    def create(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        if previous is None:
+            task: Any = asyncio.Task(coroutine, loop=loop, **options)
+        else:
+            task = previous(loop, coroutine, **options)
+        if (job := CURRENT_JOB.get()) is not None:
+            _jobs_of_tasks[task] = job
+            task.add_done_callback(_jobs_of_tasks.pop)
+        return task
+
+    asyncio_loop().set_task_factory(create)
+
+
+def has_leftovers(job: JobContext) -> bool:
+    """Return whether the job has a task, or this runner has any descendant or busy thread."""
+    if any(owner is job and not task.done() for task, owner in _jobs_of_tasks.copy().items()):
+        return True
     keeper = os.getppid()
     tree = ProcessTree(lambda process: process.parent == keeper)
     return _has_busy_thread() or any(each.pid != os.getpid() for each in tree.members())

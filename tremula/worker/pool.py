@@ -20,9 +20,11 @@ from tremula.runtime.outcomes import Postponed
 from tremula.worker import protocol
 from tremula.worker.child import RESTART_DELAY_MS, Child
 from tremula.worker.settings import WorkerError, WorkerSettings
-from tremula.worker.template import Route, Template
+from tremula.worker.template import START_S_MAX, Route, Template
 
 SUSPECTS_MAX: Final = 10_000  # remembered ids of async jobs whose shared process has died
+START_S_MIN: Final = 10.0
+START_FACTOR: Final = 5  # a later process may also take this many times as long as the first
 ISOLATED_MAX: Final = 8  # processes for such jobs at once
 
 
@@ -53,7 +55,13 @@ class Pool:
     async def switch_to(self, template: Template) -> None:
         """Use this code for new jobs, once a process has started with it. Raises WorkerError."""
         first = self._fork(template, is_shared=False)
-        await first.started.wait()
+        began = trio.current_time()
+        try:
+            await first.started.wait()
+        except trio.Cancelled:
+            first.kill()
+            raise
+        template.start_s_max = START_S_MIN + START_FACTOR * (trio.current_time() - began)
         if not first.is_ready:
             raise WorkerError("a process did not start; see the error above")
         for child in self._children:
@@ -74,6 +82,10 @@ class Pool:
             child.retire()
         if self._children:
             await self._all_ended.wait()
+
+    def kill(self) -> None:
+        for child in self._children:
+            child.kill()
 
     # --- Executor ---
 
@@ -118,7 +130,7 @@ class Pool:
             token = trio.lowlevel.current_trio_token()
             token.run_sync_soon(attempt.end, Postponed(RESTART_DELAY_MS))
         else:
-            child.add(attempt, route.number)
+            child.add(attempt, route.key)
         return child
 
     def _choose(self, template: Template, is_async: bool) -> Child:
@@ -160,11 +172,19 @@ class Pool:
         return child
 
     async def _serve(self, child: Child, template: Template) -> None:
+        allowed_s = template.start_s_max
         async with trio.open_nursery() as nursery:
             nursery.start_soon(child.run)
             await child.started.wait()
             if template is self.template and not child.was_dismissed:
                 self.can_start = child.is_ready
+                if not (child.is_ready or template.is_outdated):
+                    log.error(
+                        "a process did not start; see above, or look for an import or an"
+                        " @on_startup function that takes more than %.0f s",
+                        allowed_s,
+                    )
+                    template.start_s_max = min(2 * allowed_s, START_S_MAX)  # it may just be slow
         self._children.remove(child)
         if child in self._general:
             self._general.remove(child)

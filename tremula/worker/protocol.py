@@ -6,7 +6,7 @@ socket and the `Board`.
 
 From the supervisor to a runner:
 
-    [RUN, route, event, attempt, token, cluster id, ancestors, monotonic time to start by]
+    [RUN, route key, event, attempt, token, cluster id, ancestors, monotonic time to start by]
     [CANCEL, job id]        set `job.cancelled`
     [STOP, job id]          cancel an async function; STOP_SIGNAL interrupts a sync one
     [START_RUNS]            run the `on=` starters of the workflows
@@ -14,7 +14,7 @@ From the supervisor to a runner:
 
 From a runner to the supervisor:
 
-    [READY]                 the start-up callbacks have succeeded
+    [READY, [route, ...]]   the start-up callbacks have succeeded
     [REPORT, job id, text, percent or nil]
     [DONE, job id, outcome or nil, traceparent, peak memory, whether it has left code running]
 """
@@ -35,6 +35,8 @@ ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
 TEMPLATE: Final = "template"
 RUNNER: Final = "runner"
 STOP_SIGNAL: Final = signal.SIGUSR1
+SUPERVISORS_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+"""The other processes ignore these, which service managers and `pkill` send to all of them."""
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects that a cluster takes
 READ_BYTES: Final = 64 * 1024
 

@@ -11,7 +11,6 @@ import faulthandler
 import inspect
 import os
 import resource
-import signal
 import sys
 import threading
 import time
@@ -48,10 +47,10 @@ from tremula.tasks.signal_handlers import replace_handler
 from tremula.tasks.tracing import Span
 from tremula.values.encoding import keep_tail
 from tremula.worker import protocol
-from tremula.worker.leftovers import has_leftovers
+from tremula.worker.leftovers import has_leftovers, track_asyncio_tasks
 from tremula.worker.loops import Loops, shown_on
 from tremula.worker.protocol import Board
-from tremula.worker.settings import Handler, Program
+from tremula.worker.settings import Handler, Program, RouteKey
 
 _MAXRSS_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 _SPAN_OUTCOMES: Final[dict[type, str]] = {
@@ -102,12 +101,12 @@ class _Runner:
         self, program: Program, handlers: Sequence[Handler], channel: _Channel, board: Board
     ) -> None:
         self._program = program
-        self._handlers = handlers
-        self._are_async = [is_async(each.function) for each in handlers]
+        self._handlers = {(each.queue, each.names): each for each in handlers}
+        self._are_async = {key: is_async(each.function) for key, each in self._handlers.items()}
         self._channel = channel
         self._board = board
         self._loops = Loops()
-        self._loop_of = cache(lambda route: choose_loop(handlers[route].function))
+        self._loop_of = cache(lambda route: choose_loop(self._handlers[route].function))
         self._clients: dict[str, WorkerClients] = {}
         self._running: dict[int, _Running] = {}
         self._in_main_thread: _Running | None = None
@@ -117,7 +116,9 @@ class _Runner:
         for when, function in CALLBACKS:
             if when == "startup":
                 self._call_back(function)
-        self._channel.send(pack(protocol.READY))
+        self._channel.send(
+            pack(protocol.READY, [each.describe() for each in self._handlers.values()])
+        )
         self._serve()
         for when, function in reversed(CALLBACKS):
             if when == "shutdown":
@@ -152,7 +153,7 @@ class _Runner:
 
     def _begin(
         self,
-        route: int,
+        route: RouteKey,
         fields: Sequence[Any],
         attempt: int,
         token: int,
@@ -184,7 +185,7 @@ class _Runner:
         with nullcontext() if span is None else span.as_current():
             self._call(route, running, job)
 
-    def _call(self, route: int, running: _Running, job: JobContext) -> None:
+    def _call(self, route: RouteKey, running: _Running, job: JobContext) -> None:
         function = self._handlers[route].function
         returned: Outcome | Awaitable[Outcome]
         if self._are_async[route]:
@@ -204,6 +205,8 @@ class _Runner:
         scope = trio.CancelScope()
         if loop == "trio":
             attach(job, scope=scope)
+        else:
+            track_asyncio_tasks()
         task = partial(shown_on, self._board, job.id, returned)
         on_end = partial(self._end_task, running, job)
         running.cancel_task = self._loops.start(loop, task, scope, on_end)
@@ -231,7 +234,7 @@ class _Runner:
             if isinstance(outcome, Failed) and isinstance(outcome.cause, Stopped):
                 running.report(outcome.error + "\n", None)  # shows where it was waiting
             outcome = None
-            is_dirty = has_leftovers()
+            is_dirty = has_leftovers(job)
         elif isinstance(outcome, Failed):
             log_failure(job, outcome)
         if running.span is not None:
@@ -262,7 +265,7 @@ class _Runner:
     async def _start_runs(self) -> None:
         """Run the starters until the next message, which is EXIT."""
         async with trio.open_nursery() as nursery:
-            for handler in self._handlers:
+            for handler in self._handlers.values():
                 for starter in starters_of([handler.function]):
                     queue = checked_definition(handler.function).queue  # `--queue` may differ
                     nursery.start_soon(start_runs, self._open_trio_client(queue), queue, starter)
@@ -274,7 +277,7 @@ def run_jobs(program: Program, handlers: Sequence[Handler], channel: int, board:
     """Serve the supervisor, and exit without returning into the template's frames."""
     os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
-    for number in (signal.SIGTERM, signal.SIGINT):  # only the supervisor decides when a job stops
+    for number in protocol.SUPERVISORS_SIGNALS:
         replace_handler(number, lambda *_: None)
     with suppress(OSError):  # when memory runs out, the kernel should spare the supervisor
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -10,11 +10,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 from tremula.client.environment import ConnectionSettings
 from tremula.jobs.definition import Policy
 from tremula.net.address import parse_address
+from tremula.tasks.callables import is_async
 from tremula.values.units import parse_size
 
 T = TypeVar("T")
 
 PROCESS_OPTIONS: Final = ("max_jobs", "max_memory", "kill_memory", "reload", "health")
+
+
+RouteKey = tuple[str, str | None]  # the queue and the names of a `Handler`
 
 
 class WorkerError(Exception):
@@ -28,6 +32,9 @@ class Handler(NamedTuple):
     names: str | None  # a name or a pattern; None means all
     function: Callable[..., Any]
     policy: Policy
+
+    def describe(self) -> tuple[object, ...]:
+        return self.queue, self.names, is_async(self.function), self.policy
 
 
 class Program(NamedTuple):

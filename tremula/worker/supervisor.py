@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from importlib.util import cache_from_source
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -19,10 +20,13 @@ from tremula.runtime.logs import log
 from tremula.tasks.callables import errors_in
 from tremula.worker.health import serve_health
 from tremula.worker.pool import Pool
+from tremula.worker.protocol import SUPERVISORS_SIGNALS
 from tremula.worker.settings import Program, WorkerError, WorkerSettings
 from tremula.worker.template import Template
 
 WATCH_INTERVAL_S: Final = 0.5
+SLOW_LOAD_S: Final = 10.0
+EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` is over
 ECHO_S: Final = 0.25  # a wrapper script may pass on a signal that this process has received too
 
 
@@ -33,7 +37,7 @@ def supervise(program: Program, settings: WorkerSettings) -> None:
     """
 
     async def main() -> None:
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        with trio.open_signal_receiver(*SUPERVISORS_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
                 await _Supervisor(program, settings, nursery).run(signals)
                 nursery.cancel_scope.cancel()
@@ -42,6 +46,12 @@ def supervise(program: Program, settings: WorkerSettings) -> None:
         trio.run(main)
     except ExceptionGroup as group:  # several queues may fail for one reason
         raise next(errors_in(group)) from None
+
+
+async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
+    with scope:
+        await trio.sleep(SLOW_LOAD_S)
+        log.warning("still waiting for the import of the code, or for an @on_startup function")
 
 
 class _Supervisor:
@@ -53,6 +63,10 @@ class _Supervisor:
         self._workers: dict[str, Work] = {}
         self._stop = trio.Event()
         self._loading = trio.CancelScope()
+        self._closing = trio.CancelScope()  # the shut-down callbacks
+        self._closing_by = inf
+        self._is_reload_requested = False
+        self._sources: dict[Path, int] = {}  # the modification times that were last seen
 
     async def run(self, signals: AsyncIterator[int]) -> None:
         self._nursery.start_soon(self._obey, signals)
@@ -62,63 +76,93 @@ class _Supervisor:
             async with trio.open_nursery() as working:
                 with self._loading:
                     await self._keep_loaded(working)
+            self._closing.deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
+            with self._closing:
+                await self._pool.close()
+            self._pool.kill()
             await self._pool.close()
         finally:
             if self._pool.template is not None:
                 self._pool.template.close()
 
     async def _obey(self, signals: AsyncIterator[int]) -> None:
-        await anext(signals)
-        log.info("waiting for the running jobs; a second signal returns them to their queues")
-        self._stop.set()
-        self._loading.cancel()
-        first_at = trio.current_time()
-        async for _ in signals:
-            if trio.current_time() > first_at + ECHO_S:
+        stopped_at = inf
+        async for number in signals:
+            now = trio.current_time()
+            if number == signal.SIGHUP:
+                self._is_reload_requested = True
+            elif not self._stop.is_set():
+                log.info("waiting for the running jobs; a second signal returns them")
+                stopped_at = now
+                self._closing_by = now + self._settings.drain_s
+                self._stop.set()
+                self._loading.cancel()
+            elif now > stopped_at + ECHO_S:
                 log.info("returning the running jobs to their queues")
+                self._closing_by = now
+                self._closing.deadline = min(self._closing.deadline, now + EXIT_S_MIN)
                 for worker in self._workers.values():
                     worker.drain_s = 0
 
     async def _keep_loaded(self, working: trio.Nursery) -> None:
-        """Load the code, and again if the template dies or, with `reload`, a file changes."""
-        template = await self._load(working)
-        known = self._source_times(template.folders)
+        """Load the code, and again whenever needed. A newer change abandons a load that hangs."""
+        await self._load(working)
         while True:
             await trio.sleep(WATCH_INTERVAL_S)
-            current = self._source_times(template.folders)
-            if current == known and template.is_alive:
-                continue
-            for path, _ in current.items() - known.items():
-                with suppress(OSError):  # Python would miss a second change within one second
-                    os.unlink(cache_from_source(path))
-            try:
-                template = await self._load(working)
-            except (WorkerError, OSError) as error:
-                log.error("%s", error)
-            known = self._source_times(template.folders) | current
+            template = self._pool.template
+            assert template is not None, "it was loaded"
+            if self._has_new_code() or template.is_outdated or not template.is_alive:
+                async with trio.open_nursery() as reloading:
+                    reloading.start_soon(self._reload, working, reloading.cancel_scope)
+                    while not reloading.cancel_scope.cancel_called:
+                        await trio.sleep(WATCH_INTERVAL_S)
+                        if self._has_new_code():
+                            reloading.cancel_scope.cancel()
 
-    def _source_times(self, folders: Iterable[bytes]) -> dict[Path, int]:
+    async def _reload(self, working: trio.Nursery, reloading: trio.CancelScope) -> None:
+        log.info("loading the code again")
+        current = self._source_times()
+        for path, _ in current.items() - self._sources.items():
+            with suppress(OSError):  # Python would miss a second change within one second
+                os.unlink(cache_from_source(path))
+        self._sources = current
+        self._is_reload_requested = False
+        try:
+            await self._load(working)
+        except (WorkerError, OSError) as error:
+            log.error("%s", error)
+        reloading.cancel()
+
+    def _has_new_code(self) -> bool:
+        return self._is_reload_requested or self._source_times() != self._sources
+
+    def _source_times(self) -> dict[Path, int]:
         """Cover whole folders, because a function may import its neighbours only when it runs."""
         times = {}
-        for folder in folders if self._settings.reload else ():
+        template = self._pool.template
+        for folder in template.folders if template and self._settings.reload else ():
             for path in Path(os.fsdecode(folder)).glob("*.py"):
                 with suppress(OSError):  # an editor is replacing it
                     times[path] = path.stat().st_mtime_ns
         return times
 
-    async def _load(self, working: trio.Nursery) -> Template:
+    async def _load(self, working: trio.Nursery) -> None:
         template = Template(self._program.command)
+        warning = trio.CancelScope()
+        self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
             await template.load()
             await self._pool.switch_to(template)
         except BaseException:
             template.close()
             raise
+        finally:
+            warning.cancel()
+        self._sources = self._source_times() | self._sources
         for queue in template.routes.keys() - self._workers.keys():
             await working.start(self._work, queue)
         queues = ", ".join(template.routes)
         log.info("running up to %d jobs at once in each of: %s", self._settings.concurrency, queues)
-        return template
 
     async def _work(self, queue: str, task_status: trio.TaskStatus[None]) -> None:
         settings = self._settings

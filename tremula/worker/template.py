@@ -16,7 +16,7 @@ from tremula.jobs.definition import Policy
 from tremula.processes.frames import FrameReader
 from tremula.runtime.routes import Routes
 from tremula.worker import protocol
-from tremula.worker.settings import WorkerError
+from tremula.worker.settings import RouteKey, WorkerError
 
 START_S_MAX: Final = 600.0
 """Time to import the code, or to run its start-up callbacks, which may load a large model."""
@@ -25,7 +25,7 @@ START_S_MAX: Final = 600.0
 class Route(NamedTuple):
     """A `Handler`, as far as the supervisor knows it."""
 
-    number: int
+    key: RouteKey
     is_async: bool
     policy: Policy
 
@@ -35,6 +35,9 @@ class Template:
 
     def __init__(self, command: Sequence[str]) -> None:
         self.routes: dict[str, Routes[Route]] = {}  # by queue
+        self.described: frozenset[object] = frozenset()  # the same, as a runner reports them
+        self.is_outdated = False  # a runner has imported other functions
+        self.start_s_max = START_S_MAX  # for a runner
         self.has_starters = False
         self.folders: Sequence[bytes] = ()  # of the user's modules
         self._socket, theirs = socket.socketpair()
@@ -65,9 +68,11 @@ class Template:
         raise WorkerError(f"the code did not load in {START_S_MAX:.0f} s")
 
     def _accept(self, routes: Sequence[Any]) -> None:
+        self.described = frozenset(routes)
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
-        for number, (queue, names, is_async, policy) in enumerate(routes):
-            by_queue.setdefault(queue, []).append((names, Route(number, is_async, Policy(*policy))))
+        for queue, names, is_async, policy in routes:
+            route = Route((queue, names), is_async, Policy(*policy))
+            by_queue.setdefault(queue, []).append((names, route))
         try:
             self.routes = {queue: Routes(each) for queue, each in by_queue.items()}
         except ValueError as error:

@@ -27,9 +27,8 @@ from tremula.processes import process_tree
 from tremula.processes.frames import pack
 from tremula.processes.keeper_main import CAUGHT, Keeper
 from tremula.runtime.logs import log
-from tremula.tasks.callables import is_async
 from tremula.tasks.signal_handlers import replace_handler
-from tremula.worker.protocol import ROLE_VARIABLE, RUNNER
+from tremula.worker.protocol import ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
 from tremula.worker.runner import flush_output, run_jobs
 from tremula.worker.settings import Handler, Program
 
@@ -71,7 +70,7 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
 
 
 def _describe(handlers: Sequence[Handler]) -> bytes:
-    routes = [(each.queue, each.names, is_async(each.function), each.policy) for each in handlers]
+    routes = [each.describe() for each in handlers]
     has_starters = bool(starters_of(each.function for each in handlers))
     files = [namespace_of(name).get("__file__") for name in list(sys.modules)]
     folders = {
@@ -102,7 +101,8 @@ def _serve(descriptor: int, run: Run) -> NoReturn:
     supervisor.setblocking(True)  # the code may have set a default timeout
     os.close(descriptor)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the keepers
-    replace_handler(signal.SIGTERM, lambda *_: None)  # systemd signals every process
+    for number in SUPERVISORS_SIGNALS:
+        replace_handler(number, lambda *_: None)
     try:
         while descriptors := socket.recv_fds(supervisor, 1, 3)[1]:
             if os.fork() == 0:
@@ -133,7 +133,7 @@ def _keep(run: Run, control: int, channel: int, board: int) -> NoReturn:
 
     try:
         os.setsid()
-        keeper = Keeper(control, group=-1)
+        keeper = Keeper(control, group=-1, forwards_signals=False)
         keeper.start(become_runner)
         os.close(channel)
         keeper.run()
