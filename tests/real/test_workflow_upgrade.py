@@ -138,10 +138,7 @@ async def test_stored_runs_resume_to_the_right_result(
         names.remove("without_id")  # its step is named after `run.id`, which becomes None
     if second_node == "held":
         names.remove("compensated")  # entry version 11 repeats what a 0.4 worker has marked
-    expected = dict(EXPECTED)
-    if first_worker == "0.4":  # it has left no trace of the step, so that looks like a new one
-        expected["after_timeout"] = ("undo", "hotel undo hotel")
-    assert {name: found[name] for name in names} == {name: expected[name] for name in names}
+    assert {name: found[name] for name in names} == {name: EXPECTED[name] for name in names}
 
 
 async def uses_new_entries(client: TrioClient) -> bool:

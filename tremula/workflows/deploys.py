@@ -8,8 +8,10 @@ from dataclasses import replace
 
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import CANCELLED, COMPLETED, READY, TIMED_OUT, WAITING, Entry
+from tremula.workflows.interruptions import INTERRUPTION_MARGIN_S
 from tremula.workflows.journal import Journal
 from tremula.workflows.replay import PATCH_PREFIX
+from tremula.workflows.runtimes.base import LoopRuntime
 from tremula.workflows.types import LookAhead, On
 from tremula.workflows.waits import WaitCall, sources_of, withdraw
 
@@ -42,8 +44,8 @@ class PatchCall(Call):
         return entry.result == "true"
 
 
-async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhead) -> bool:
-    """Give a new wait the entry of one that it replaces, and return whether there is one."""
+async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhead) -> None:
+    """Give a new wait the entry of the wait that it replaces, if there is one."""
     journal = call.journal
     replay = journal.replay
     for entry in list(replay.unreached.values()):
@@ -60,8 +62,7 @@ async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhea
         await call.attempt.send("workflow.rename", entry.name, call.name)
         replay.rename(entry.name, call.name)
         journal.entries[call.name] = replace(journal.entries.pop(entry.name), name=call.name)
-        return True
-    return False
+        return
 
 
 def _can_replace(call: WaitCall, entry: Entry) -> bool:
@@ -73,6 +74,27 @@ def _can_replace(call: WaitCall, entry: Entry) -> bool:
     if entry.state == TIMED_OUT or entry.is_interrupted:
         return call.timeout_ms is not None
     return entry.state in (WAITING, READY, CANCELLED)
+
+
+async def repeat_unrecorded_timeout(call: Call, root: object, look_ahead: LookAhead) -> None:
+    """Let a timer interrupt a step before it starts, if one has done so under release 0.4.
+
+    That release did not record such a step. The evidence is that the journal goes on with a call
+    to which the step's success does not lead.
+    """
+    runtime = call.attempt.runtime
+    replay = call.journal.replay
+    if not (isinstance(runtime, LoopRuntime) and runtime.has_timeout()):
+        return
+    ahead = (e for e in replay.unreached.values() if replay.is_ahead_of(e, (call.task, root)))
+    following = next(ahead, None)
+    if following is None or following.fingerprint is not None:
+        return
+    if await look_ahead({following.name}):
+        return
+    runtime.note_timeout()
+    remaining_s = (runtime.next_timer() or 0) - runtime.now()
+    await runtime.sleep(max(0, remaining_s) + INTERRUPTION_MARGIN_S)
 
 
 async def release_signals(journal: Journal, names: Iterable[str], wanted: set[On] | None) -> None:

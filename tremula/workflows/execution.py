@@ -154,13 +154,17 @@ class Execution:
                 await self.scheduler.wait_for_cluster(call)
                 continue
             await self.scheduler.wait_for_start(call)
-            if entry is not None or not await self._adopt_entry(call):
+            if entry is None and self.journal.replay.unreached:
+                await self._reconcile(call)
+            if call.entry is entry:
                 await self.cancellation.start_or_cancel(call)
 
-    async def _adopt_entry(self, call: Call) -> bool:
-        if not isinstance(call, WaitCall):
-            return False
-        return await deploys.adopt_replaced_wait(call, self._root, self._look_ahead)
+    async def _reconcile(self, call: Call) -> None:
+        """Handle a call without an entry, in a journal that has entries without a call."""
+        if isinstance(call, WaitCall):
+            await deploys.adopt_replaced_wait(call, self._root, self._look_ahead)
+        elif call.kind == "step":
+            await deploys.repeat_unrecorded_timeout(call, self._root, self._look_ahead)
 
     async def _receive(self, call: Call, entry: Entry) -> Any:
         """Pass an outcome to the function. It takes precedence over a cancellation of the task."""

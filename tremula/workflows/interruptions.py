@@ -13,6 +13,7 @@ from tremula.workflows.entries import INTERRUPTED_ERROR
 from tremula.workflows.journal import Journal
 
 GRACE_S: Final = 10.0  # how long a run waits for a step that it has left behind
+INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 _THREAD_POLL_S: Final = 0.02
 TIMER_WARNING: Final = (
     "a timer of asyncio or trio is not durable: it does not wake a suspended run, and each replay"

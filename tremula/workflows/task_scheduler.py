@@ -24,7 +24,7 @@ from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.entries import WAITING
-from tremula.workflows.interruptions import GRACE_S, TIMER_WARNING
+from tremula.workflows.interruptions import GRACE_S, INTERRUPTION_MARGIN_S, TIMER_WARNING
 from tremula.workflows.journal import Journal
 from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation
 from tremula.workflows.orphans import Orphans
@@ -34,9 +34,9 @@ from tremula.workflows.types import RunCancelled, Suspended
 
 RESULT_ROUNDS: Final = 4  # of the event loop, in which a result reaches a task that waits for it
 SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested task groups
+START_ROUNDS: Final = 8  # in which new tasks, also nested ones, make their first call
 TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer of the event loop
-INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
 
 
@@ -240,7 +240,8 @@ class TaskScheduler(Scheduler):
         """Let the tasks run until they are surely blocked. Return False if they have."""
         if not self._replay.has_branches and self._runtime.is_root_alone():
             return False
-        self._rounds_due = max(0, SETTLE_ROUNDS - self._quiet_rounds)
+        rounds = SETTLE_ROUNDS if self._replay.has_branches else START_ROUNDS
+        self._rounds_due = max(0, rounds - self._quiet_rounds)
         return self._rounds_due > 0
 
     def _has_unrecorded(self) -> bool:

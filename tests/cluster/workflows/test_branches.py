@@ -32,7 +32,7 @@ def work_until_cancelled(calls: list[str], started: threading.Event | None = Non
     if started is not None:
         started.set()
     while not current_step().cancelled:
-        time.sleep(0.01)
+        time.sleep(0.01)  # sleep: a slow step
     calls.append("hotel ended")
     return put("never", "")
 
@@ -115,7 +115,7 @@ def test_the_orphans_of_a_gather_end_before_the_compensation(endpoint: str) -> N
 
     async def hotel() -> None:
         await handling.wait()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # sleep: a slow step
         calls.append("hotel ended")
 
     @workflow("orphans")
@@ -263,7 +263,7 @@ def test_a_timer_of_the_loop_works_or_is_reported(
     async def signal(handle: Any) -> None:
         await timed_out.wait()
         while not (timeline := await handle.timeline())["is_waiting"]:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(0.01)  # sleep: `until` polls only under trio
         assert "timeout=" in timeline["entries"][-1]["warning"]
         await handle.signal("go", 7)
         assert await handle.wait(timeout=LONG) == 7

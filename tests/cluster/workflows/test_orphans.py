@@ -49,7 +49,7 @@ def test_the_compensation_of_an_orphan_waits_for_its_own_orphans(endpoint: str) 
 
     async def hotel() -> None:
         await outer_failed.wait()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # sleep: a slow step
         calls.append("hotel")
 
     async def flight() -> None:
