@@ -10,12 +10,14 @@ import sys
 from collections.abc import Iterable
 from functools import cache
 from itertools import pairwise
+from types import FunctionType
 from typing import Any, Final, cast, get_args
 
 from tremula.handlers.decorators import LOOP, LOOP_VARIABLE, Loop
 from tremula.handlers.references import (
     OWN_PACKAGES,
     References,
+    imported_modules,
     instructions,
     is_user_file,
     module_of,
@@ -94,7 +96,7 @@ def _guess_loop(function: Any, found: References, used: set[str], follows_projec
     # The function may share connections with its neighbours, so it follows them.
     nearby = set(map(_classify, _imports(found.user_modules)))
     if not nearby & {"trio", "asyncio", "asyncio library"}:
-        project = filter(_is_users, list(sys.modules)) if follows_project else ()
+        project = filter(_is_users, imported_modules()) if follows_project else ()
         nearby = used | set(map(_classify, _imports(project)))
     return "trio" if "trio" in nearby or nearby <= {"portable", "neutral"} else "asyncio"
 
@@ -117,7 +119,7 @@ def _classify(module: str) -> str:
         return "neutral"
     if package != module:
         return _classify(package)
-    loaded = [name for name in list(sys.modules) if name.partition(".")[0] == package]
+    loaded = [name for name in imported_modules() if name.partition(".")[0] == package]
     imported = {name.partition(".")[0] for name in _imports(loaded)}
     if "trio" in imported:
         return "portable" if imported & {"asyncio", "anyio"} else "trio"
@@ -135,7 +137,7 @@ def _imports(modules: Iterable[str]) -> set[str]:
 
 def _awaits_only_its_argument(function: Any) -> bool:
     """Return whether every await is like `await context.client.get()`, which needs no library."""
-    if not (inspect.isfunction(function) and function.__code__.co_flags & inspect.CO_COROUTINE):
+    if not (type(function) is FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE):
         return False
     code = function.__code__
     first_loaded: dict[object, object] = {}  # by the line and column where an expression starts

@@ -32,6 +32,11 @@ _NOT_USER_FOLDERS: Final = (
     Path(sysconfig.get_path("stdlib")),
     *(Path(__file__).parents[2] / name for name in OWN_PACKAGES),
 )
+# These bypass what a metaclass or a subclass of ModuleType overrides.
+_MODULE_VARS: Final = vars(ModuleType)["__dict__"].__get__
+_CLASS_VARS: Final = vars(type)["__dict__"].__get__
+_CLASS_BASES: Final = vars(type)["__bases__"].__get__
+_CLASS_MODULE: Final = vars(type)["__module__"].__get__
 
 
 class References:
@@ -49,7 +54,8 @@ class References:
         while pending and len(seen) < _OBJECTS_MAX:
             if id(value := pending.popleft()) not in seen:
                 seen[id(value)] = value
-                pending += self._follow(value)
+                with suppress(Exception):  # an object that resists inspection is no evidence
+                    pending += self._follow(value)
             if not pending:
                 named = (each[name] for each in self._namespaces for name in self.names & {*each})
                 pending += [each for each in named if id(each) not in seen]
@@ -63,14 +69,14 @@ class References:
             if is_users:
                 yield from self._read(value.__code__, namespace)
         elif is_users and issubclass(kind, ModuleType | type):
-            self._namespaces.append(vars(value) if issubclass(kind, type) else namespace)
-            yield value.__bases__ if issubclass(kind, type) else None
+            self._namespaces.append(_CLASS_VARS(value) if issubclass(kind, type) else namespace)
+            yield _CLASS_BASES(value) if issubclass(kind, type) else None
         elif is_users or issubclass(kind, _HOLDERS):
             yield from gc.get_referents(value)[:_ITEMS_MAX]  # its class and attributes, or items
         if callable(value):
             yield inspect.getattr_static(value, "__wrapped__", None)
 
-    def _note(self, module: str, file: str | None) -> bool:
+    def _note(self, module: str, file: object) -> bool:
         """Record a module, and return whether it is the user's."""
         package = module.partition(".")[0]
         is_users = package == self._package and package not in _NOT_USER_PACKAGES
@@ -119,23 +125,36 @@ def instructions(code: CodeType) -> list[dis.Instruction]:
 
 def module_of(value: Any) -> str:
     """Return the name of a module, or of the module that defines a value or its class."""
-    kind = type(value)
-    if issubclass(kind, ModuleType):
-        return str(object.__getattribute__(value, "__dict__").get("__name__"))
-    if kind is FunctionType:
-        return str(value.__globals__.get("__name__"))  # decorators overwrite `__module__`
-    return str(getattr(value if issubclass(kind, type) else kind, "__module__", None))
+    kind, name = type(value), None
+    with suppress(AttributeError):  # a generated class may have no module
+        if issubclass(kind, ModuleType):
+            name = _MODULE_VARS(value).get("__name__")
+        elif kind is FunctionType:
+            name = value.__globals__.get("__name__")  # decorators overwrite `__module__`
+        else:
+            name = _CLASS_MODULE(value if issubclass(kind, type) else kind)
+    return name if type(name) is str else "builtins"
+
+
+def imported_modules() -> list[str]:
+    return [name for name in list(sys.modules) if type(name) is str]
 
 
 def namespace_of(module: str) -> dict[str, Any]:
     """Return the globals of an imported module, without loading a lazy one."""
     # A user's `hooks.py` has another key, because our package has its name (`tremula.shadowing`).
-    found = sys.modules.get(f"tremula_user_modules.{module}") or sys.modules.get(module)
-    return object.__getattribute__(found, "__dict__") if isinstance(found, ModuleType) else {}
+    found = sys.modules.get(f"tremula_user_modules.{module}", sys.modules.get(module))
+    # sys.modules can hold anything, and cffi's libraries make isinstance take them for modules.
+    return _MODULE_VARS(found) if issubclass(type(found), ModuleType) else {}
+
+
+def is_user_file(file: object) -> bool:
+    """Return whether a module's `__file__`, which can be any object, is in the user's code."""
+    return type(file) is str and _is_user_path(file)
 
 
 @cache
-def is_user_file(file: str | None) -> bool:
-    if file is None or {"site-packages", "dist-packages"} & set(Path(file).parts):
+def _is_user_path(file: str) -> bool:
+    if {"site-packages", "dist-packages"} & set(Path(file).parts):
         return False
     return not any(map(Path(file).is_relative_to, _NOT_USER_FOLDERS))

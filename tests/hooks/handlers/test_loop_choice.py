@@ -94,6 +94,23 @@ async def asyncio_both(c): await httpx.AsyncClient().get(await asyncpg.connect()
 async def asyncio_pool_that_is_not_open_yet(c): await db.pool.execute()
 """,
 }
+ODD_OBJECTS = """
+import asyncio, sys, types, unittest.mock
+import cryptography.hazmat.primitives.hashes
+def refuse(*args): raise RuntimeError("outside of a request")
+class Meta(type): __getattribute__ = __eq__ = __hash__ = refuse
+class Closed(metaclass=Meta): __getattribute__ = __bool__ = __str__ = __call__ = refuse
+class Lazy(types.ModuleType): __dict__ = property(refuse)
+class Misplaced: __module__ = Closed()
+misnamed = types.ModuleType("misnamed")
+misnamed.__file__, misnamed.__name__ = [], Closed()
+closed, lazy, asyncio_mock = Closed(), Lazy("lazy"), unittest.mock.AsyncMock()
+generated = eval("type('Generated', (), {})", {})
+odd = [Closed, closed, lazy, Misplaced, misnamed, generated, asyncio_mock, None]
+sys.modules.update({f"odd{n}": each for n, each in enumerate(odd)} | {1: sys})
+async def asyncio_direct(c): await asyncio.sleep(0, odd)
+async def asyncio_like_its_module(c): await closed(lazy, misnamed, generated, Misplaced)
+"""
 WITH_A_SETTING = """
 import asyncio, httpx, trio
 from django.db.models import Model
@@ -126,6 +143,12 @@ def test_each_function_gets_the_loop_that_it_needs(project: dict[str, str], tmp_
 def test_the_projects_loop_yields_to_plain_use_of_the_other(loop: str, tmp_path: Path) -> None:
     """A released hook that calls trio works on a cluster that `cluster init` has set to asyncio."""
     check_choices({"main": WITH_A_SETTING.replace("LOOP", loop)}, tmp_path, loop)
+
+
+def test_odd_globals_and_modules_do_not_break_the_choice(tmp_path: Path) -> None:
+    main = "from odd import asyncio_direct, asyncio_like_its_module, asyncio_mock\n"
+    main += "async def asyncio_like_the_project(c): await unknown()"
+    check_choices({"odd": ODD_OBJECTS, "main": main}, tmp_path)
 
 
 def check_choices(project: dict[str, str], tmp_path: Path, loop: str = "") -> None:
