@@ -67,6 +67,10 @@ class Effect:
         return 16 + _size(self.arguments)
 
 
+Effects = Effect | list[Effect]
+"""What a job or a step returns instead of a result."""
+
+
 @dataclass(frozen=True)
 class WithEffects(Generic[T]):
     """The result of a job, a step or a workflow, and effects that commit with it."""

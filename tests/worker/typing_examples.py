@@ -15,6 +15,7 @@ from tremula import (
     WithEffects,
     job,
     outbox,
+    put,
     submit,
     workflow,
 )
@@ -46,7 +47,29 @@ async def flow(run: Run, day: date) -> float:
     return 1.0
 
 
+@workflow("q")
+async def with_default(run: Run, number: int = 1) -> str:
+    assert_type(await run.step("a", put, "key", "value"), None)
+    assert_type(await run.step("b", lambda: [number]), list[int])
+    assert_type(await run.step("c", anything), Any)
+    await run.child("d", flow)  # type: ignore
+    return ""
+
+
+def anything() -> Any:
+    return 1
+
+
+@job("q")
+def loose(job: Any, data: dict[str, Any]) -> Any:
+    return data
+
+
 def children(run: BlockingRun, day: date) -> None:
+    assert_type(run.child("e", with_default), str)
+    assert_type(run.child("f", with_default, 2), str)
+    assert_type(run.child("g", loose, {}), Any)
+    run.child("h", send)  # type: ignore
     assert_type(run.child("a", send, day), str)
     assert_type(run.map("b", count, ["x"]), list[int])
     run.child("d", send, "today")  # type: ignore
@@ -72,6 +95,7 @@ def blocking(client: Client, day: date) -> None:
     assert_type(client.find_run(flow, "1").wait(), float)
     client.work("q", [send, count, flow])
     client.work("q", {"send": send, "flow": flow})
+    client.start_workflow(flow)  # type: ignore
     client.submit(send, day, key="a")  # type: ignore
     client.start_workflow(flow, "today")  # type: ignore
 

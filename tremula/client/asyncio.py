@@ -69,7 +69,7 @@ from tremula.values.units import Duration
 if TYPE_CHECKING:
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
-    from tremula.workflows.starting import TypedTarget, UntypedTarget
+    from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
 
@@ -288,7 +288,15 @@ class AsyncioClient(
         async def start_workflow(
             self,
             target: TypedTarget[Input, T],
-            input: Input = ...,
+            input: Input,
+            *,
+            id: str | None = None,
+            **options: Unpack[JobOptions],
+        ) -> AsyncioJobHandle[T]: ...
+        @overload
+        async def start_workflow(
+            self,
+            target: TargetWithoutInput[T],
             *,
             id: str | None = None,
             **options: Unpack[JobOptions],

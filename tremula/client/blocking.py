@@ -67,7 +67,7 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.client.tuples import Key, Subspace
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
-    from tremula.workflows.starting import TypedTarget, UntypedTarget
+    from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
 
@@ -269,7 +269,15 @@ class BlockingClient(
         def start_workflow(
             self,
             target: TypedTarget[Input, T],
-            input: Input = ...,
+            input: Input,
+            *,
+            id: str | None = None,
+            **options: Unpack[JobOptions],
+        ) -> BlockingJobHandle[T]: ...
+        @overload
+        def start_workflow(
+            self,
+            target: TargetWithoutInput[T],
             *,
             id: str | None = None,
             **options: Unpack[JobOptions],

@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
 
+from tremula.effects import Effects
 from tremula.jobs.options import JobOptions
 from tremula.workflows.pending import Pending, finish
 from tremula.workflows.run import Run
-from tremula.workflows.starting import TypedTarget, UntypedTarget
+from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
 from tremula.workflows.types import StepFailed, StepOptions, WithEffects
 
 P = ParamSpec("P")
@@ -61,6 +62,15 @@ class BlockingRun:
     def step(
         self,
         name: str,
+        function: Callable[[*Arguments], Effects],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
+    ) -> None: ...
+    @overload
+    def step(
+        self,
+        name: str,
         function: Callable[[*Arguments], WithEffects[T]],
         /,
         *args: *Arguments,
@@ -86,7 +96,16 @@ class BlockingRun:
         self,
         name: str,
         target: TypedTarget[Input, T],
-        input: Input = ...,
+        input: Input,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> T: ...
+    @overload
+    def child(
+        self,
+        name: str,
+        target: TargetWithoutInput[T],
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],

@@ -23,7 +23,7 @@ from tremula.workflows.runner import LeasedRun, run_attempt
 from tremula.workflows.runtimes.base import LoopRuntime, Request
 from tremula.workflows.runtimes.blocking import BlockingRuntime, take_turns
 from tremula.workflows.starting import DEFINITION, Definition, start_workflow
-from tremula.workflows.types import WithEffects, Workflow
+from tremula.workflows.types import Input_contra, Result_co, WithEffects, Workflow
 
 Input = TypeVar("Input")
 Result = TypeVar("Result")
@@ -33,9 +33,27 @@ _Effectful = WithEffects[Result] | _Async[WithEffects[Result]]
 DEFAULT_QUEUE: Final = "workflows"
 
 
+class _WithDefault(Protocol[Input_contra, Result_co]):
+    """A function whose input has a default, which it gets for None."""
+
+    def __call__(self, run: Any, input: Input_contra = ..., /) -> Result_co: ...
+
+
 class WorkflowDecorator(Protocol):
     """What `workflow(...)` returns. It keeps the types of a function's input and result."""
 
+    @overload
+    def __call__(
+        self, function: _WithDefault[Input, _Effectful[Result]], /
+    ) -> Workflow[Input | None, Result]: ...
+    @overload
+    def __call__(
+        self, function: _WithDefault[Input, _Async[Result]], /
+    ) -> Workflow[Input | None, Result]: ...
+    @overload
+    def __call__(
+        self, function: _WithDefault[Input, Result], /
+    ) -> Workflow[Input | None, Result]: ...
     @overload
     def __call__(
         self, function: Callable[[Any, Input], _Effectful[Result]], /

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from functools import wraps
 from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
 
-from tremula.effects import Effect, as_list, submit
+from tremula.effects import Effect, Effects, as_list, submit
 from tremula.jobs.options import JobOptions
 from tremula.runtime.results import limited_json, result_type
 from tremula.values import typed_json
@@ -20,6 +20,7 @@ from tremula.workflows.journal import Journal
 from tremula.workflows.pending import Pending
 from tremula.workflows.starting import (
     Definition,
+    TargetWithoutInput,
     TypedTarget,
     UntypedTarget,
     encode_input,
@@ -74,6 +75,15 @@ class Run:
         self._definition = definition
         self._name = name
 
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[[*Arguments], Effects | Awaitable[Effects]],
+        /,
+        *args: *Arguments,
+        **options: Unpack[StepOptions],
+    ) -> Pending[None]: ...
     @overload
     def step(
         self,
@@ -177,7 +187,16 @@ class Run:
         self,
         name: str,
         target: TypedTarget[Input, T],
-        input: Input = ...,
+        input: Input,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Pending[T]: ...
+    @overload
+    def child(
+        self,
+        name: str,
+        target: TargetWithoutInput[T],
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],

@@ -42,6 +42,7 @@ class _PlainFunction(Protocol):
 Target = Callable[..., Any] | str
 """A function with `@workflow` or `@job`, or "QUEUE/NAME"."""
 TypedTarget = Workflow[Input, Result] | Submittable[[Input], Result] | Submittable[[], Result]
+TargetWithoutInput = Workflow[None, Result] | Submittable[[], Result]
 UntypedTarget = _PlainFunction | str
 
 
@@ -66,7 +67,15 @@ def unique_key_of(target: Target, run_id: str) -> str:
 @overload
 def start_workflow(
     target: TypedTarget[Input, Any],
-    input: Input = ...,
+    input: Input,
+    *,
+    id: str | None = None,
+    headers: dict[str, str] | None = None,
+    **options: Unpack[JobOptions],
+) -> Effect: ...
+@overload
+def start_workflow(
+    target: TargetWithoutInput[Any],
     *,
     id: str | None = None,
     headers: dict[str, str] | None = None,

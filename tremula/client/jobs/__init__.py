@@ -41,7 +41,7 @@ if TYPE_CHECKING:  # most programs and commands do not use jobs
 
     from tremula.client.jobs.consumer import Jobs
     from tremula.jobs.options import JobOptions, QueueOptions
-    from tremula.workflows.starting import TypedTarget, UntypedTarget
+    from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
 
     Result_co = TypeVarWithDefault("Result_co", covariant=True, default=Any)
 else:
@@ -345,7 +345,15 @@ class Queueing(Requesting):
     async def start_workflow(
         self,
         target: TypedTarget[Input, T],
-        input: Input = ...,
+        input: Input,
+        *,
+        id: str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> JobHandle[T]: ...
+    @overload
+    async def start_workflow(
+        self,
+        target: TargetWithoutInput[T],
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
