@@ -19,7 +19,7 @@ from django import db
 from django.core.cache import caches
 from django.utils import timezone
 
-from tremula.client import open_client
+from tremula.client import open_trio_client
 from tremula.client.jobs.options import Working
 from tremula.client.jobs.worker import POLL_INTERVAL_S, UNKNOWN_NAME_DELAY_MS, on_stop_signal, work
 from tremula.django import overrides, results
@@ -197,7 +197,7 @@ async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
 
     async def run(worker: Worker) -> None:
         endpoints, tls, options = worker.connection_settings()
-        async with open_client(endpoints, tls=tls, options=options) as client:
+        async with open_trio_client(endpoints, tls=tls, options=options) as client:
             await work(client, worker.job_queue, worker.run_task, stop, how)
 
     with on_stop_signal(lambda: token.run_sync_soon(stop.set)):

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import trio
 
-from tremula.client import open_client
+from tremula.client import open_trio_client
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.blocking import BlockingClient
 from tremula.effects import items
@@ -70,7 +70,7 @@ class FakeAttempt:
         """Await an async function, or what `call` has returned, on the current loop."""
         rest = begun or await_job(self.function, self._context)
         if trio.lowlevel.in_trio_task():
-            async with open_client() as self._trio_client:
+            async with open_trio_client() as self._trio_client:
                 with trio.CancelScope() as scope:
                     attach(self._context, scope=scope)
                     return await rest
