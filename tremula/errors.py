@@ -50,6 +50,10 @@ class TremulaError(Exception):
     def __str__(self) -> str:
         return self.message()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support `copy` and process pools. The default would lose keyword arguments."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
     def to_wire(self) -> list[object]:
         """Encode as `[outcome, kind, message, fields]`.
 

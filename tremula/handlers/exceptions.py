@@ -45,6 +45,10 @@ class Snooze(Exception):
         super().__init__(f"not for {format_duration(found)}")
         self.delay_ms = found  # the time until the job runs again
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support `copy` and process pools. The default would pass the message as the delay."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
 
 class Stopped(BaseException):
     """Raised inside a sync job function that must stop. Clean up, and let it propagate."""
