@@ -89,7 +89,8 @@ def test_a_file_called_like_a_module_of_python_is_named(tmp_path: Path) -> None:
     """A `queue.py` next to the program breaks trio, and the error names that file."""
     (tmp_path / "queue.py").write_text("WAITING = []")
     (tmp_path / "cluster.py").touch()
-    result = run(tmp_path, "from tremula import open_client")
+    program = "import tremula\nwith tremula.open_client('127.0.0.1:1') as client: client.watch('')"
+    result = run(tmp_path, program)
     last = result.stderr.splitlines()[-1]
     assert last.startswith(f"ImportError: {tmp_path}/queue.py shadows a standard library module")
 

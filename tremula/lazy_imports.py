@@ -5,14 +5,19 @@ fails under gevent. Modules that such a program loads take `trio` from here, and
 functions and in annotations that are not evaluated.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
+
+from tremula.shadowing import find
 
 
 class _LazyTrio:
     def __getattr__(self, name: str) -> object:
         if name.startswith("_"):  # tools that inspect a module's globals probe for such names
             raise AttributeError(name)
+        if "trio" not in sys.modules:
+            find("trio:")  # its error names a user's file that is in the way, such as queue.py
         value = getattr(import_module("trio"), name)
         setattr(self, name, value)
         return value
