@@ -96,6 +96,7 @@ class Relay:
     def __init__(self, nodes: Iterable[Address]) -> None:
         self.endpoint = ""
         self.cuts = 0  # connections
+        self.bytes_per_s: int | None = None  # of each connection, in each direction
         self._nodes = tuple(nodes)
         self._streams: set[trio.SocketStream] = set()
         self._dropped: set[trio.SocketStream] = set()
@@ -139,6 +140,8 @@ class Relay:
             while data := await source.receive_some(CHUNK_BYTES):
                 if self._dropped.isdisjoint((source, target)):
                     await target.send_all(data)
+                if self.bytes_per_s is not None:
+                    await trio.sleep(len(data) / self.bytes_per_s)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
         both.cancel()

@@ -85,7 +85,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         self.random = random
         if nursery is not None:
             self.nursery = nursery
-            self.renewer = Renewer(self.dispatcher, nursery, random)
+            self.renewer = Renewer(self)
         self.consumers: dict[Consumer, None] = {}
         self.open_leases: dict[Lease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata

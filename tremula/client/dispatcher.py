@@ -55,6 +55,12 @@ A firewall may have dropped it. A request that is lost there has an unknown outc
 mutation cannot resolve if its session has expired in the meantime.
 """
 
+UPLOAD_BACKOFF: Final = 4
+"""How much longer large requests may take after each link that stayed silent during their upload.
+
+A proxy that buffers them hides their progress, so a slow link looks like a dead one.
+"""
+
 
 class Resumable(Protocol):
     """A subscription that survives reconnects."""
@@ -116,6 +122,7 @@ class Dispatcher:
         self._wake_earlier = wake_earlier
         self._abandon_attempt = abandon_attempt
         self._is_checking_link = False
+        self._upload_factor = 1  # see `UPLOAD_BACKOFF`
 
     def start(
         self,
@@ -504,21 +511,26 @@ class Dispatcher:
     def _check_silence(self, now: float) -> None:
         """Ping a silent node, and switch endpoints if it stays silent."""
         link = self.link
+        if link is not None and not link.large_bytes:
+            self._upload_factor = 1
         if link is not None and link.is_active:
             heard_at = link.received_at
             # Add, as `_next_time` does. A difference could round down and never reach the limit.
             is_overdue = now >= heard_at + self._silence_s_max(link)
-            if is_overdue and not link.pinged:  # This process was stalled, not the node.
+            if is_overdue and (not link.pinged or link.has_upload_advanced):
+                # This process was stalled or the link is slow, so the node is not at fault.
                 link.received_at = now
                 link.ping()
             elif is_overdue:
+                if link.large_bytes and not link.session.closed:
+                    self._upload_factor *= UPLOAD_BACKOFF
                 link.session.close(f"the node was silent for {now - heard_at:.1f} s")
             elif now >= heard_at + self.options.ping_after_s and not link.pinged:
                 link.ping()
 
     def _silence_s_max(self, link: Link) -> float:
-        options = self.options
-        return options.silence_s_max + link.large_bytes / options.line_bytes_per_s_min
+        upload_s = link.large_bytes / self.options.line_bytes_per_s_min
+        return self.options.silence_s_max + upload_s * self._upload_factor
 
     def _next_time(self) -> float:
         """Return when the timer must fire next, after all due work is done."""

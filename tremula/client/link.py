@@ -106,6 +106,8 @@ class Link:
         self.written_at = -inf  # when a mutation last succeeded
         self.refusing_since: float | None = None  # start of a run of temporary errors
         self.pinged = False
+        self.received_bytes = 0
+        self._undelivered_at_ping = 0
         self.request_bytes_max = int(node_info.get("request_bytes_max", 0)) or 2**31
         self._values_max = int(node_info.get("request_values_max", 0)) or 2**31
         self.large_bytes = 0  # of large requests in flight
@@ -195,7 +197,17 @@ class Link:
     def ping(self) -> None:
         """Send a ping."""
         self.pinged = True
+        self._undelivered_at_ping = self._undelivered_bytes()
         self._queue(_pack((self._allocate_id(), "ping", (), None)))
+
+    @property
+    def has_upload_advanced(self) -> bool:
+        """Whether the peer has accepted more of a large request since the last ping."""
+        return self.large_bytes > 0 and self._undelivered_bytes() < self._undelivered_at_ping
+
+    def _undelivered_bytes(self) -> int:
+        measure = getattr(self.session, "undelivered_bytes", None)  # only real sockets have it
+        return measure() if measure is not None and self.large_bytes else 0
 
     def send_oneway(self, name: str, args: list[Any]) -> None:
         """Send a request at once and ignore its response. Used just before the link closes."""
@@ -235,6 +247,7 @@ class Link:
         """Dispatch the responses that a received chunk completes."""
         pending, large, on_result = self.pending, self._large, self._owner.on_result
         self.received_at = now
+        self.received_bytes += len(chunk)
         self.pinged = False
         self.corked, waiting = True, len(pending)
         try:

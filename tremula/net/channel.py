@@ -9,7 +9,9 @@ A network failure closes the channel, and `close_reason` has the cause.
 from __future__ import annotations
 
 import socket
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 
 RECEIVE_BYTES = 65_536  # Below glibc's mmap threshold: a larger buffer costs page faults per call.
 CONNECT_TIMEOUT_S = 5.0
@@ -57,6 +59,17 @@ class TcpChannel:
 
     def fileno(self) -> int:
         return self._socket.fileno()
+
+    def undelivered_bytes(self) -> int:
+        """Return `buffered_bytes`, plus on Linux those that the peer has not acknowledged."""
+        in_kernel = bytearray(4)
+        if sys.platform == "linux" and not self.closed:
+            with suppress(ImportError, OSError):  # not every sandbox supports it
+                import fcntl
+                import termios
+
+                fcntl.ioctl(self._socket, termios.TIOCOUTQ, in_kernel)
+        return len(self._pending) + int.from_bytes(in_kernel, sys.byteorder)
 
     def receive_nowait(self) -> bytes:
         """Return the bytes that have arrived, which may be none."""

@@ -43,6 +43,10 @@ class TlsChannel(Generic[Tcp]):
     def buffered_bytes(self) -> int:
         return self.tcp.buffered_bytes
 
+    def undelivered_bytes(self) -> int:
+        """See `TcpChannel`."""
+        return self.tcp.undelivered_bytes()
+
     def continue_handshake(self, received: bytes) -> bool:
         """Process bytes from `tcp`, and return whether the handshake is done. Raises OSError."""
         if self.tcp.closed:

@@ -7,8 +7,7 @@ request, so it always gives up a lease before the cluster does.
 from __future__ import annotations
 
 from math import inf
-from random import Random
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tremula.client import forks
 from tremula.client.dispatcher import Dispatcher
@@ -16,6 +15,9 @@ from tremula.errors import Forbidden, TremulaError
 from tremula.lazy_imports import trio
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX
 from tremula.values.units import format_duration
+
+if TYPE_CHECKING:
+    from tremula.client.requesting import Requesting
 
 GONE: Final = "it has expired or was revoked"
 RENEWALS_PER_TTL: Final = 3
@@ -25,6 +27,8 @@ PROBE_INTERVAL_S_MIN: Final = 0.15  # a busy node must not be mistaken for a dea
 RETRIES_PER_TTL: Final = 100
 RETRY_INTERVAL_S_MIN: Final = 0.05
 TIMEOUT_MS_MIN: Final = 1_000  # of one request; otherwise it is half of the TTL
+CONGESTED_BYTES: Final = 4_096
+"""A late renewal waits behind other responses if this much has arrived in the meantime."""
 
 
 class Term:
@@ -68,10 +72,10 @@ class Term:
 class Renewer:
     """The renewal task of one client. It runs only while there are leases."""
 
-    def __init__(self, dispatcher: Dispatcher, nursery: trio.Nursery, random: Random) -> None:
-        self._dispatcher = dispatcher
-        self._nursery = nursery
-        self._random = random
+    def __init__(self, client: Requesting) -> None:
+        self._client = client
+        self._spare: Dispatcher | None = None  # a second connection, once the first was congested
+        self._spare_scope = trio.CancelScope()
         self._terms: dict[Term, None] = {}
         self._sleep: trio.CancelScope | None = None  # None if the task is not running
 
@@ -80,7 +84,7 @@ class Renewer:
         self._terms[term] = None
         if self._sleep is None:
             self._sleep = trio.CancelScope()
-            self._nursery.start_soon(self._run)
+            self._client.nursery.start_soon(self._run)
         else:
             self._sleep.deadline = min(self._sleep.deadline, term.renewal_at(1))
 
@@ -90,7 +94,7 @@ class Renewer:
 
     async def _run(self) -> None:
         while self._terms:
-            jitter = self._random.uniform(0.9, 1)
+            jitter = self._client.random.uniform(0.9, 1)
             wake_at = min(term.renewal_at(jitter) for term in self._terms)
             await self._sleep_for(wake_at - trio.current_time())
             self._terms = {term: None for term in self._terms if term.end_reason is None}
@@ -99,7 +103,8 @@ class Renewer:
             due = [term for term in self._terms if term.renewal_at(0.5) <= now]
             for first in range(0, len(due), LEASE_RENEW_IDS_MAX):
                 await self._renew(due[first : first + LEASE_RENEW_IDS_MAX])
-        self._sleep = None
+        self._sleep = self._spare = None
+        self._spare_scope.cancel()
 
     async def _sleep_for(self, seconds: float) -> None:
         """Sleep, but wake up for a lease that is added meanwhile."""
@@ -131,22 +136,48 @@ class Renewer:
                     term.renewed_at, term.last_error = sent_at, None
 
     async def _request(self, ids: list[int], ttl_s: float) -> Any:
-        """Return the result or error of one renewal. Meanwhile, replace a node that is silent."""
+        """Return the result or error of one renewal.
+
+        Meanwhile, replace a node that is silent, and bypass a connection that is congested.
+        """
+        dispatchers: list[Dispatcher] = []
         results: list[Any] = []
         finished = trio.Event()
+        main = self._client.dispatcher
+        timeout_ms = min(max(round(ttl_s * 500), TIMEOUT_MS_MIN), main.options.timeout_ms)
+
+        def send(dispatcher: Dispatcher) -> None:
+            dispatchers.append(dispatcher)
+            dispatcher.start("lease.renew", [ids], done, timeout_ms)
 
         def done(result: Any) -> None:
             results.append(result)
             finished.set()
 
-        dispatcher = self._dispatcher
-        timeout_ms = min(max(round(ttl_s * 500), TIMEOUT_MS_MIN), dispatcher.options.timeout_ms)
-        dispatcher.start("lease.renew", [ids], done, timeout_ms)
+        send(main)
+        received_before = {main.link: main.link.received_bytes} if main.link else {}
         probed_at = -inf
         while True:
             with trio.move_on_after(max(ttl_s / PROBES_PER_TTL, PROBE_INTERVAL_S_MIN)):
                 await finished.wait()
             if results:
                 return results[0]
-            dispatcher.probe(probed_at)
+            for dispatcher in dispatchers:
+                dispatcher.probe(probed_at)
             probed_at = trio.current_time()
+            if self._spare is None and self._client.open_another and (link := main.link):
+                received = link.received_bytes - received_before.get(link, 0)
+                if link.large_bytes or received > CONGESTED_BYTES:
+                    self._spare = await self._client.nursery.start(self._run_spare)
+            if self._spare is not None and self._spare not in dispatchers:
+                send(self._spare)
+
+    async def _run_spare(self, task_status: trio.TaskStatus[Dispatcher]) -> None:
+        assert self._client.open_another is not None, "checked by the caller"
+        with trio.CancelScope() as self._spare_scope:
+            async with self._client.open_another() as spare:
+                # Start with a node that is known to respond.
+                endpoint = self._client.dispatcher.connector.affinity.endpoint
+                spare.dispatcher.connector.affinity.endpoint = endpoint
+                task_status.started(spare.dispatcher)
+                await trio.sleep_forever()
