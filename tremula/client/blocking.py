@@ -160,15 +160,24 @@ class BlockingLease(LeaseFacade, BlockingForm):
     """A lease that is renewed during `with`; see `tremula.client.leases.lease.Lease`."""
 
     def __enter__(self) -> Self:
+        entering, is_new = None, self._target._term is None
         try:
-            wait_for_result(self._begin(Lease.__aenter__))
-        except KeyboardInterrupt:
-            self._begin(Lease.aclose)  # it may have been granted just now
+            entering = self._begin(Lease.__aenter__)
+            wait_for_result(entering)
+        except BaseException:
+            if entering is not None:
+                entering.cancel()
+            if is_new:
+                self._begin(Lease._abandon)  # it may have been granted just now
             raise
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        wait_for_result(self._exit(error))
+        try:
+            wait_for_result(self._exit(error))
+        except BaseException as problem:
+            self._exit(problem)  # an interrupt may have come before the revocation
+            raise
 
 
 class BlockingLeases(LeasesFacade, BlockingForm):

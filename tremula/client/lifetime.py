@@ -10,8 +10,10 @@ import atexit
 import threading
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import Random
+from typing import NoReturn
 
 from tremula.client import forks
 from tremula.client.client import Client
@@ -21,8 +23,10 @@ from tremula.client.drivers.engine import Engine
 from tremula.client.environment import ConnectionSettings
 from tremula.client.link import Link
 from tremula.client.portal import Portal
-from tremula.errors import Closed
+from tremula.client.proxy import wait_for_result
+from tremula.errors import Closed, TremulaError
 
+FIRST_LINK_WAIT_MS = 1_000
 DROPPED = "a client of Tremula was dropped and not closed: use `with`, or its `close()`"
 
 
@@ -107,7 +111,18 @@ class Lifetime:
 
     @property
     def link(self) -> Link | None:
-        """One of the client's links, if any. The portal's comes first, as it is never stale."""
+        """One of the client's links, if any.
+
+        Without one, this starts the portal, which keeps connecting: a program may poll `node`.
+        """
+        if self._find_link() is None and self._settings is not None and not self.has_portal:
+            with suppress(TremulaError, RuntimeError):  # RuntimeError: under gevent
+                ping = partial(self.portal.client.request, "ping", timeout_ms=FIRST_LINK_WAIT_MS)
+                wait_for_result(self.portal.call(ping))
+        return self._find_link()
+
+    def _find_link(self) -> Link | None:
+        """Prefer the portal's link, which is never stale."""
         connections = self._connections()
         dispatchers = [driver.dispatcher for driver in connections.drivers]
         if connections.portal is not None and connections.portal.is_open:
@@ -125,6 +140,9 @@ class Lifetime:
             connections.is_closed = self._by_process[max(self._by_process)].is_closed
             self._by_process.setdefault(depth, connections)  # another thread may have been faster
         return self._by_process[depth]
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a client and its handles cannot be pickled; open a client in each process")
 
     def __del__(self) -> None:
         connections = self._by_process.get(forks.checked_depth())

@@ -21,6 +21,7 @@ from tremula.client.client import Client, open_trio_client, record_exit_error
 from tremula.client.connector import Affinity, Endpoint
 from tremula.client.delivery import Delivery, Effect, verdict_of
 from tremula.client.drivers import REENTERED
+from tremula.client.futures import new_future
 from tremula.client.options import ClientOptions
 from tremula.errors import Closed, TremulaError, explain, unwrap_single
 from tremula.lazy_imports import trio
@@ -76,7 +77,7 @@ class Portal:
         self._nursery: trio.Nursery | None = None
         self._token: trio.lowlevel.TrioToken | None = None
         self._stop: trio.Event | None = None
-        self._started: Future[None] = Future()
+        self._started: Future[None] = new_future()
         self._depth = forks.checked_depth()
         self._waiting: deque[Callable[[], object]] = deque()
         self._unfinished: set[Future[Any]] = set()  # they fail when the portal ends
@@ -126,7 +127,7 @@ class Portal:
 
     def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Run an async function in the portal's thread."""
-        future: Future[T] = Future()
+        future: Future[T] = new_future()
         if self.is_inherited:
             future.set_exception(self._closed_error())
             return future
@@ -137,8 +138,12 @@ class Portal:
         self._unfinished.add(future)  # first, so that either `_end` or the next line fails it
         if self._is_closed:
             self._resolve(future, error=self._closed_error())
-        else:
+            return future
+        try:
             self.call_soon(partial(self._begin, function, future))
+        except BaseException:  # interrupted, so the caller cannot cancel it
+            future.cancel()
+            raise
         return future
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -241,6 +246,8 @@ class Portal:
         try:
             with trio.CancelScope() as scope:
                 future.add_done_callback(partial(self._abandon, scope))
+                if future.cancelled():
+                    scope.cancel()
                 try:
                     result = await function()
                 except Exception as error:

@@ -6,8 +6,9 @@ A method that only makes requests runs in the caller's thread. Any other runs in
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from functools import wraps
 from typing import (
     TYPE_CHECKING,
@@ -70,7 +71,11 @@ class Proxy(Generic[S_co]):
 
 def wait_for_result(future: Future[T], poll_interval_s: float | None = _POLL_S) -> T:
     try:
-        while poll_interval_s is not None and not wait([future], poll_interval_s).done:
+        # The future's own ways to wait are not safe from KeyboardInterrupt.
+        finished = threading.Lock()
+        finished.acquire()
+        future.add_done_callback(lambda _: finished.release())
+        while not finished.acquire(timeout=poll_interval_s or -1):
             pass
         return future.result()
     except BaseException:

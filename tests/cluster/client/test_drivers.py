@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import pickle
 import signal
 import subprocess
 import sys
@@ -21,10 +22,14 @@ import uvloop
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S, until_sync
 from tremula import Client, ClientOptions, Closed, Unreachable, open_asyncio_client, open_client
+from tremula.client.blocking import BlockingLease
 from tremula.client.drivers.blocking import BlockingDriver
+from tremula.client.locks.facade import BlockingLock
 
 PATIENT = ClientOptions(timeout=f"{TIMEOUT_S:.0f}s", backoff_s=0.001)
 LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+# No Python function can catch an exception that comes before its first line.
+UNPROTECTED = (BlockingLock.__exit__.__code__, BlockingLease.__exit__.__code__)
 
 ONLY_REQUESTS = """
 import asyncio, sys, tremula
@@ -129,7 +134,9 @@ def interrupt_at(point: int, function: Callable[[], object]) -> bool:
     points = count()
 
     def profile(frame: FrameType, event: str, argument: object) -> None:
-        is_ours = frame.f_globals["__name__"].startswith("tremula")
+        is_ours = frame.f_globals["__name__"].startswith(("tremula", "threading", "concurrent"))
+        if event == "call" and frame.f_code in UNPROTECTED:
+            return
         is_resumed = event == "call" and frame.f_code.co_flags & inspect.CO_GENERATOR
         if is_ours and event in ("call", "c_return") and not is_resumed and next(points) == point:
             raise KeyboardInterrupt
@@ -169,6 +176,57 @@ def test_ctrl_c_anywhere_in_a_call(client: Client, pool: ThreadPoolExecutor, thr
     assert client.get(counter).version == writes
     assert {entry.version for entry in client.every_key("once/")} == {1}
     gc.collect()
+
+
+@pytest.mark.parametrize("kind", ["lock", "lease"])
+def test_ctrl_c_anywhere_in_a_block(client: Client, kind: str) -> None:
+    """Nothing stays held or renewed, and the background thread goes on."""
+    lock = client.lock("interrupted", ttl="1h", timeout=f"{TIMEOUT_S:.0f}s")
+
+    def hold() -> None:
+        with lock if kind == "lock" else client.lease("1h"):
+            pass
+
+    for point in count():
+        hold()
+        gc.collect(1)  # a finalizer would swallow the interrupt
+        if not interrupt_at(point, hold):
+            break
+    assert point > 50
+    until_sync(lambda: not client._lifetime.portal.client.open_leases)
+
+
+def test_leases_are_renewed_while_the_caller_blocks(client: Client, endpoint: str) -> None:
+    """They outlive a later lease with the same TTL, although their thread and loop stand still."""
+
+    async def main() -> None:
+        async with open_asyncio_client(endpoint, options=PATIENT) as other:
+            with open_client(endpoint, options=PATIENT) as idle, idle.lease("5s") as first:
+                async with other.lease("5s") as second:
+                    for lease in (first.id, second.id, client.leases.grant("5s")):
+                        client.put(f"renewed/{lease}", b"", lease=lease)
+                    until_sync(lambda: client.get(f"renewed/{lease}") is None)
+                    assert client.count(prefix="renewed/") == 2
+
+    asyncio.run(main())
+
+
+def test_the_node_is_known_without_a_call(client: Client, endpoint: str) -> None:
+    """A program may poll it to wait for the cluster."""
+
+    async def main() -> None:
+        async with open_asyncio_client(endpoint) as other:
+            until_sync(lambda: other.cluster_id)
+        assert other.node is None
+
+    assert until_sync(lambda: client.node) == "solo"
+    asyncio.run(main())
+
+
+def test_pickling_a_client_says_what_to_do(client: Client) -> None:
+    """The error does not name one of its internals."""
+    with pytest.raises(TypeError, match="open a client in each process"):
+        pickle.dumps(client)
 
 
 def test_a_signal_handler_may_use_and_close_the_client(

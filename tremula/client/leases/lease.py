@@ -100,6 +100,11 @@ class Lease:
         if self._existing_id is None:
             await revoke_or_abandon(self._requesting, self.id)
 
+    async def _abandon(self) -> None:
+        """Close the lease for a thread that was interrupted."""
+        await trio.lowlevel.checkpoint()  # a task that has just received the grant goes first
+        await self.aclose()
+
     async def __aenter__(self) -> Self:
         if self._term is not None:
             raise RuntimeError("a lease can be entered only once; call `lease` again")

@@ -61,18 +61,24 @@ class OpenBlocks(Generic[T]):
     """The acquisitions of the `with` blocks that tasks or threads have entered on one object."""
 
     def __init__(self) -> None:
-        self._blocks: list[tuple[object, T]] = []
+        self._owners: dict[T, object] = {}
 
     def push(self, owner: object, held: T) -> T:
-        self._blocks.append((owner, held))
+        self._owners[held] = owner
         return held
 
+    def innermost(self, owner: object) -> T:
+        """Return the owner's innermost block, or the last one if another owner has entered it."""
+        owners = self._owners.copy()
+        return ([held for held in owners if owners[held] == owner] or list(owners))[-1]
+
+    def discard(self, held: T) -> None:
+        self._owners.pop(held, None)
+
     def pop(self, owner: object) -> T:
-        """Remove the owner's innermost block, or the last one if another owner has entered it."""
-        blocks = self._blocks[::-1]
-        block = next((each for each in blocks if each[0] == owner), blocks[0])
-        self._blocks.remove(block)
-        return block[1]
+        held = self.innermost(owner)
+        self.discard(held)
+        return held
 
 
 class Lock:

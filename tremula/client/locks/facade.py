@@ -125,7 +125,11 @@ class BlockingHeldLock(HeldLockFacade, BlockingForm):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        wait_for_result(self._exit(error is not None))
+        try:
+            wait_for_result(self._exit(error is not None))
+        except BaseException:
+            self._exit(is_failed=True)  # an interrupt may have come before the release
+            raise
 
 
 class BlockingLock(LockFacade[BlockingHeldLock]):
@@ -145,16 +149,28 @@ class BlockingLock(LockFacade[BlockingHeldLock]):
             return None
 
     def __enter__(self) -> BlockingHeldLock:
-        return self._blocks.push(threading.get_ident(), self.acquire())
+        return self._acquire(is_try=False, is_block=True)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._blocks.pop(threading.get_ident()).__exit__(kind, error, traceback)
+        held = None
+        try:
+            held = self._blocks.innermost(threading.get_ident())
+            self._blocks.discard(held)
+            wait_for_result(held._exit(error is not None))
+        except BaseException:  # an interrupt may have come before any of these steps
+            held = held or self._blocks.innermost(threading.get_ident())
+            self._blocks.discard(held)
+            held._exit(is_failed=True)
+            raise
 
-    def _acquire(self, is_try: bool) -> BlockingHeldLock:
+    def _acquire(self, is_try: bool, is_block: bool = False) -> BlockingHeldLock:
         held = self._prepare(is_try)
         try:
             wait_for_result(held._begin(HeldLock.acquire))
+            if is_block:
+                self._blocks.push(threading.get_ident(), held)
         except BaseException:
+            self._blocks.discard(held)
             wait_for_result(held._exit(is_failed=True))
             raise
         return held
