@@ -6,8 +6,11 @@ request, so it always gives up a lease before the cluster does.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final, Protocol
 
 from tremula.client import forks
 from tremula.client.dispatcher import Dispatcher
@@ -15,9 +18,6 @@ from tremula.errors import Forbidden, TremulaError
 from tremula.lazy_imports import trio
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX
 from tremula.values.units import format_duration
-
-if TYPE_CHECKING:
-    from tremula.client.requesting import Requesting
 
 GONE: Final = "it has expired or was revoked"
 RENEWALS_PER_TTL: Final = 3
@@ -69,10 +69,19 @@ class Term:
         return self.renewed_at + self.ttl_ms / 1000 / RENEWALS_PER_TTL * fraction
 
 
+class _Client(Protocol):
+    dispatcher: Dispatcher
+    nursery: trio.Nursery
+    random: Random
+
+    @property
+    def open_another(self) -> Callable[[], AbstractAsyncContextManager[_Client]] | None: ...
+
+
 class Renewer:
     """The renewal task of one client. It runs only while there are leases."""
 
-    def __init__(self, client: Requesting) -> None:
+    def __init__(self, client: _Client) -> None:
         self._client = client
         self._spare: Dispatcher | None = None  # a second connection, once the first was congested
         self._spare_scope = trio.CancelScope()
