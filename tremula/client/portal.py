@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tremula.client import forks
@@ -21,7 +22,6 @@ from tremula.client.client import Client, open_trio_client, record_exit_error
 from tremula.client.connector import Affinity, Endpoint
 from tremula.client.delivery import Delivery, Effect, verdict_of
 from tremula.client.drivers import REENTERED
-from tremula.client.futures import new_future
 from tremula.client.options import ClientOptions
 from tremula.errors import Closed, TremulaError, explain, unwrap_single
 from tremula.lazy_imports import trio
@@ -58,6 +58,19 @@ def _require_threads() -> None:
         raise RuntimeError(UNDER_GEVENT)
 
 
+class _Condition(threading.Condition):
+    # The inherited methods are Python code, in which KeyboardInterrupt leaves the lock held.
+    __enter__ = property(attrgetter("_lock.__enter__"))
+    __exit__ = property(attrgetter("_lock.__exit__"))
+
+
+def _new_future() -> Future[Any]:
+    """Return a future that an interrupted caller cannot leave locked."""
+    future: Future[Any] = Future()
+    future._condition = _Condition()
+    return future
+
+
 class Portal:
     """One client in one thread. `call` may be used from any thread between `start` and `stop`."""
 
@@ -77,7 +90,7 @@ class Portal:
         self._nursery: trio.Nursery | None = None
         self._token: trio.lowlevel.TrioToken | None = None
         self._stop: trio.Event | None = None
-        self._started: Future[None] = new_future()
+        self._started: Future[None] = _new_future()
         self._depth = forks.checked_depth()
         self._waiting: deque[Callable[[], object]] = deque()
         self._unfinished: set[Future[Any]] = set()  # they fail when the portal ends
@@ -127,7 +140,7 @@ class Portal:
 
     def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Run an async function in the portal's thread."""
-        future: Future[T] = new_future()
+        future: Future[T] = _new_future()
         if self.is_inherited:
             future.set_exception(self._closed_error())
             return future

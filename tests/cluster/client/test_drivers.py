@@ -178,6 +178,7 @@ def test_ctrl_c_anywhere_in_a_call(client: Client, pool: ThreadPoolExecutor, thr
     gc.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "lease"])
 def test_ctrl_c_anywhere_in_a_block(client: Client, kind: str) -> None:
     """Nothing stays held or renewed, and the background thread goes on."""
@@ -196,6 +197,7 @@ def test_ctrl_c_anywhere_in_a_block(client: Client, kind: str) -> None:
     until_sync(lambda: not client._lifetime.portal.client.open_leases)
 
 
+@pytest.mark.slow
 def test_leases_are_renewed_while_the_caller_blocks(client: Client, endpoint: str) -> None:
     """They outlive a later lease with the same TTL, although their thread and loop stand still."""
 

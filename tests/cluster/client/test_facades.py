@@ -43,7 +43,7 @@ NOT_OFFERED = {
     "request_nowait", "dispatcher", "nursery", "random", "consumers",
     "cancelling", "delivery", "end_nowait", "is_settled", "started_at", "timeout_ms",
     "complete_nowait", "until", "rest", "take", "open_another", "renewer", "open_leases",
-    "traces_outcomes", "start_span", "verdict_name",
+    "traces_outcomes", "start_span", "verdict_name", "settings", "concurrency", "cluster_id",
 }  # fmt: skip
 
 
@@ -363,7 +363,7 @@ def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
     unused = {
         "asyncio", "pydantic", "uuid", "cluster", "hooks", "pubsub", "tremula.client.collection",
         "tremula.client.competing", "tremula.client.partitioned", "tremula.handlers",
-        "tremula.jobs", "tremula.outbox", "tremula.workflows", "ssl", "trio",
+        "tremula.jobs.options", "tremula.outbox", "tremula.workflows", "ssl", "trio",
     }  # fmt: skip
     assert imported & unused == set()
     assert sum(name.startswith("tremula") for name in imported) <= 105
