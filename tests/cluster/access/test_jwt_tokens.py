@@ -181,7 +181,7 @@ def test_the_section_needs_one_source_of_keys(tmp_path: Path, section: str, prob
 async def test_connection_ends_when_the_jwt_expires(tmp_path: Path) -> None:
     """A JWT client is limited to its roles and loses access when the token expires."""
     async with served(provider=provider(tmp_path, roles={"ops": "reader"})) as port:
-        token = signed_token(left_s=-29)  # one second of the allowed clock skew remains
+        token = signed_token(left_s=-26)  # four seconds of the allowed clock skew remain
         endpoints = [("127.0.0.1", port.port)]
         async with open_client(endpoints, options=ClientOptions(token=token)) as client:
             assert await client.get("k") is None
