@@ -18,6 +18,7 @@ Later formats add:
   certificate
 - 11: an idempotency key, the message of a rejection in a session, an alarm, an initial token,
   an operation with a precondition, a token that was created again, and a waiting workflow run
+- 12: that run's status, fingerprints and order, its child's origin, and jobs with timed options
 """
 
 from __future__ import annotations
@@ -240,6 +241,7 @@ async def make_run(client: Client) -> None:
     @workflow("flows")
     async def flow(run: Run, is_parent: bool) -> int:
         if is_parent:
+            run.set_status("started")  # format 12
             await run.step("count", len, "abc")
             await run.child("inner", flow, False)
             await run.wait_for("flows.paid", key="1", timeout="3650d")

@@ -33,6 +33,7 @@ from tests.golden.make import ALARM_MEMBER_ID, INITIAL_TOKEN, LATE_S, NAMED_MS
 from tremula.events.event import Event
 from tremula.events.publisher import payload
 from tremula.values.rejection import Rejection
+from tremula.workflows import fingerprints
 
 CLUSTER_IDS = {
     "format-3": "ce5216f19c2345a2a11fd0d8c39fa498",
@@ -44,6 +45,7 @@ CLUSTER_IDS = {
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
     "format-10": "4d150b27468ed0711e099530ea75c55a",
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
+    "format-12": "da47c7994519c54f59f120b5e689dddd",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -126,6 +128,13 @@ def check_runs(machine: Machine) -> None:
     assert execute("SELECT result FROM workflow_children").get == "7"
     assert execute("SELECT name FROM workflow_signals").get == "note"
     assert machine.states[WaitIndex].keys == {"flows.paid": {"1"}}
+    if machine.entry_version >= 12:
+        query = "SELECT fingerprint, position FROM workflow_entry_details ORDER BY number"
+        step, child, wait = execute(query)
+        assert (step, child[1], wait) == ((fingerprints.of_step(len, ["abc"]), None), 1, (0, None))
+        run, status = execute("SELECT id, status FROM workflow_run_details").get
+        assert status == '"started"'
+        assert execute("SELECT parent FROM workflow_origins").get == run
 
 
 def check_groups(machine: Machine) -> None:
