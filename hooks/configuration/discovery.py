@@ -22,6 +22,7 @@ from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Function, Registry, is_marked, marked
 from tremula.events.topics import closest
 from tremula.handlers.decorators import CALLBACKS
+from tremula.handlers.references import imported_modules, namespace_of
 from tremula.shadowing import find_user_spec, import_user_module
 from tremula.values.encoding import keep_tail
 
@@ -76,7 +77,7 @@ def load_code(
         _load_source(found, ENTRY_POINT + point.name, point.load)
     named = [*sources.modules, *(point.module for point in points)]
     files = [file for name in named if (file := _file_of(name)) is not None]
-    files += [*sources.files, *_files_of(set(sys.modules) - known)]
+    files += [*sources.files, *_files_of(set(imported_modules()) - known)]
     found.files.extend(list(dict.fromkeys(files))[:_FILES_MAX])
     return found
 
@@ -220,7 +221,7 @@ def _file_of(name: str) -> str | None:
 def _files_of(names: Iterable[str]) -> Iterator[str]:
     """Yield the files of imported modules that are not part of the installation."""
     for name in sorted(names):
-        path = getattr(sys.modules.get(name), "__file__", None)
+        path = namespace_of(name).get("__file__")
         if (
             isinstance(path, str)
             and not path.startswith(_INSTALL_PREFIXES + _OWN_FOLDERS)

@@ -18,7 +18,7 @@ from importlib.util import resolve_name
 from itertools import pairwise
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 _OBJECTS_MAX: Final = 20_000  # per function, nearest first: globals may hold a lot of data
 _ITEMS_MAX: Final = 200  # of one container
@@ -148,7 +148,7 @@ def namespace_of(module: str) -> dict[str, Any]:
     return _MODULE_VARS(found) if issubclass(type(found), ModuleType) else {}
 
 
-def is_user_file(file: object) -> bool:
+def is_user_file(file: object) -> TypeGuard[str]:
     """Return whether a module's `__file__`, which can be any object, is in the user's code."""
     return type(file) is str and _is_user_path(file)
 

@@ -22,7 +22,7 @@ from functools import partial
 from typing import NoReturn
 
 from tremula.client.jobs.starters import starters_of
-from tremula.handlers.references import is_user_file, namespace_of
+from tremula.handlers.references import imported_modules, is_user_file, namespace_of
 from tremula.processes import process_tree
 from tremula.processes.frames import pack
 from tremula.processes.keeper_main import CAUGHT, Keeper
@@ -72,10 +72,8 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
 def _describe(handlers: Sequence[Handler]) -> bytes:
     routes = [each.describe() for each in handlers]
     has_starters = bool(starters_of(each.function for each in handlers))
-    files = [namespace_of(name).get("__file__") for name in list(sys.modules)]
-    folders = {
-        os.path.dirname(os.path.abspath(each)) for each in files if each and is_user_file(each)
-    }
+    files = [namespace_of(name).get("__file__") for name in imported_modules()]
+    folders = {os.path.dirname(os.path.abspath(each)) for each in files if is_user_file(each)}
     return pack(routes, has_starters, [os.fsencode(each) for each in folders])
 
 

@@ -146,6 +146,7 @@ def test_the_projects_loop_yields_to_plain_use_of_the_other(loop: str, tmp_path:
 
 
 def test_odd_globals_and_modules_do_not_break_the_choice(tmp_path: Path) -> None:
+    """Libraries put proxies and lazy objects in both places."""
     main = "from odd import asyncio_direct, asyncio_like_its_module, asyncio_mock\n"
     main += "async def asyncio_like_the_project(c): await unknown()"
     check_choices({"odd": ODD_OBJECTS, "main": main}, tmp_path)
