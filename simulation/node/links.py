@@ -290,6 +290,8 @@ class HostNetwork:
     """`cluster.core.net.network.Network` of one host. Addresses are (host, port), whatever was
     bound."""
 
+    is_simulated = True  # so its clients ignore `Connector.redirection`
+
     def __init__(self, links: Links, host: str) -> None:
         self._links = links
         self._host = host

@@ -25,6 +25,7 @@ from hooks.configuration.sections import HooksConfig
 from hooks.handlers.inprocess import INLINE_ADVICE
 from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled
+from simulation.testing.module_copies import execute_copy
 from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.handlers.context import HookContext
@@ -161,11 +162,10 @@ class HookModules:
         try:
             for module in modules:
                 assert module.__spec__ is not None, "checked"
-                assert module.__spec__.loader is not None, "checked"
                 # A module that imports an earlier one of the list gets the copy.
                 copy = module_from_spec(module.__spec__)
                 _install_module(module.__name__, copy)
-                module.__spec__.loader.exec_module(copy)
+                execute_copy(copy, module, outside)
                 for name, value in outside.items():
                     if hasattr(copy, name):
                         setattr(copy, name, value)

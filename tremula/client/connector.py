@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from random import Random
-from typing import ClassVar, Final
+from typing import Final
 
 from tremula.client.options import ClientOptions
 from tremula.client.token_source import TokenSource
@@ -51,8 +51,8 @@ class Affinity:
 class Connector:
     """Chooses the endpoints in turn, and backs off after failures."""
 
-    redirection: ClassVar[Endpoint | None] = None
-    """The cluster of a test (`tremula.testing`), which all clients dial without credentials."""
+    redirection: Endpoint | None = None
+    """Set on the class: the cluster of a test, which all clients dial without credentials."""
 
     def __init__(
         self, endpoints: Sequence[Endpoint], options: ClientOptions, random: Random

@@ -33,6 +33,8 @@ class TrioDriver:
         network: Dialer,
         tls: ssl.SSLContext | None,
     ) -> None:
+        if getattr(network, "is_simulated", False):
+            connector.redirection = None  # a test's real port does not exist there
         self._connector = connector
         self._network = network
         self._tls = tls
