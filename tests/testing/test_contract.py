@@ -228,3 +228,20 @@ def test_keys_events_and_batches(cluster: Cluster, name: str) -> None:
 def test_invalid_effects(cluster: Cluster, effect: Effect, code: str) -> None:
     """The error has the same class and code."""
     assert rejection(cluster.client.request, *effect) == code
+
+
+@job("shop", max_attempts=2, backoff=["1ms"])
+def fail(job: JobContext) -> None:
+    raise OSError("no")
+
+
+@pytest.mark.parametrize(("options", "attempts"), [({}, 2), ({"max_attempts": 3}, 3)])
+def test_a_job_submitted_by_name_has_its_functions_policy(
+    cluster: Cluster, name: str, options: dict[str, Any], attempts: int
+) -> None:
+    """Its own options take precedence."""
+    handle = cluster.client.submit(name, "fail", {}, **options)
+    work(cluster, fail, name)
+    with pytest.raises(JobFailed):
+        handle.wait(timeout="60s")
+    assert handle.info()["attempt"] == attempts

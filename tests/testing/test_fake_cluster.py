@@ -93,3 +93,24 @@ def test_a_configured_client_follows_each_cluster() -> None:
                 with pytest.raises(RuntimeError, match="one at a time"):
                     FakeCluster()
     assert os.environ == before
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "options"),
+    [
+        ("put", ("a", "b"), {}),
+        ("put", ("a", "b"), {"ttl": "1h"}),
+        ("delete", ("a",), {}),
+        ("publish", ("a", 1), {}),
+        ("publish", ("a", 1), {"message_id": "m"}),
+        ("publish_later", ("a", 1), {"delay": "1h"}),
+        ("publish_later", ("a", 1), {"delay": "1h", "schema_version": "2"}),
+        ("submit", ("a", "b"), {}),
+    ],
+)
+def test_a_call_is_recorded_as_the_effect_of_its_name(
+    fake_cluster: FakeCluster, method: str, arguments: tuple[Any, ...], options: dict[str, Any]
+) -> None:
+    """A test can compare the two."""
+    getattr(fake_cluster.client, method)(*arguments, **options)
+    assert fake_cluster.effects() == [getattr(tremula, method)(*arguments, **options)]

@@ -1,5 +1,6 @@
 """`LocalCluster` gives each test a new node. test_contract.py has more tests with one."""
 
+from datetime import date
 from pathlib import Path
 from shutil import copytree
 
@@ -38,3 +39,37 @@ def test_a_failed_start_says_why(arguments: dict[str, object]) -> None:
     """It does not wait for the timeout."""
     with pytest.raises(RuntimeError, match="no_such"):
         LocalCluster(**arguments)
+
+
+@tremula.job("dates")
+def year(job: tremula.JobContext) -> int:
+    return date.today().year
+
+
+@tremula.job("dates")
+def month(job: tremula.JobContext) -> int:
+    return date.today().month
+
+
+def test_a_queue_has_one_worker(
+    local_cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A worker that lacks a job's function would postpone it, with a warning."""
+    local_cluster.start_worker(year)
+    local_cluster.start_worker(year)
+    local_cluster.client.submit(year).wait(timeout="60s")
+    local_cluster.start_worker(month)
+    for function in (year, month, month, year, year):
+        local_cluster.client.submit(function).wait(timeout="60s")
+    assert "year" not in caplog.text
+    assert "month" not in caplog.text
+
+
+def test_a_worker_runs_while_time_is_frozen(local_cluster: LocalCluster) -> None:
+    """Its jobs see the frozen time, but its leases do not."""
+    freezegun = pytest.importorskip("freezegun")
+    local_cluster.start_worker(year)
+    assert local_cluster.client.submit(year).wait(timeout="60s") > 2020
+    with freezegun.freeze_time("2020-01-01"):
+        assert local_cluster.client.submit(year).wait(timeout="60s") == 2020
+    assert local_cluster.client.submit(year).wait(timeout="60s") > 2020

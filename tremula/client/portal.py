@@ -130,7 +130,9 @@ class Portal:
             self._wait = self._host(partial(self._run, affinity))
         else:
             _require_threads()
-            run = partial(trio.run, self._run, affinity)  # imports trio in the calling thread
+            from tremula.client.real_clock import RealClock  # imports trio in the calling thread
+
+            run = partial(trio.run, self._run, affinity, clock=RealClock())
             thread = threading.Thread(
                 target=self._run_thread, args=(run,), name="tremula-client", daemon=True
             )

@@ -61,6 +61,8 @@ class FakeState:
                 return self._other_requests[name](*args)
             if name not in self._writes:
                 raise unsupported(f'the request "{name}"')
+            if name == "publish_later" and args[-1] is None:
+                args = args[:-1]  # the client's `at_ms`, which the effect does not have
             effect = Effect(name, tuple(args))
             _validate(effect)
             result = self._writes[name](*args)

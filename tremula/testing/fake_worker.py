@@ -20,7 +20,7 @@ from tremula.runtime.attempt import await_job, call_job
 from tremula.runtime.context import JobContext, attach
 from tremula.runtime.logs import WorkerLog
 from tremula.runtime.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
-from tremula.runtime.routes import Routes
+from tremula.runtime.routes import Routes, policy_of
 from tremula.tasks.callables import ON_ASYNCIO
 from tremula.testing.fake_jobs import NOT_SUPPORTED, SubmittedJob, now_ms, policy, rank, unsupported
 from tremula.testing.fake_state import FakeState, make_event
@@ -91,6 +91,9 @@ class FakeAttempt:
                 except DefiniteError as error:
                     outcome = Failed(str(error), is_final=True, cause=error)
                     raise_errors = raise_errors or error.code == NOT_SUPPORTED
+            if isinstance(outcome, Failed):
+                event = self._context.delivery.event
+                outcome = outcome.under(policy_of(self.function), event, self._job.attempt)
             self._state.jobs.settle(self._job, outcome)
             settled = self._state.jobs.by_id[self._job.id]
         if raise_errors and isinstance(outcome, Failed):

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from importlib.machinery import PathFinder
@@ -20,6 +21,7 @@ from types import ModuleType
 from typing import Any, Final, Self
 
 from tremula.client.blocking import BlockingClient, open_client
+from tremula.client.drivers.engine import now
 from tremula.client.jobs.starters import starters_of
 from tremula.errors import Closed
 from tremula.handlers.decorators import MARK
@@ -31,6 +33,16 @@ from tremula.testing.redirection import HOST, redirect_clients
 START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes at once
 STOP_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.02
+
+
+@dataclass
+class _Worker:
+    """The only worker of a queue. A second one would postpone the jobs that it does not know."""
+
+    functions: dict[str, Any] = field(default_factory=dict)  # by job name
+    run_task: Callable[..., Any] | None = None  # for a queue of Django tasks
+    concurrency: int = 0
+    running: ExitStack = field(default_factory=ExitStack)
 
 
 class LocalCluster:
@@ -48,6 +60,7 @@ class LocalCluster:
         require_full_distribution("LocalCluster")
         if isinstance(hooks, ModuleType | str):
             raise TypeError("hooks: expected a list of modules or their names")
+        self._workers: dict[str, _Worker] = {}  # by queue
         self._worker_errors: list[Exception] = []
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="tremula-")))
@@ -81,30 +94,38 @@ class LocalCluster:
         """Run jobs, workflows or Django tasks in threads of this process, until the cluster stops.
 
         `queue` overrides each function's own. A Django task stands for all tasks of its queue.
+        A further call for a queue restarts its worker with the functions and concurrency of both.
         """
         if not functions:
             raise TypeError("expected the functions to run, as in start_worker(send_receipt)")
-        jobs: dict[str, list[Any]] = {}
-        tasks: dict[str, Any] = {}
+        queues: dict[str, _Worker] = {}
         groups: set[str] = set()  # of the events that start workflows
         for function in functions:
             runnable = as_runnable(function, queue)
+            worker = queues[runnable.queue] = self._workers.setdefault(runnable.queue, _Worker())
             if is_django_task(function):
-                tasks[runnable.queue] = runnable.function
+                worker.run_task = runnable.function
             else:
-                jobs.setdefault(runnable.queue, []).append(function)
+                worker.functions[runnable.name] = function
             for starter in starters_of([function]):
                 groups.add(f"{runnable.queue}.{getattr(starter, MARK).name}")
-        for name, work in [*jobs.items(), *tasks.items()]:
-            client = open_client()
-            arguments = (client, name, work, concurrency)
-            thread = threading.Thread(target=self._work, args=arguments, daemon=True)
-            thread.start()
-            self._stack.callback(thread.join)
-            self._stack.callback(client.close)
+        for name, worker in queues.items():
+            worker.concurrency += concurrency
+            self._restart(name, worker)
         self._wait_until(
             lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
         )
+
+    def _restart(self, queue: str, worker: _Worker) -> None:
+        worker.running.close()
+        self._stack.push(worker.running)
+        for work in filter(None, [list(worker.functions.values()), worker.run_task]):
+            client = open_client()
+            arguments = (client, queue, work, worker.concurrency)
+            thread = threading.Thread(target=self._work, args=arguments, daemon=True)
+            thread.start()
+            worker.running.callback(thread.join)
+            worker.running.callback(client.close)
 
     def _work(self, client: BlockingClient, queue: str, functions: Any, concurrency: int) -> None:
         try:
@@ -166,13 +187,13 @@ class LocalCluster:
         return all(each["registered"] for each in handlers if each["enabled"])
 
     def _wait_until(self, is_ready: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = now() + START_TIMEOUT_S
         while not is_ready():
             if self._worker_errors:
                 raise self._worker_errors.pop()
             if self._process.poll() is not None:
                 raise RuntimeError(f"the node has exited:\n{self.log()}")
-            if time.monotonic() > deadline:
+            if now() > deadline:
                 raise TimeoutError(f"{what} was not ready in {START_TIMEOUT_S:g} s:\n{self.log()}")
             time.sleep(_POLL_S)
 
