@@ -62,8 +62,13 @@ class FakeAttempt:
 
     def call(self) -> Outcome | Awaitable[Outcome]:
         """Call a sync function."""
+        if not self._is_django_task:
+            return call_job(self.function, self._context)
         # Like Django's test client, keep the connection that has the test's transaction.
-        with patch("django.db.close_old_connections") if self._is_django_task else nullcontext():
+        with (
+            patch("django.db.close_old_connections"),
+            patch("tremula.django.worker.checked_connections", nullcontext),
+        ):
             return call_job(self.function, self._context)
 
     async def finish(self, begun: Awaitable[Outcome] | None) -> Outcome:
