@@ -277,7 +277,7 @@ from tremula import job, on_shutdown, on_startup
 on_startup(lambda: os.path.exists("hang") and threading.Event().wait())
 on_shutdown(lambda: threading.Event().wait(20) or open("not-killed", "w"))
 @job("harm")
-def work(job, code: int = 0): return code and os._exit(code)
+def work(job: "JobContext", code: int = 0): return code and os._exit(code)
 """
 
 

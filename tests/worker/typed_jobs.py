@@ -12,7 +12,6 @@ import trio
 
 from tremula import (
     BlockingRun,
-    HookContext,
     Job,
     JobContext,
     Run,
@@ -85,7 +84,7 @@ def floods(job: JobContext) -> None:
 
 
 @job("typed", "released.*")
-def for_nodes(context: HookContext, folder: str = "own") -> object:
+def for_nodes(context: Any, folder: str = "own") -> object:
     context.log.info("from a handler")
     return [context.topic, context.content(), folder]
 

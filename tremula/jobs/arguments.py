@@ -40,6 +40,11 @@ class Arguments:
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any] | None:
         """Return the payload. Raises TypeError or ValueError if a worker could not restore it."""
+        if (args or kwargs) and not self:
+            raise TypeError(
+                "the function takes no arguments; if all of them are optional, annotate its first"
+                " parameter as JobContext"
+            )
         payload = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
             try:
@@ -85,14 +90,9 @@ def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
         context, *others = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):  # it has no parameters, or no signature
         return []
-    if any(map(_is_required, others)):
-        return others
-    # The optional parameters of a handler or of a generic wrapper are not for the submitter.
-    is_handler = "HookContext" in str(context.annotation)
-    is_wrapper = (
-        tuple(each.kind for each in (context, *others)[-2:]) == _VARIADIC and len(others) <= 2
-    )
-    return [] if is_handler or is_wrapper else others
+    # Earlier releases allowed optional parameters, which a submitter must not be able to set.
+    is_typed = any(map(_is_required, others)) or "JobContext" in str(context.annotation)
+    return others if is_typed else []
 
 
 def _is_required(parameter: Parameter) -> bool:
