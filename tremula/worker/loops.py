@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future
@@ -13,6 +14,7 @@ from typing import Any, TypeVar
 import trio
 
 from tremula.handlers.decorators import Loop
+from tremula.runtime.logs import log
 from tremula.tasks.callables import resolve
 from tremula.worker.protocol import Board
 
@@ -62,8 +64,18 @@ class Loops:
                 started.set_result((trio.lowlevel.current_trio_token(), nursery))
                 await trio.sleep_forever()
 
-        threading.Thread(target=trio.run, args=[main], name="tremula-trio", daemon=True).start()
+        threading.Thread(target=_run_trio, args=[main], name="tremula-trio", daemon=True).start()
         return started.result()
+
+
+def _run_trio(main: Callable[[], Awaitable[None]]) -> None:
+    """Exit if the loop fails. The supervisor then settles the jobs, and replaces this process."""
+    try:
+        trio.run(main)
+    except BaseException:
+        log.exception("the trio event loop has failed")
+    finally:
+        os._exit(1)
 
 
 async def _run(function: Callable[[], object], scope: trio.CancelScope, on_end: OnEnd) -> None:
