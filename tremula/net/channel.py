@@ -8,10 +8,12 @@ A network failure closes the channel, and `close_reason` has the cause.
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from weakref import WeakSet
 
 RECEIVE_BYTES = 65_536  # Below glibc's mmap threshold: a larger buffer costs page faults per call.
 CONNECT_TIMEOUT_S = 5.0
@@ -20,9 +22,27 @@ SEND_BUFFER_BYTES_MAX = 64 * 1024 * 1024
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 15, 5, 3
 UNACKNOWLEDGED_MS = 30_000
 
+_connected: WeakSet[socket.socket] = WeakSet()
+
+
+def _disconnect_child() -> None:
+    """Drop a fork's copies of the connections, which would hide the parent's death from its peers.
+
+    The descriptors stay in use, because an inherited event loop may still have them registered.
+    """
+    while _connected:
+        sock = _connected.pop()
+        with suppress(OSError), open(os.devnull, "rb") as null:  # the socket may be closed already
+            os.dup2(null.fileno(), sock.fileno(), inheritable=False)
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_disconnect_child)
+
 
 def configure(sock: socket.socket) -> None:
     """Prepare a connected socket for a channel."""
+    _connected.add(sock)
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

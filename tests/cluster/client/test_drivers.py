@@ -55,6 +55,22 @@ with tremula.open_client(sys.argv[1]) as client:
 asyncio.run(main())
 print(threads, "trio" in sys.modules)
 """
+FORKING = """
+import contextlib, os, socket, sys, tremula
+
+def connections():
+    found = 0
+    for descriptor in range(3, 100):
+        with contextlib.suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, 1) as copy:
+            found += copy.getpeername()[1:] == (int(sys.argv[1].rpartition(":")[2]),)
+    return found
+
+with tremula.open_client(sys.argv[1]) as client, client.lease("1h") as lease:
+    client.put("forking", b"", lease=lease)
+    if os.fork() == 0:
+        os._exit(connections())
+    print(os.wait()[1], connections() > 0, client.count(prefix="forking"))
+"""
 OUT_OF_DESCRIPTORS = """
 import resource, sys, tremula, trio
 
@@ -223,6 +239,12 @@ def test_the_node_is_known_without_a_call(client: Client, endpoint: str) -> None
 
     assert until_sync(lambda: client.node) == "solo"
     asyncio.run(main())
+
+
+def test_a_fork_keeps_no_connection_of_its_parent(endpoint: str) -> None:
+    """A process pool that outlives a killed worker would hide its death from the node."""
+    command = [sys.executable, "-c", FORKING, endpoint]
+    assert subprocess.check_output(command, text=True, timeout=TIMEOUT_S) == "0 True 1\n"
 
 
 def test_pickling_a_client_says_what_to_do(client: Client) -> None:
