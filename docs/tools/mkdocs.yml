@@ -106,6 +106,7 @@ nav:
       - Collections: reference/python/collections.md
       - Administration: reference/python/administration.md
       - SQL outbox: reference/python/outbox.md
+      - Django: reference/python/django.md
       - Testing: reference/python/testing.md
   - Reference:
       - reference/workflows.md
