@@ -82,6 +82,7 @@ def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
     for payload, text in (
         ({"how": "other"}, "typed_jobs.py"),
         ({"how": "object"}, "the result cannot be stored"),
+        ({"how": "incomplete"}, "the result cannot be stored"),
         ({"how": "large"}, "put it under a key"),
         ({"how": 1}, 'argument "how"'),
         ([], 'a JSON object with the argument "how"'),

@@ -69,6 +69,8 @@ async def one_at_a_time(job: JobContext) -> None:
 def fails(job: JobContext, how: str) -> Any:
     if how == "retried":
         raise ConnectionError("try again")
+    if how == "incomplete":
+        return Order.__new__(Order)
     return {"object": object(), "large": "x" * 70_000}[how]
 
 

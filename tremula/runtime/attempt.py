@@ -138,7 +138,7 @@ class _Attempt:
             return Completed(effects=list(as_list(returned)))
         try:
             return Completed(encode_job_result(self._function, returned), effects)
-        except (TypeError, ValueError) as error:
+        except Exception as error:  # properties and serializers may raise anything
             if any(isinstance(value, Effect) for value in leaves(returned)):
                 raise NotRun(
                     "effects inside a result are not applied: return only effects, or"
