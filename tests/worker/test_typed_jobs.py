@@ -93,6 +93,12 @@ def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
         assert str(ROOT / "tremula") not in info["text"]
 
 
+def test_an_exception_does_not_undo_an_explicit_outcome(client: Client) -> None:
+    """The job does not run again."""
+    assert client.submit(jobs.raises_late, True).wait(timeout=LONG) == 1
+    assert failure_of(client.submit(jobs.raises_late, False))["attempt"] == 1
+
+
 def test_a_job_continues_its_trace(client: Client) -> None:
     """Without an SDK, the context is passed on unchanged."""
     traced = client.with_meta(traceparent=f"00-{'a' * 32}-{'b' * 16}-01")

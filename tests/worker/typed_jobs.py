@@ -97,6 +97,15 @@ def for_workers(job: Job) -> None:
         job.complete(job.payload(), [put("completed", str(job.id))])
 
 
+@job("typed", max_attempts=2, backoff="1ms")
+def raises_late(job: JobContext, completes: bool) -> int:
+    if completes:
+        job.complete(job.attempt)
+    else:
+        job.give_up("no such order")
+    raise OSError("the clean-up failed")
+
+
 @workflow("typed", on="orders.placed", loop="asyncio")
 async def fulfil(run: Run, order: Order) -> Receipt:
     await run.sleep("pause", "1ms")

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Self
 
@@ -99,6 +99,7 @@ class _Attempt:
         """Set the outcome from the function's return value."""
         if self._job.decided:
             returned = self._job.decided[0]
+            self._job.decided.clear()
         if isinstance(returned, Outcome):
             self.outcome = returned
         elif returned is not None:
@@ -114,7 +115,16 @@ class _Attempt:
             self._exit_middleware(error)
         finally:
             CURRENT_JOB.set(self._outer_job)
+        if self._job.decided and kind is not None and not is_stopped:
+            self._keep_decision()
         return not is_stopped
+
+    def _keep_decision(self) -> None:
+        """An exception after `job.complete` or the like cannot undo it, as in `client.work`."""
+        raised = self.outcome
+        with suppress(Refused, NotRun):
+            self.accept(None)
+            log_failure(self._job, raised)
 
     def _exit_middleware(self, error: BaseException | None) -> None:
         if self._middleware is None:
