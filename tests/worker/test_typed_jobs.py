@@ -68,6 +68,12 @@ def test_an_async_job_returns_a_result_with_effects(client: Client) -> None:
     assert "in a thread" in handle.info()["log"]
 
 
+def test_effects_are_no_result(client: Client) -> None:
+    """Neither is an empty list of them."""
+    assert client.submit(jobs.marks, "a").wait(timeout=LONG) is None
+    assert client.submit(jobs.marks).wait(timeout=LONG) is None
+
+
 def test_the_decorators_limits_cover_jobs_submitted_by_name(client: Client) -> None:
     """The job's own options take precedence."""
     assert failure_of(client.submit("typed", "never_ends"))["attempt"] == 2

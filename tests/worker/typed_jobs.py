@@ -12,6 +12,7 @@ import trio
 
 from tremula import (
     BlockingRun,
+    Effect,
     Job,
     JobContext,
     Run,
@@ -104,6 +105,11 @@ def raises_late(job: JobContext, completes: bool) -> int:
     else:
         job.give_up("no such order")
     raise OSError("the clean-up failed")
+
+
+@job("typed")
+def marks(job: JobContext, *keys: str) -> list[Effect]:
+    return [put(key, "marked") for key in keys]
 
 
 @workflow("typed", on="orders.placed", loop="asyncio")

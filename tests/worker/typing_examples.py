@@ -7,6 +7,7 @@ from tremula import (
     AsyncioClient,
     BlockingRun,
     Client,
+    Effect,
     HookContext,
     Job,
     JobContext,
@@ -65,10 +66,40 @@ def loose(job: Any, data: dict[str, Any]) -> Any:
     return data
 
 
+@job("q")
+def mark(job: JobContext, data: dict[str, Any]) -> list[Effect]:
+    return []
+
+
+@job("q")
+async def mark_one(job: JobContext) -> Effect | None:
+    return None
+
+
+@job("q")
+async def store(job: JobContext, data: dict[str, Any]) -> None:
+    pass
+
+
+@job("q")
+def rows(job: JobContext, day: date) -> list[Any]:
+    return []
+
+
+def without_results(client: Client, leased: Job, day: date) -> None:
+    assert_type(client.submit(mark, {}).wait(), None)
+    assert_type(client.submit(mark_one).wait(), None)
+    assert_type(client.submit(store, {}).wait(), None)
+    assert_type(mark(leased, {}), list[Effect])
+    assert_type(client.submit(rows, day).wait(), list[Any])
+    client.submit(store, 1)  # type: ignore
+
+
 def children(run: BlockingRun, day: date) -> None:
     assert_type(run.child("e", with_default), str)
     assert_type(run.child("f", with_default, 2), str)
     assert_type(run.child("g", loose, {}), Any)
+    assert len(run.step("i", rows, None, day)) == 0
     run.child("h", send)  # type: ignore
     assert_type(run.child("a", send, day), str)
     assert_type(run.map("b", count, ["x"]), list[int])

@@ -25,7 +25,7 @@ from typing import (
     overload,
 )
 
-from tremula.effects import WithEffects
+from tremula.effects import Effects, WithEffects
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
@@ -42,6 +42,8 @@ _NON_OPTIONS: Final = ("pattern", "name", "loop", "unknown")  # among the parame
 _F = TypeVar("_F", bound=Callable[..., Any])
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+_E = TypeVar("_E", bound=Effects | None)
+_L = TypeVar("_L", bound=list[Never])  # only list[Any], which would otherwise pass for effects
 _Errors = type[Exception] | Iterable[type[Exception]]
 _Async = Coroutine[Any, Any, _R]
 
@@ -136,6 +138,22 @@ class JobSettings(JobOptions, total=False):
 class JobDecorator(Protocol):
     """What `job(...)` returns. It keeps the types of a function's arguments and result."""
 
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[_L]], /
+    ) -> JobFunction[_P, _L, _Async[_L]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _L], /
+    ) -> JobFunction[_P, _L, _L]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[_E]], /
+    ) -> JobFunction[_P, None, _Async[_E]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _E], /
+    ) -> JobFunction[_P, None, _E]: ...
     @overload
     def __call__(
         self, function: Callable[Concatenate[Any, _P], _Async[WithEffects[_R]]], /

@@ -61,6 +61,8 @@ def encode_job_result(function: Callable[..., Any], returned: object) -> str | b
     """Return a job's result as JSON or bytes. Raises TypeError or ValueError."""
     if returned is None:
         return None
+    if type(returned) is list and not returned and _returns_effects(function):
+        return None
     if isinstance(returned, bytes | bytearray | memoryview):
         _check_size(bytes(returned))
         return bytes(returned)
@@ -69,6 +71,14 @@ def encode_job_result(function: Callable[..., Any], returned: object) -> str | b
         with suppress(TypeError):
             return limited_json(returned)
     return limited_json(typed_json.encode_as(returned, result_type(function)))
+
+
+def _returns_effects(function: Callable[..., Any]) -> bool:
+    try:
+        hint = result_type(function)
+    except Exception:  # an annotation that only type checkers can resolve
+        return False
+    return list[Effect] in (hint, *get_args(hint))
 
 
 def limited_json(data: object) -> str:
