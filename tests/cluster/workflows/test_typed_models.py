@@ -156,6 +156,12 @@ def test_a_model_that_would_change_is_refused(value: Any) -> None:
         store_and_restore(value, type(value))
 
 
+def test_an_effect_in_a_model_is_refused_without_an_annotation() -> None:
+    """Nothing is read back then."""
+    with pytest.raises(TypeError, match="never applied"):
+        encode(holding(Any, {"later": [put("a", "1")]}))
+
+
 def test_derived_attributes_are_not_compared() -> None:
     """The reader has its own lock, and computes the area again."""
     square = Square(side=3)

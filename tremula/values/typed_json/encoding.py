@@ -68,6 +68,7 @@ def _simplify(value: Any, exact_times: bool) -> Any:
     if isinstance(value, Enum):
         return value.value
     if is_model(type(value)):
+        _refuse_effects_in(value, set())
         return models.dump(value, exact_times)
     if dataclasses.is_dataclass(type(value)):
         refuse_effect(value)
@@ -77,6 +78,22 @@ def _simplify(value: Any, exact_times: bool) -> Any:
     if isinstance(value, Mapping):
         return dict(value.items())
     return _to_scalar(value, exact_times)
+
+
+def _refuse_effects_in(value: Any, seen: set[int]) -> None:
+    """Search a model, because pydantic would write an effect like any other dataclass."""
+    kind = type(value)
+    if kind in SCALARS or id(value) in seen:  # an excluded field may refer to a parent
+        return
+    seen.add(id(value))
+    refuse_effect(value)
+    if dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):
+        value = fields_of(value)
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, COLLECTIONS):
+        for item in value:
+            _refuse_effects_in(item, seen)
 
 
 def _to_scalar(value: Any, exact_times: bool) -> Any:
