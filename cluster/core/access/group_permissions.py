@@ -19,7 +19,7 @@ from cluster.core.access.event_permissions import (
     needs_for_pattern,
     needs_for_topic,
 )
-from cluster.core.access.rules import Needs
+from cluster.core.access.rules import Needs, feature_rules
 from cluster.core.machine.access.grants import ALL_NAMES, Need, concealed
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.replicated import handler_groups
@@ -168,6 +168,9 @@ def needs_for_editing(name: str, revision: Any, connection: apsw.Connection) -> 
     """Yield the needs for editing a dead letter, which amounts to publishing or submitting it."""
     if is_queue(connection, name):
         yield Need("jobs.submit", name.removeprefix(QUEUE_PREFIX))
+        if is_count(revision) and event_of(connection, name, revision) is not None:
+            for needs in feature_rules().job_edits.values():
+                yield from concealed(needs(connection, revision))
     elif (group := load_group(connection, name)) is not None:
         yield Need("topics.publish", group.pattern)
         if is_count(revision) and (

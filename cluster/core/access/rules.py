@@ -56,6 +56,8 @@ class AccessRules(NamedTuple):
     own_only: Mapping[str, str] = {}
     # `(connection, grants, queue, job id)`: whether they may read what a job has from elsewhere.
     job_checks: Mapping[str, Callable[[apsw.Connection, Grants, str, int], bool]] = {}
+    # `(connection, job id)`: the needs for replacing that data.
+    job_edits: Mapping[str, Callable[[apsw.Connection, int], Needs]] = {}
 
 
 @cache

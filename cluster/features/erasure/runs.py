@@ -113,3 +113,15 @@ def without_stale_ids(connection: apsw.Connection, result: Any) -> Any:
             ).get
             return result if is_in_use else [ERASED_TEXT, *result[1:]]
     return [without_stale_ids(connection, item) for item in result]
+
+
+def erase_ids_in_messages(connection: apsw.Connection, client_id: int, log_index: int) -> None:
+    """Erase the ids that a session's stored `job_exists` rejections quote.
+
+    They are not counted as copies, because no decision may depend on the text of a message.
+    """
+    connection.execute(
+        "UPDATE session_messages SET message = substr(message, 1, instr(message, ?1) - 1) || ?2"
+        " WHERE client_id = ?3 AND log_index = ?4 AND instr(message, ?1)",
+        ('unique key "', f"unique key {ERASED_TEXT}", client_id, log_index),
+    )

@@ -175,6 +175,7 @@ class Slice:
         edit = partial(runs.without_stale_ids, self._connection)
         for key in self._rows("session_results", "client_id, log_index", "length(results)"):
             self._rewrite_results(key, runs.BEGUN_NEEDLES, edit)
+            runs.erase_ids_in_messages(self._connection, *key)
         return self._budget > 0
 
     def _jobs(self) -> bool:

@@ -49,6 +49,12 @@ def _may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, jo
     return is_open_to_workers and first_missing(grants, [Need("jobs.work", queue)]) is None
 
 
+def _needs_for_editing(connection: apsw.Connection, job_id: int) -> Needs:
+    """An edited run keeps its origin and its journal, which a new input could send elsewhere."""
+    origin = origins.origin_of(connection, job_id)
+    return () if origin.revision is None else needs_for_topic(origin.topic, origin.key)
+
+
 def _entry(entry: Row, request: Redacting) -> Row:
     return entry if request.allows(_needs_for_sources(entry["sources"])) else _without_event(entry)
 
@@ -106,4 +112,5 @@ RULES: Final = AccessRules(
     needs={"sources": _wait, "children": _spawn},
     redactions={"timeline": _timeline, "children": _children},
     job_checks={"workflows": _may_read_origin},
+    job_edits={"workflows": _needs_for_editing},
 )

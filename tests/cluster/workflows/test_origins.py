@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
+from cluster.core.access.group_permissions import needs_for_editing
 from cluster.core.access.redaction import redact
 from cluster.core.access.rules import may_read_origin
-from cluster.core.machine.access.grants import parse
+from cluster.core.machine.access.grants import first_missing, parse
 from cluster.core.machine.operations import VERSION
 from cluster.features.workflows.origins import origin_of
 from pubsub import log
@@ -188,12 +189,14 @@ def test_erasure_reaches_all_descendants_at_any_age(
 def test_erasure_reaches_ids_and_journals_that_await_their_purge(is_deleted: bool) -> None:
     """An attempt that still has the value cannot write it back."""
     driver, revision, run = start_by_write(run_id=SECRET)
+    name, args = submission("q", None, {"unique_key": f"flow/{SECRET}", "if_exists": "refuse"})
+    assert driver.do(name, *args, client=driver.do("session.open"), seq=1).code == "job_exists"
     run.quote_secret()
     run.restart()
     if is_deleted:
         run.die()
         run.discard()
-    assert {"session_results", "workflow_entries"} <= tables_with_secret(driver)
+    assert {"session_messages", "session_results", "workflow_entries"} <= tables_with_secret(driver)
     erase(driver, None, revision)
     assert run.restart().code == "fenced"
     assert not tables_with_secret(driver)
@@ -244,3 +247,13 @@ def test_a_worker_without_the_grant_gets_neither_the_run_nor_blanks_to_replay() 
     timeline = {"queue": "q", "id": run.id, "state": "running"}
     shown = redact(REQUESTS["workflow.show"], ["q", run.id], timeline, grants, connection)
     assert isinstance(shown, Forbidden)
+
+
+def test_editing_a_run_needs_the_grant_for_its_event() -> None:
+    """The denial does not name the key."""
+    driver, _, run = start_by_write()
+    run.die()
+    needs = list(needs_for_editing("job.q", run.id, driver.connection))
+    grants = [parse("jobs.manage:q"), parse("jobs.submit:q")]
+    assert str(first_missing(grants, needs)) == "keys.read:"
+    assert first_missing([*grants, parse("keys.read:k")], needs) is None
