@@ -135,9 +135,10 @@ class HookContext:
         """
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
             raise ValueError(f"percent: from 0 to 100, got {percent!r}")
-        if self.job is not None:
-            self.job.report(f"{text}\n" if text else "", percent)
-        return not self.cancelled
+        if self.job is None:
+            return True
+        self.job.report(f"{text}\n" if text else "", percent)
+        return not self.job.is_cancelled  # in a step, `cancelled` may wait for the cluster
 
     @property
     def cancelled(self) -> bool:

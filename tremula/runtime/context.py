@@ -10,6 +10,7 @@ from tremula.effects import Effect, WithEffects
 from tremula.handlers.context import HookContext
 from tremula.handlers.exceptions import Snooze
 from tremula.lazy_imports import trio
+from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.outcomes import POLICY_PREFIX, Failed, Postponed
 from tremula.runtime.tracebacks import error_text
 from tremula.tasks.callables import ON_ASYNCIO
@@ -66,6 +67,18 @@ class JobContext(HookContext):
     def content_type(self) -> str | None:
         """The content type of the payload."""
         return self.event.content_type
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job was cancelled.
+
+        An async function is cancelled automatically. A sync one that continues is killed after the
+        grace period. In a workflow's step, this is also true if `current_step().cancelled` is.
+        """
+        if self.job is not None and self.job.is_cancelled:
+            return True
+        step = CURRENT_STEP.get()
+        return step is not None and step.cancelled
 
     def progress(self, percent: int | None = None, text: str = "") -> bool:
         """Report progress and add a line to the log, without waiting. Return False if cancelled."""

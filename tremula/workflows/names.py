@@ -7,9 +7,10 @@ from typing import Final
 
 from tremula.handlers.exceptions import GiveUp
 from tremula.limits.events import NAME_BYTES_MAX
+from tremula.runtime.current_step import CURRENT_STEP
 from tremula.tasks.callables import errors_in
 from tremula.workflows.attempt import Attempt
-from tremula.workflows.types import CURRENT_STEP, RunCancelled
+from tremula.workflows.types import RunCancelled
 
 _COUNT_BYTES: Final = 8  # of a name, reserved for "#2"
 

@@ -10,6 +10,7 @@ from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, 
 
 from tremula.effects import Effect, Effects, as_list, submit
 from tremula.jobs.options import JobOptions
+from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.results import limited_json, result_type
 from tremula.values import typed_json
 from tremula.values.units import Duration, in_ms
@@ -28,7 +29,6 @@ from tremula.workflows.starting import (
 )
 from tremula.workflows.steps import ClockCall, StepCall
 from tremula.workflows.types import (
-    CURRENT_STEP,
     Message,
     On,
     StepFailed,

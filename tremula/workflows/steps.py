@@ -13,6 +13,7 @@ from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
 from tremula.runtime import results
+from tremula.runtime.current_step import CURRENT_STEP
 from tremula.tasks.callables import NotRun
 from tremula.tasks.tracing import Span
 from tremula.values.encoding import shorten
@@ -22,7 +23,7 @@ from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, FAILED, Entry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
-from tremula.workflows.types import CURRENT_STEP, Step, StepFailed, StepOptions
+from tremula.workflows.types import Step, StepFailed, StepOptions
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol, Self, TypedDict, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypedDict, TypeVar
 
 from tremula.effects import WithEffects as WithEffects
 from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.handlers.exceptions import GiveUp
+from tremula.runtime.current_step import CURRENT_STEP
 from tremula.values import typed_json
 from tremula.values.error_types import error_type_of
 from tremula.values.units import Duration
@@ -146,12 +146,9 @@ class Step(_StepFields):
         return self._should_stop()
 
 
-CURRENT_STEP: Final[ContextVar[Step | None]] = ContextVar("step", default=None)
-
-
 def current_step() -> Step:
     """Return the step that has called this function."""
-    step = CURRENT_STEP.get()
+    step: Step | None = CURRENT_STEP.get()
     if step is None:
         raise RuntimeError("current_step() works only inside a function that run.step calls")
     return step

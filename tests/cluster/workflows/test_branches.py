@@ -246,6 +246,30 @@ async def test_a_sync_step_sees_the_cancellation(endpoint: str) -> None:
         await fails(handle, "cancelled")
 
 
+async def test_a_step_sees_the_cancellation_in_the_context(endpoint: str) -> None:
+    """A compensation does not, or it would stop too."""
+    seen: list[bool] = []
+
+    def export(job: tremula.JobContext) -> None:
+        seen.append(job.cancelled)
+        while not job.cancelled:
+            time.sleep(0.01)  # sleep: a slow step
+
+    @workflow("context-cancel")
+    async def flow(run: Run) -> None:
+        try:
+            await run.step("export", export, run.context)
+        finally:
+            await run.step("undo", lambda: seen.append(run.context.cancelled))
+
+    async with working(endpoint, flow) as client:
+        handle = await client.start_workflow(flow)
+        await until(lambda: seen)
+        await handle.cancel()
+        await fails(handle, "cancelled")
+    assert seen == [False, False]
+
+
 def test_a_timer_of_the_loop_works_or_is_reported(
     endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
