@@ -14,14 +14,14 @@ ROOT = Path(__file__).parents[2]
 PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text())
 
 
-def test_distribution_has_its_name_packages_and_two_commands() -> None:
-    """The distribution includes all packages, and both commands have the same entry point."""
+def test_distribution_has_its_name_packages_and_commands() -> None:
+    """The distribution includes all packages, and the command line has two names."""
     assert PROJECT["project"]["name"] == DISTRIBUTION
     wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert wheel["only-include"] == [*PACKAGES, "docs"]
     scripts = PROJECT["project"]["scripts"]
-    assert set(scripts) == {"cluster", "tremula"}
-    assert len(set(scripts.values())) == 1
+    assert set(scripts) == {"cluster", "tremula", "tremula-worker"}
+    assert scripts["cluster"] == scripts["tremula"]
     module, _, function = scripts["cluster"].partition(":")
     assert callable(getattr(importlib.import_module(module), function))
 

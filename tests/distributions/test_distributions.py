@@ -20,8 +20,9 @@ CLIENT = ROOT / "clients/python"
 IMPORT_ALL = """
 import importlib, pkgutil, tremula
 for each in pkgutil.walk_packages(tremula.__path__, "tremula."):
-    # These need a Django project (see tests/django/) and pytest.
-    if not each.name.startswith(("tremula.django.", "tremula.pytest_plugin")):
+    # These need a Django project (see tests/django/), pytest and psycopg.
+    optional = ("tremula.django.", "tremula.pytest_plugin", "tremula.outbox.response_timeout")
+    if not each.name.startswith(optional):
         importlib.import_module(each.name)
 """
 
