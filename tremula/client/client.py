@@ -328,7 +328,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """Subscribe to events that match a pattern.
 
         `start` is a revision, "latest", "earliest" or ["time", wall_ms]. System events are limited
-        to those that `publish_topics` allows.
+        to those that `publish_topics` allows. A revision is inclusive and at least 1, and a future
+        one is waited for.
         """
         granted = self.dispatcher.options.credits if credits is None else credits
         return Subscription(self.dispatcher, pattern, start, granted)

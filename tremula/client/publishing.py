@@ -40,7 +40,7 @@ class Publishing(Requesting):
 
         If the topic had the same `message_id` within two minutes, no event is added, and the first
         revision is returned. With `expected_last_revision`, the request is rejected if the topic
-        has a newer event; 0 means any event.
+        has a newer event; 0 requires that it has no event yet.
         """
         effect = effects.publish(
             topic,

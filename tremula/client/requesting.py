@@ -42,7 +42,10 @@ in_ms = raises_malformed(durations.in_ms)
 
 
 class TimeoutOptions(TypedDict, total=False):
-    """A timeout that overrides the client's default."""
+    """A timeout that overrides the client's default.
+
+    Methods that wait for a job or a handler have a default of their own, ten seconds.
+    """
 
     timeout: Duration | None  # how long to wait for the result, such as "5s"
     timeout_ms: int | None
