@@ -42,8 +42,8 @@ class Arguments:
         """Return the payload. Raises TypeError or ValueError if a worker could not restore it."""
         if (args or kwargs) and not self:
             raise TypeError(
-                "the function takes no arguments; if all of them are optional, annotate its first"
-                " parameter as JobContext"
+                "the function takes no arguments; if they are all optional, or it has another"
+                " decorator, annotate its first parameter as JobContext"
             )
         payload = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
@@ -90,9 +90,12 @@ def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
         context, *others = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):  # it has no parameters, or no signature
         return []
-    # Earlier releases allowed optional parameters, which a submitter must not be able to set.
-    is_typed = any(map(_is_required, others)) or "JobContext" in str(context.annotation)
-    return others if is_typed else []
+    if "JobContext" in str(context.annotation):
+        return others
+    # Earlier releases allowed optional parameters, and ones that a decorator fills in. A submitter
+    # must not be able to set those.
+    is_decorated = hasattr(function, "__wrapped__")
+    return others if any(map(_is_required, others)) and not is_decorated else []
 
 
 def _is_required(parameter: Parameter) -> bool:
