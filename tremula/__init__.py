@@ -13,14 +13,16 @@ from tremula.shadowing import find
 if TYPE_CHECKING:
     from tremula import effects, errors
     from tremula.client import ClientOptions, Entry, Event, TrioClient, TrioLease, open_trio_client
-    from tremula.client.asyncio import AsyncioClient, AsyncioJob
+    from tremula.client.asyncio import AsyncioClient, AsyncioJob, AsyncioJobHandle
     from tremula.client.asyncio import open_client as open_asyncio_client
     from tremula.client.asyncio_coordination import AsyncioHeldLock, AsyncioLease
     from tremula.client.blocking import BlockingClient as Client
     from tremula.client.blocking import BlockingJob as Job
+    from tremula.client.blocking import BlockingJobHandle as JobHandle
     from tremula.client.blocking import BlockingLease as Lease
     from tremula.client.blocking import open_client
     from tremula.client.indexes import Index, Record, UniqueViolation
+    from tremula.client.jobs import JobHandle as TrioJobHandle
     from tremula.client.jobs.handle import Job as TrioJob
     from tremula.client.locks.facade import BlockingHeldLock as HeldLock
     from tremula.client.locks.held_lock import HeldLock as TrioHeldLock
@@ -101,6 +103,7 @@ __all__ = [
     "AsyncioClient",
     "AsyncioHeldLock",
     "AsyncioJob",
+    "AsyncioJobHandle",
     "AsyncioLease",
     "BlockingRun",
     "CertificateError",
@@ -124,6 +127,7 @@ __all__ = [
     "Job",
     "JobContext",
     "JobFailed",
+    "JobHandle",
     "LeaderChanged",
     "Lease",
     "LeaseLost",
@@ -158,6 +162,7 @@ __all__ = [
     "TrioClient",
     "TrioHeldLock",
     "TrioJob",
+    "TrioJobHandle",
     "TrioLease",
     "Unauthorized",
     "UniqueViolation",
@@ -198,7 +203,7 @@ __all__ = [
 _NAMES_BY_MODULE = {
     "tremula.errors": " ".join(__all__),  # unless listed below
     "tremula.client": "ClientOptions Entry Event TrioClient TrioLease open_trio_client",
-    "tremula.client.asyncio": "AsyncioClient AsyncioJob",
+    "tremula.client.asyncio": "AsyncioClient AsyncioJob AsyncioJobHandle",
     "tremula.client.asyncio_coordination": "AsyncioHeldLock AsyncioLease",
     "tremula.client.blocking": "open_client",
     "tremula.client.indexes": "Index Record UniqueViolation",
@@ -223,9 +228,11 @@ _ALIASES = {
     "Client": "tremula.client.blocking:BlockingClient",
     "HeldLock": "tremula.client.locks.facade:BlockingHeldLock",
     "Job": "tremula.client.blocking:BlockingJob",
+    "JobHandle": "tremula.client.blocking:BlockingJobHandle",
     "Lease": "tremula.client.blocking:BlockingLease",
     "TrioHeldLock": "tremula.client.locks.held_lock:HeldLock",
     "TrioJob": "tremula.client.jobs.handle:Job",
+    "TrioJobHandle": "tremula.client.jobs:JobHandle",
     "__version__": "tremula.version:VERSION",
     "effects": "tremula.effects:",
     "errors": "tremula.errors:",
