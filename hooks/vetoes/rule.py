@@ -108,10 +108,13 @@ class Rule:
         }
 
 
+QUESTION_HEADER: Final = "veto-about"
+
+
 def question_header(about: str) -> tuple[str, str]:
     """Return the header by which erasure finds what rules with `ask` have published about a key or
     a topic. It has a hash, because not every key is a valid header."""
-    return "veto-about", sha256(about.encode()).hexdigest()
+    return QUESTION_HEADER, sha256(about.encode()).hexdigest()
 
 
 def rule_of(table: Any) -> Rule | str:

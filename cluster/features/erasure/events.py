@@ -17,12 +17,13 @@ from cluster.features.erasure.table import EVENT, KEY, Erasure
 from cluster.features.etcd import kept_values
 from cluster.features.workflows import origin_table
 from hooks.replicated.switches import FAILED_FOR_LONG
-from hooks.vetoes.rule import Operation, question_header
+from hooks.vetoes.rule import QUESTION_HEADER, Operation, question_header
 from pubsub import log
 from tremula.events import event as events
 from tremula.events.addressing import REDRIVEN, REPLAYED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
+from tremula.jobs.validation import QUEUE_PREFIX
 
 Data = tuple[Any, ...]
 
@@ -46,6 +47,9 @@ _TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED)
 _HAS_TRACED_EVENT: Final = re.compile(
     b"\x94[%s]" % re.escape(bytes(code for code, name in SYSTEM_TOPICS.items() if name in _TRACED))
 ).search
+# A rule's question is a CloudEvent whose subject is the queue. Its header has only the name of the
+# job or signal, which a restart or a refusal leaves nowhere else.
+_FIND_SUBJECT: Final = re.compile(rb'"subject": ?"([^"]*)"').search
 
 
 def has_content(event: Event) -> bool:
@@ -87,6 +91,8 @@ class Tracer:
         self._origin = origin
         self._follows_rules = version >= kept_values.SINCE
         self.follows_origins = version >= origin_table.SINCE
+        self.queues: dict[str, int] = {}
+        """The queues of erased jobs, each with the last revision at which a rule may quote one."""
         subject = erasure.subject
         self._question = question_header(subject) if self._follows_rules and subject else None
         self._needles: list[bytes] = [msgpack.packb(subject)] if erasure.kind == KEY else []
@@ -123,6 +129,8 @@ class Tracer:
             erasure.kind != KEY
             and erasure.first_revision - batch.count < batch.first_revision <= erasure.last_revision
         )
+        if self.queues and QUESTION_HEADER.encode() in blob:
+            return True
         has_needle = any(needle in blob for needle in self._needles)
         return has_target or has_needle or bool(_HAS_TRACED_EVENT(blob))
 
@@ -130,7 +138,7 @@ class Tracer:
         """Check whether an event holds, carries or may quote a value that is being erased."""
         revision, topic, key, data = event[:4]
         erasure = self.erasure
-        if self.is_target(revision, topic, key):
+        if self.is_target(revision, topic, key) or self._may_quote_job(event):
             return True
         if topic == TRIGGERED and erasure.kind == KEY:
             imitated = data[2][TRIGGERED_TOPIC_HEADER]
@@ -156,7 +164,9 @@ class Tracer:
                 erasure.first_revision <= revision <= until
             )  # fmt: skip
         if topic in _LOCKS:
-            return erasure.subject in (key, data[3]) and revision < erasure.id
+            # The search for what rules made of a job also reads the log before the value.
+            first = erasure.first_revision if self.queues else revision
+            return erasure.subject in (key, data[3]) and first <= revision < erasure.id
         # A webhook's last error quotes a response, and does not say to which event.
         if topic == _DISABLING or (topic == _DISABLED and is_webhook_error(data[1])):
             return self.is_after_mark(revision)
@@ -167,6 +177,23 @@ class Tracer:
             and not event.is_system
             and self._question in event.headers.items()
         )
+
+    def _may_quote_job(self, event: Event) -> bool:
+        queue = _checked_queue(event) if self.queues else None
+        return queue is not None and event.revision <= self.queues.get(queue, 0)
+
+
+def _checked_queue(event: Event) -> str | None:
+    """Return the queue that an objection, an override or a rule's question may be about."""
+    data = event.data
+    if event.topic == _REFUSED:
+        return data[2] if data[1] == Operation.JOB else None
+    if event.topic == _OVERRIDDEN:
+        return data[1].removeprefix(QUEUE_PREFIX) if data[1] else None
+    if event.is_system or QUESTION_HEADER not in event.headers:
+        return None
+    found = _FIND_SUBJECT(data[0])
+    return found[1].decode(errors="replace") if found else None
 
 
 def is_webhook_error(reason: str | None) -> bool:

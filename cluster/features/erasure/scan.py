@@ -22,18 +22,26 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history
 from cluster.core.machine.sessions import FORGOTTEN
 from cluster.features.erasure import journals, runs
-from cluster.features.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_error
+from cluster.features.erasure.events import (
+    SUBMITTED,
+    WRITTEN,
+    Tracer,
+    erased_data,
+    is_webhook_error,
+)
 from cluster.features.erasure.table import KEY, Erasure
 from cluster.features.etcd.operations import raise_floor
 from cluster.features.workflows import released_origins
 from hooks.attempts.job_submission import EVENT_TYPE
 from hooks.limits import ERASURE_PAUSE_MS
 from hooks.replicated.registrations import record_change
+from hooks.vetoes.rule import Operation
 from hooks.vetoes.state import VETOED
 from pubsub import log, retention
 from pubsub.group_state import dead_letter_copies, job_tables
 from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event
 from tremula.jobs.unique_keys import has_derived_form
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.keys import ERASURE_SLICE_COST_MAX
 from tremula.values.rejection import Rejection
 
@@ -59,6 +67,7 @@ class Slice:
         self._at: dict[str, Any] = position(erasure)
         self._origin: int = self._at.get("origin", erasure.last_revision)
         self._tracer = Tracer(apply.connection, erasure, self._origin, apply.version)
+        self._tracer.queues = self._at.get("queues", {})
 
     def run(self) -> bool:
         """Advance the scan, and return whether the erasure is complete."""
@@ -68,6 +77,8 @@ class Slice:
             at.update(place=at["place"] + 1, after=None, log_end=None)
             if at["place"] == len(places) and at["repeat"]:
                 at.update(place=0, repeat=False)
+                if at.pop("rewind", False):
+                    at["log"] = 0
                 if self._connection.execute("SELECT 1 FROM consumer_groups LIMIT 1").get:
                     erasure.due_ms = self._apply.elapsed_ms + ERASURE_PAUSE_MS
                 break
@@ -92,6 +103,16 @@ class Slice:
         is_new = self._tracer.mark(revision)
         self._at["repeat"] |= is_changed or (is_new and revision < self._erasure.id)
         self._budget -= _CHANGE_COST
+
+    def _follow_queue(self, queue: str, is_changed: bool = False) -> None:
+        """Erase what veto rules have made of a queue's jobs so far. It names no job and may precede
+        the submission, so the next round reads the whole log."""
+        queues = self._tracer.queues
+        if not self._tracer.follows_origins or (queue in queues and not is_changed):
+            return
+        if self._connection.execute("SELECT 1 FROM veto_state").get:  # there have been rules
+            queues[queue] = self._apply.revision
+            self._at.update(queues=queues, repeat=True, rewind=True)
 
     def _rows(self, table: str, keys: str, size: str, cursor: str = "after") -> Iterator[Any]:
         """Yield the primary keys of a table in order, for as long as the budget lasts. `size` is
@@ -217,6 +238,9 @@ class Slice:
         group_id, name, unique_key, size_bytes = execute(query, (job_id,)).get
         is_changed = job_tables.content_of(connection, job_id)[:3] != (payload, content_type, None)
         self._mark(job_id, is_changed)
+        group = execute("SELECT name FROM consumer_groups WHERE id = ?", (group_id,)).get
+        if group is not None:
+            self._follow_queue(group.removeprefix(QUEUE_PREFIX), is_changed)
         if is_changed:
             job_tables.edit(connection, group_id, job_id, payload, content_type, None)
             self._count_copy(size_bytes)
@@ -272,7 +296,8 @@ class Slice:
 
     def _erased_objection(self, packed: bytes, rule: str) -> bytes:
         operation, about, _, *rest = msgpack.unpackb(packed)
-        if about != self._erasure.subject:
+        is_about_job = operation == Operation.JOB and about in self._tracer.queues
+        if about != self._erasure.subject and not is_about_job:
             return packed
         return bytes(msgpack.packb((operation, about, ERASED_TEXT, *rest)))
 
@@ -396,6 +421,8 @@ class Slice:
             for event in filter(self._tracer.reaches, events):
                 data = erased_data(event.topic, event.data)
                 self._mark(event.revision, data != event.data)
+                if event.topic == SUBMITTED:  # the job may be deleted or moved
+                    self._follow_queue(data[0])
                 self._budget -= event.size_bytes // _BYTES_PER_COST
                 if data != event.data:
                     changed[event.revision] = data
@@ -423,6 +450,7 @@ def position(erasure: Erasure) -> dict[str, Any]:
     """Return the position of an erasure's scan. `log` is the last revision that it has read.
 
     An event's erasure may also have `origin`: the first write of a value that later puts kept.
+    `Slice._follow_queue` adds `queues` and `rewind`.
     """
     if erasure.scan:
         return dict(msgpack.unpackb(erasure.scan))

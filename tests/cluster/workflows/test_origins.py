@@ -11,7 +11,9 @@ from cluster.core.access.redaction import redact
 from cluster.core.access.rules import may_read_origin
 from cluster.core.machine.access.grants import first_missing, parse
 from cluster.core.machine.operations import VERSION
+from cluster.features.vetoes.proposed_changes import ABSENT, delivery_of, items_of
 from cluster.features.workflows.origins import origin_of
+from hooks.vetoes.rule import question_header
 from pubsub import log
 from pubsub.group_state.job_tables import event_of
 from tests.cluster.entries import Driver
@@ -28,6 +30,7 @@ from tests.cluster.workflows.test_journal_operations import drain, select
 from tremula.errors import Forbidden
 from tremula.jobs.options import EVENT_HEADER, PARENT_HEADER
 from tremula.requests import REQUESTS
+from tremula.values import exact_json
 
 FORGED = {EVENT_HEADER: "0", PARENT_HEADER: "1", "job-timeout_ms": "1", "job-title": "mine"}
 SESSION_MS = 3_600_000
@@ -200,6 +203,40 @@ def test_erasure_reaches_ids_and_journals_that_await_their_purge(is_deleted: boo
     erase(driver, None, revision)
     assert run.restart().code == "fenced"
     assert not tables_with_secret(driver)
+
+
+def ask_and_refuse(driver: Driver, queue: str, name: str, text: str) -> None:
+    """Apply what a node proposes when a rule with `ask` objects to a job or a signal."""
+    args = [queue, name, f'{{"subject":"{text}"}}'.encode(), "application/json", {"subject": "x"}]
+    (item,) = items_of("job.submit", args, driver.machine)
+    body = exact_json.dumps(delivery_of(item, ABSENT, None, 0).exact_cloud_event("c")).encode()
+    driver.do("publish", "checks", None, body, "application/json", dict([question_header(name)]))
+    driver.do("veto.define", {"name": name, "operations": ["job"], "require": "false"})
+    driver.do("veto.disable", name)  # so that the test's requests need no verdict
+    driver.do("veto.refuse", name, "job", queue, text)
+
+
+@pytest.mark.parametrize("version", [11, VERSION])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_erasure_reaches_what_rules_made_of_a_run(version: int, is_deleted: bool) -> None:
+    """The first question precedes the run. Other queues keep their diagnostics."""
+    driver = Driver(version=version)
+    ask_and_refuse(driver, "q", "flow", SECRET)
+    driver.do("veto.override", SECRET, *submission("q"))
+    run = Attempt(driver, "q")
+    ask_and_refuse(driver, "q", "signal", SECRET)
+    ask_and_refuse(driver, "kids", "child", SECRET)
+    ask_and_refuse(driver, "other", "bystander", "unrelated")
+    run.spawn("kids")
+    if is_deleted:
+        run.die()
+        run.discard()
+    erase(driver, None, run.id)
+    if version == 11:
+        assert {"event_batches", "veto_rules"} <= tables_with_secret(driver)
+    else:
+        assert not tables_with_secret(driver)
+    assert repr(driver.events()).count("unrelated") == 2
 
 
 def test_erasing_a_child_leaves_its_relatives() -> None:
