@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import trio
 
-from tests.cleanup import scratch_folder
+from tests.cleanup import kill_at_exit, scratch_folder
 from tests.peers.etcd_cluster import EtcdCluster, find_etcd
 from tests.peers.nats_cluster import NatsCluster, find_nats
 from tests.peers.peer_cluster import HOST
@@ -70,7 +70,10 @@ def compare(peer: str, leader: str, folder: Path, options: argparse.Namespace) -
     def spawn(python: str = sys.executable, **variables: str) -> subprocess.Popen[str]:
         command = [python, Path(__file__).with_name("program.py"), str(options.seconds)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        return stack.enter_context(subprocess.Popen(command, env=os.environ | variables, **pipes))
+        environment = os.environ | variables
+        process = subprocess.Popen(command, env=environment, start_new_session=True, **pipes)
+        kill_at_exit(process.pid)
+        return stack.enter_context(process)
 
     with ExitStack() as stack:
         ours = Program(spawn(), leader)
