@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 from tremula.effects import Effect, WithEffects, are_effects, as_list
 from tremula.handlers.exceptions import GiveUp
@@ -13,6 +13,8 @@ from tremula.jobs.options import as_json
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.values import typed_json
 
+_SCALARS: Final = (int, str, bool, float)
+
 
 def result_type(function: object) -> Any:
     """Return the annotated type of a function's result, without any effects."""
@@ -20,7 +22,8 @@ def result_type(function: object) -> Any:
         return Any
     if definition := definition_of(function):
         function = definition.function
-    return _stored_type(typed_json.annotation(function, "return"))
+    hint = typed_json.annotation(function, "return")
+    return hint if hint is Any or hint in _SCALARS else _stored_type(hint)
 
 
 def _stored_type(hint: Any) -> Any:
@@ -37,6 +40,8 @@ def _stored_type(hint: Any) -> Any:
 def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
     """Return a result as JSON, and the effects. Raises GiveUp if they cannot be stored."""
     effects: list[Effect] = []
+    if type(returned) in _SCALARS:
+        return encode_result(returned, hint), effects
     if isinstance(returned, WithEffects):
         effects = list(as_list(returned.effects))
         returned = returned.result
@@ -83,7 +88,7 @@ def _returns_effects(function: Callable[..., Any]) -> bool:
 
 def limited_json(data: object) -> str:
     """Return data as JSON. Raises ValueError if it is too large for a result."""
-    text = as_json(data)
+    text = str(data) if type(data) is int else as_json(data)
     _check_size(text.encode())
     return text
 

@@ -34,7 +34,7 @@ def of_step(function: Callable[..., Any], arguments: Sequence[object]) -> int:
         function = function.func
     if isinstance(function, FunctionType) and function.__name__ == "<lambda>":
         values += [each for each in _captured_by(function) if isinstance(each, _IMMUTABLE)]
-    return _checksum(map(_as_text, values))
+    return _checksum(map(_as_text, values)) if values else 0
 
 
 def of_children(jobs: Iterable[Effect]) -> int:

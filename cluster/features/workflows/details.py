@@ -59,7 +59,7 @@ def parse(given: Any) -> CallDetails | Rejection:
         case None:
             return CallDetails()
         case [fingerprint, bool(), bool(), bool(), receipts]:
-            if is_count(fingerprint) and is_list_by_name(receipts, is_count):
+            if is_count(fingerprint) and (receipts == [] or is_list_by_name(receipts, is_count)):
                 return CallDetails(*given)
     return malformed("call: expected a fingerprint, three flags and receipts")
 

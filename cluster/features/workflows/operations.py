@@ -75,8 +75,7 @@ def step(
     call: Any = None,
 ) -> list[Any] | Rejection:
     """Apply `workflow.step`. Hot path."""
-    durations = (took_ms, 0 if retry_ms is None else retry_ms)
-    if not all(is_count(each) and each <= DELAY_MS_MAX for each in durations):
+    if not (_is_duration(took_ms) and (retry_ms is None or _is_duration(retry_ms))):
         return malformed(f"workflow.step: a duration is at most {DELAY_MS_MAX} ms")
     if not (
         isinstance(error, str | None) and (result is None or is_text(result, RESULT_BYTES_MAX))
@@ -214,7 +213,7 @@ def note(
         return malformed(f"warnings: expected at most {RECEIPTS_MAX} of [name, a short string]")
     if status is not None and not is_text(status, RESULT_BYTES_MAX):
         return malformed(f"status: expected at most {RESULT_BYTES_MAX} bytes of JSON")
-    if deadline_ms is not None and not (is_count(deadline_ms) and deadline_ms <= DELAY_MS_MAX):
+    if deadline_ms is not None and not _is_duration(deadline_ms):
         return malformed(f"deadline_ms: expected at most {DELAY_MS_MAX}")
     for name, position in receipts:
         details.set_detail(apply, run, name, "position", position)
@@ -225,6 +224,10 @@ def note(
     if deadline_ms is not None:
         deadlines.set_deadline(apply, run.id, deadline_ms)
     return True
+
+
+def _is_duration(value: Any) -> bool:
+    return is_count(value) and value <= DELAY_MS_MAX
 
 
 def _validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:

@@ -25,8 +25,9 @@ def annotation(function: Any, name: str) -> Any:
         function = function.func
     if isinstance(function, type):
         return function
-    function = inspect.unwrap(function)
-    if not inspect.isroutine(function):
+    if hasattr(function, "__wrapped__"):
+        function = inspect.unwrap(function)
+    if not (inspect.isfunction(function) or inspect.isroutine(function)):  # the first is faster
         function = function.__call__
     hint = getattr(function, "__annotations__", {}).get(name, Any)
     if isinstance(hint, type):
