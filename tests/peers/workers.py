@@ -115,12 +115,13 @@ async def measure(folder: Path, celery: str, rounds: int) -> None:
             rates["Celery prefork"].append(
                 await trio.to_thread.run_sync(celery_rate, programs, 1_500)
             )
-            rates["supervised"].append(await drain_rate(new, "two", "empty", 10_000))
-            for queue, count in (("threads", 4_000), ("node", 1_500)):
+            for queue, count in (("threads", 4_000), ("node", 4_000)):
                 rates[queue].append(await drain_rate(new, queue, "empty", count))
                 rates[f"{queue} of 0.4"].append(await drain_rate(old, queue, "empty", count))
-            rates["CPU, one process"].append(await drain_rate(new, "one", "busy", 8))
-            rates["CPU, two processes"].append(await drain_rate(new, "two", "busy", 16))
+            rates["CPU, one process"].append(await drain_rate(new, "one", "busy", 15))
+            rates["CPU, two processes"].append(await drain_rate(new, "two", "busy", 50))
+            # Last, so that no other row runs while only the new nodes index these events.
+            rates["supervised"].append(await drain_rate(new, "two", "empty", 10_000))
             print("; ".join(f"{name}: {rates[name][-1]:.1f}/s" for name in rates), flush=True)
         print(f"a slot is free after {await slot_delay_s(new):.2f} s")
     for name, baseline in RATIOS:
