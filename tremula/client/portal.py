@@ -130,7 +130,11 @@ class Portal:
             self._wait = self._host(partial(self._run, affinity))
         else:
             _require_threads()
-            from tremula.client.real_clock import RealClock  # imports trio in the calling thread
+            try:
+                from tremula.client.real_clock import RealClock  # imports trio in this thread
+            except OSError as error:  # the process is out of descriptors
+                self._end(error)
+                raise self._closed_error() from error
 
             run = partial(trio.run, self._run, affinity, clock=RealClock())
             thread = threading.Thread(
