@@ -42,6 +42,8 @@ def collect(surface: Surface) -> None:
                 and hasattr(value, "kind")
             ):
                 continue  # the snapshot knows the other concrete errors as `tremula.errors.NAME`
+            if module_name == "tremula" and name.endswith("JobHandle"):
+                continue  # the snapshot knows them by their bare names, as results of methods
             if inspect.isclass(value) or inspect.isfunction(value):
                 exported.setdefault(value, f"{module_name}.{name}")
     walker = _Walker(surface, exported)
