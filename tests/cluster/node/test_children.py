@@ -21,7 +21,8 @@ from tests.waiting import TIMEOUT_S, until
 def limit() -> Iterator[int]:
     """Lower the limit on open files for the duration of the test."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (128, hard))
+    already_open = len(os.listdir("/proc/self/fd"))  # earlier tests may have left many
+    resource.setrlimit(resource.RLIMIT_NOFILE, (already_open + 128, hard))
     yield 100
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
