@@ -96,7 +96,7 @@ async def test_a_nursery_replays_how_far_each_branch_came(endpoint: str) -> None
                 booked.append(await run.step("car", abs, number))
             await run.step("hotel", hotel)
 
-        with suppress(ExceptionGroup):
+        with pytest.RaisesGroup(StepFailed):
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(book)
                 await run.step("flight", flight)
