@@ -68,7 +68,7 @@ class Effect:
 
 
 Effects = Effect | list[Effect]
-"""What a job or a step returns instead of a result."""
+"""One or more effects, which a job or a step may return instead of a result."""
 
 
 @dataclass(frozen=True)

@@ -197,7 +197,7 @@ def charge_or_hold(apply: Apply, job_id: int) -> bool:
 
 
 def withdraw(apply: Apply, job_id: int) -> None:
-    """Give up the place of a job that is about to be cancelled, delayed or moved."""
+    """Release the slot of a job that is about to be cancelled, delayed or moved."""
     if found := _load(apply, job_id):
         bucket, _, _ = found
         _remove_from_line(apply, job_id)

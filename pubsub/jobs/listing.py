@@ -17,7 +17,7 @@ from tremula.values.rejection import Rejection
 
 
 class Access(Protocol):
-    """What a caller may see who may not read all data."""
+    """The permissions of a caller that may not read all data."""
 
     def may_read_queue(self, queue: str) -> bool: ...
 

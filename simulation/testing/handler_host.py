@@ -52,7 +52,7 @@ class HandlerHost:
         await self._run_callbacks(self._hooks.on_shutdown)
 
     async def _run_callbacks(self, callbacks: list[Function]) -> None:
-        """An error fails the test at once, instead of leaving it to wait for held handlers."""
+        """An error fails the test immediately, instead of leaving it to wait for held handlers."""
         for callback in callbacks:
             name = getattr(callback, "__name__", type(callback).__name__)
             self._run.record(self._machine.name, f"callback {name}")

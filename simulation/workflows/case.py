@@ -14,14 +14,14 @@ QUEUE_OPTIONS: Final = {"losses_max": 1_000, "max_attempts": 1_000, "backoff_ms"
 COMMITTED: Final = "flows.committed"  # the effect of a step
 SENT: Final = "flows.sent"  # commits together with a message
 MESSAGE: Final = "flows.message"
-# What a call or a block can raise
+# The exceptions that a call or a block can raise
 FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
 INTERRUPTED: Final = "interrupted"
 
 
 class Outcome(NamedTuple):
-    """What the function has got from a statement."""
+    """The outcome of a statement, as the function saw it."""
 
     name: str
     value: Any

@@ -1,4 +1,4 @@
-"""Generate a program from a seed. A call blocks for ever only where something will interrupt it."""
+"""Generate a program from a seed. A call blocks forever only where something will interrupt it."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class _Generator:
         return (self._branches(self._random.choice(self._joins), [block, other]),)
 
     def _block(self, channel: str, depth: int) -> Block:
-        """Return statements that end, and that raise nothing by themselves."""
+        """Return statements that terminate, and that raise no exceptions of their own."""
         count = self._random.randint(1, 2 if depth else 3)
         return tuple(self._statement(channel, depth) for _ in range(count))
 

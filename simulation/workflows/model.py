@@ -158,10 +158,10 @@ class _Model:
         if [each.token for each in commits] != ([] if outcome.errors else [outcome.value]):
             self._problems.append(f"the function saw {outcome}, but the log has {commits}")
         for commit in commits:
-            self._check_is_over(past, commit)
+            self._check_has_ended(past, commit)
         past.add(outcome.name)
 
-    def _check_is_over(self, past: set[str], commit: _Commit) -> None:
+    def _check_has_ended(self, past: set[str], commit: _Commit) -> None:
         """Check that nothing which precedes a step in the program runs or commits behind it."""
         for later in self._commits[self._commits.index(commit) :]:
             if later.step in past:
@@ -191,7 +191,7 @@ class _Model:
         expected = [f"{name}/{each}/{what}" for each in positions for what in ("begin", "end")]
         if sorted(steps) != expected or not (outcome.errors or outcome.value == positions):
             self._problems.append(f"{name} returned {outcome.value} after {steps}")
-        at_once = max(accumulate((1 if "begin" in each else -1 for each in steps), initial=0))
-        if children.concurrency and at_once > children.concurrency:
-            self._problems.append(f"{name} had {at_once} children at once")
+        peak = max(accumulate((1 if "begin" in each else -1 for each in steps), initial=0))
+        if children.concurrency and peak > children.concurrency:
+            self._problems.append(f"{name} had {peak} concurrent children")
         past.update(steps)

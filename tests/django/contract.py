@@ -141,7 +141,7 @@ def report() -> Any:
 
 
 def test_a_task_has_job_options(report: Any) -> None:
-    """Those of a call are added to those of the decorator, and survive `using`."""
+    """A call's options are added to the decorator's, and survive `using`."""
     with_options = import_module("tremula.django.options").with_options
     task = with_options(report, tenant="acme", key="k").using(priority=9)
     first = finished(task.enqueue(1))

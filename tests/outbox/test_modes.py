@@ -56,7 +56,7 @@ def test_psycopg_pipelines_cursors_and_row_factories(url: str) -> None:
 
 @only_postgres
 def test_psycopg2_has_a_transaction_in_a_with_block(url: str) -> None:
-    """That holds in autocommit mode too, although it has not sent BEGIN yet."""
+    """The block is a transaction in autocommit mode too, although it has not sent BEGIN yet."""
     with closing(pytest.importorskip("psycopg2").connect(url)) as connection:
         connection.autocommit = True
         with pytest.raises(OutboxError, match="autocommit"):
@@ -140,7 +140,7 @@ def test_create_does_not_wait_for_an_open_transaction(url: str) -> None:
 
 @only_servers
 def test_changing_rows_is_the_only_privilege_needed(client: Client, url: str, topic: str) -> None:
-    """That includes `create` if the tables exist."""
+    """Even `create` needs no other privilege if the tables exist."""
     user = topic[:16]
     tables = "*" if url.startswith("mysql") else "ALL TABLES IN SCHEMA public"
     execute(
@@ -196,7 +196,7 @@ def test_a_schema_and_a_role_stay_local(client: Client, pgbouncer_url: str, topi
     ],
 )
 def test_urls_have_several_spellings(given: str, same: str) -> None:
-    """Of two TLS modes, the stronger applies."""
+    """If a URL has two TLS modes, the stronger one applies."""
     assert parse_url(given) == parse_url(same)
 
 

@@ -105,7 +105,7 @@ def test_concurrent_start(empty_url: str) -> None:
 def test_django_under_gunicorn(
     node: Node, client: Client, empty_url: str, topic: str, threads: int
 ) -> None:
-    """Two workers start at once, and the one with the active relay is killed."""
+    """Two workers start concurrently, and the one with the active relay is killed."""
     listener = socket.create_server((HOST, 0))
     flags = f"--bind fd://{listener.fileno()} --workers 2 --threads {threads} --timeout 0"
     flags += " --no-control-socket"

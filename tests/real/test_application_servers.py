@@ -68,7 +68,7 @@ async def serving(command: str, cluster: RealCluster) -> AsyncIterator[int]:
     ],
 )
 async def test_requests_work(tmp_path: Path, command: str, locking: str) -> None:
-    """Each write applies once while another call waits. A lock works, or is refused at once."""
+    """Each write applies once while another call waits. A lock works, or fails immediately."""
     async with (
         RealCluster(tmp_path, ["a"], tls=True) as cluster,
         cluster.client() as client,

@@ -83,7 +83,7 @@ async def finish_runs(client: TrioClient, folder: Path, jobs: dict[str, int]) ->
     runs = {name: client.job(QUEUE, job_id) for name, job_id in jobs.items()}
     for name, run in runs.items():
         await (run.retry() if name in DEAD else run.signal("go", "yes"))
-    await client.publish("paid", "a stranger's", key="43")
+    await client.publish("paid", "unrelated", key="43")
     await client.publish("paid", "money", key="42")
     found = {}
     for name, run in runs.items():
@@ -133,7 +133,7 @@ async def test_stored_runs_resume_to_the_right_result(
             found = await finish_runs(client, tmp_path, jobs)
     names = set(EXPECTED)
     if second_worker == "0.4":
-        names -= {"after_group", "after_timeout", "aliased"}  # it has these faults by itself
+        names -= {"after_group", "after_timeout", "aliased"}  # bugs of that release
     if (first_worker, second_worker) == ("0.5", "0.4"):
         names.remove("without_id")  # its step is named after `run.id`, which becomes None
     if second_node == "held":

@@ -20,7 +20,7 @@ def test_a_seed_is_clean(seed: int, nodes: int) -> None:
 
 
 def test_a_session_is_not_opened_between_the_dead() -> None:
-    """Seed 50743 with five nodes: one that a dead node had asked for stood for ever, unknown to
+    """Seed 50743 with five nodes: one that a dead node had asked for stood forever, unknown to
     both, and neither dialled the other again."""
     World(50743, 5).run()
 

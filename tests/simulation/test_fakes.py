@@ -57,7 +57,7 @@ async def approve(card: Card) -> str:
 
 
 def test_a_mock_shares_exceptions_and_enums_with_the_nodes() -> None:
-    """That includes a member which the module has stored on import."""
+    """An enum member that the module stored on import is shared too."""
     fake = AsyncMock(side_effect=Declined("empty"))
     assert result_with(bank=fake) == "declined: empty"
     fake.assert_awaited_once_with(Card.DEBIT)

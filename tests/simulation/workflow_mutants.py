@@ -59,6 +59,6 @@ WORKFLOW_MUTANTS = [
     Mutant(
         edit("a_waiting_child_frees_its_slot", lifecycle.Runs.keeps_slot,
              "if parent is None:", "if True:"),
-        "children at once", pinned=QUIET,
+        "concurrent children", pinned=QUIET,
     ),
 ]  # fmt: skip

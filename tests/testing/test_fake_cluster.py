@@ -1,4 +1,4 @@
-"""What only `FakeCluster` does: record, run jobs on request, and refuse the rest."""
+"""`FakeCluster` records effects, runs jobs on request, and refuses unsupported requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which parameters of a job function a submitter may set."""
+"""The parameters of a job function that a submitter may set."""
 
 from functools import wraps
 

@@ -115,7 +115,7 @@ def test_a_blocked_loop_costs_its_neighbours_no_attempt(
 
 
 def test_processes_are_replaced(start: Start, client: Client) -> None:
-    """That happens after a number of jobs, or after the job that exceeds the memory limit."""
+    """A process is replaced after a number of jobs, or after a job exceeds the memory limit."""
     worker = start("--max-jobs=2")
     pids = [client.submit(act).wait(timeout=LONG) for _ in range(4)]
     assert pids[0] == pids[1] != pids[2] == pids[3]
@@ -153,7 +153,7 @@ def test_draining_and_health(start: Start, client: Client, tmp_path: Path) -> No
 
 
 def test_nothing_survives_the_supervisor(start: Start, client: Client, tmp_path: Path) -> None:
-    """That includes a daemon in its own session, and a process that holds the GIL."""
+    """Even a daemon in its own session and a process that holds the GIL are killed."""
     worker = start()
     begun(tmp_path, client.submit(act, "fork"), client.submit(act, "spin"))
     until_sync((tmp_path / "forked").exists)

@@ -1,4 +1,4 @@
-"""What `mypy --strict` must accept and, on the lines with an ignore comment, reject."""
+"""Code that `mypy --strict` must accept and, on the lines with an ignore comment, reject."""
 
 from datetime import date
 from typing import Any, assert_type

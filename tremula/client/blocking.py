@@ -11,7 +11,7 @@
 The methods are those of `tremula.client.Client`, with the same arguments, results and errors. The
 client is thread-safe, and makes requests in the calling thread (drivers/blocking.py). Use a
 consumer as a context manager: on exit its acks are committed, and unacknowledged events go to other
-members at once.
+members immediately.
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ class Connector:
         if self.redirection is not self.redirected_to:
             return 0.0
         self._record(problem, now)
-        # Replace a long-lived link at once, but back off after an early failure. Otherwise a
+        # Replace a long-lived link immediately, but back off after an early failure. Otherwise a
         # port that accepts and closes would be dialled in a tight loop.
         was_long_lived = now - self.attempt_started_at > self._options.backoff_s_max
         self._failures = 0 if was_long_lived else self._failures + 1

@@ -56,7 +56,7 @@ mutation cannot resolve if its session has expired in the meantime.
 """
 
 UPLOAD_BACKOFF: Final = 4
-"""How much longer large requests may take after each link that stayed silent during their upload.
+"""The factor by which large requests get more time after a link stays silent during their upload.
 
 A proxy that buffers them hides their progress, so a slow link looks like a dead one.
 """

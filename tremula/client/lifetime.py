@@ -31,7 +31,7 @@ DROPPED = "a client of Tremula was dropped and not closed: use `with`, or its `c
 
 
 class _Connections:
-    """What a client has opened in one process. A forked child never touches it."""
+    """A client's connections in one process. A forked child never uses them."""
 
     def __init__(self) -> None:
         self.portal: Portal | None = None

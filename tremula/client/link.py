@@ -89,7 +89,7 @@ class Wire(Protocol):
         """Send without waiting."""
 
     def close(self, reason: str = "closed") -> None:
-        """Close at once. The driver then reports that the link is lost."""
+        """Close immediately. The driver then reports that the link is lost."""
 
 
 class Link:

@@ -33,7 +33,7 @@ from tremula.events.topics import validate_name
 from tremula.jobs.options import as_json, merge_job_options, parse_job_options
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED
-from tremula.outbox.transactions import commits_at_once, refuse_other_django_transaction
+from tremula.outbox.transactions import commits_immediately, refuse_other_django_transaction
 
 ATTEMPTS: Final = 5  # without the option MAX_ATTEMPTS, for a task that is interrupted
 QUEUE_CHARACTERS_MAX: Final = 38  # Django promises result ids of fewer than 64 characters
@@ -114,7 +114,7 @@ class TremulaBackend(BaseTaskBackend):
         alias = self.options.get("OUTBOX")
         if alias:
             refuse_other_django_transaction(connections[alias])
-        uses_outbox = alias and not commits_at_once(connections[alias])
+        uses_outbox = alias and not commits_immediately(connections[alias])
         options = self._submit_options(task, payload)
         if "unique_key" not in options:
             options["unique_key"] = key

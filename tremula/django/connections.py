@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar
 from django import db
 from django.db.transaction import TransactionManagementError
 
-from tremula.outbox.transactions import commits_at_once
+from tremula.outbox.transactions import commits_immediately
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -41,7 +41,9 @@ def _has_transaction(connection: Any) -> bool:
         return True
     if connection.connection is None or connection.vendor not in ("postgresql", "sqlite"):
         return False
-    return connection.autocommit and not commits_at_once(connection.connection)  # a BEGIN in SQL
+    return connection.autocommit and not commits_immediately(
+        connection.connection
+    )  # a BEGIN in SQL
 
 
 class _CheckingExecutor(ThreadPoolExecutor):

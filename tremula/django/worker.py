@@ -89,7 +89,7 @@ class Worker:
         except ImportError as error:
             if not (is_enqueued and is_allowed(job.name, self._allowed)):
                 raise
-            # The process that enqueued it has the task, so a deployment is probably under way.
+            # The process that enqueued it has the task, so a deployment is probably in progress.
             job.log.warning(f"waiting for a worker that has this task: {error}")
             raise Snooze(delay_ms=UNKNOWN_NAME_DELAY_MS) from None
 

@@ -136,7 +136,7 @@ class JobSettings(JobOptions, total=False):
 
 
 class JobDecorator(Protocol):
-    """What `job(...)` returns. It keeps the types of a function's arguments and result."""
+    """The result of `job(...)`. It keeps the types of a function's arguments and result."""
 
     @overload
     def __call__(
@@ -192,7 +192,7 @@ def job(
     """Define a job: a sync or async function of a `JobContext` and typed arguments.
 
     It gets the queue's jobs whose names match the pattern `names`, or by default its own name.
-    With `retry_on`, any other exception fails the job at once. `options` are the defaults of its
+    With `retry_on`, any other exception is not retried. `options` are the defaults of its
     jobs. Without a `concurrency_key`, `concurrency` limits its attempts in each worker or node.
     """
     if callable(queue):

@@ -1,4 +1,4 @@
-"""What `@job` knows about a function: its queue, its arguments and its default options."""
+"""The definition of a `@job` function: its queue, its arguments and its default options."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Policy(NamedTuple):
     """The options that a worker applies itself, so that they cover jobs submitted by name."""
 
     timeout_ms: int | None = None
-    concurrency: int | None = None  # attempts at once in one worker
+    concurrency: int | None = None  # concurrent attempts in one worker
     max_attempts: int | None = None
     backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
 

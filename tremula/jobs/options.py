@@ -44,10 +44,10 @@ class JobOptions(TypedDict, total=False):
     tenant: str | None  # tenants take turns in the queue
     unique_key: str | None  # only one unfinished job can have this key
     unique: Duration | bool | None
-    """How long the unique key stays reserved; without one, the name and payload decide."""
+    """The time for which the unique key, by default the name and payload, stays reserved."""
     unique_ms: int | None
     if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
-    """What a duplicate does; by default it returns the existing job."""
+    """The action for a duplicate submission. The default returns the existing job."""
     tags: Iterable[str]  # labels to search by
     timeout: Duration | None  # the time limit of one attempt
     timeout_ms: int | None

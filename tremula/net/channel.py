@@ -137,7 +137,7 @@ class TcpChannel:
             self._fail("send", error)
 
     def close(self, reason: str = "closed") -> None:
-        """Close at once; what is still buffered is dropped. The first reason is kept."""
+        """Close immediately, and drop any buffered data. The first reason is kept."""
         if self.closed:
             return
         self.closed = True

@@ -115,7 +115,7 @@ class Race:
         for sock, address in list(self.attempts.items()):
             if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 self._problems[address] = _failure(code, address)
-                self._give_up(sock)
+                self._abandon(sock)
                 self.next_attempt_at = now
             elif _is_connected(sock):
                 del self.attempts[sock]
@@ -132,22 +132,22 @@ class Race:
         return None
 
     def close(self) -> None:
-        """Give up the remaining attempts."""
+        """Abandon the remaining attempts."""
         for sock in list(self.attempts):
-            self._give_up(sock)
+            self._abandon(sock)
 
     def _start(self, address: Address) -> None:
         if len(self.attempts) == ATTEMPTS_OPEN_MAX:
-            self._give_up(next(iter(self.attempts)))
+            self._abandon(next(iter(self.attempts)))
         sock = socket.socket(address.family)
         self.attempts[sock] = address
         sock.setblocking(False)
         code = sock.connect_ex(address.sockaddr)
         if code and code not in _IN_PROGRESS:
-            self._give_up(sock)
+            self._abandon(sock)
             raise _failure(code, address)
 
-    def _give_up(self, sock: socket.socket) -> None:
+    def _abandon(self, sock: socket.socket) -> None:
         del self.attempts[sock]
         sock.close()
 

@@ -9,7 +9,7 @@ from tremula.outbox.errors import CREATE_HINT, OutboxError, is_missing_table
 from tremula.outbox.statements import PREVENTS_TWO_PHASE
 from tremula.outbox.transactions import (
     DRIVER_DIALECTS,
-    commits_at_once,
+    commits_immediately,
     library_of,
     refuse_other_django_transaction,
     session_bind,
@@ -164,10 +164,10 @@ def _insert_sqlalchemy(target: Any, rows: _Insert) -> bool:
 
 
 def _require_transaction(connection: Any) -> None:
-    if library_of(connection) == "psycopg2" and commits_at_once(connection):
+    if library_of(connection) == "psycopg2" and commits_immediately(connection):
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")  # `with connection:` begins only at the first statement
-    if commits_at_once(connection):
+    if commits_immediately(connection):
         raise OutboxError(
             "the connection is in autocommit mode, so the row would stay if your own changes "
             "failed; use a transaction"

@@ -12,7 +12,7 @@ _Query = Callable[[str], Sequence[Any]]
 
 
 class Origin(NamedTuple):
-    """Where an outbox is stored. The cluster keeps this for each name."""
+    """The database that stores an outbox. The cluster keeps this for each name."""
 
     database: str  # the same in a replica
     server: str = ""  # differs in a replica
@@ -27,7 +27,7 @@ class Origin(NamedTuple):
 
 
 class Location(NamedTuple):
-    """What a connection has reached."""
+    """The server and database that a connection has reached."""
 
     origin: Origin
     is_read_only: bool = False

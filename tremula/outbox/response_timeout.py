@@ -1,4 +1,4 @@
-"""A psycopg connection that gives up on a silent server.
+"""A psycopg connection that times out if the server stops responding.
 
 libpq has no such timeout. TCP keepalives do not help, because the kernel answers them for a frozen
 server or pooler.

@@ -99,7 +99,7 @@ def _create_missing_in_postgres() -> str:
         f"IF NOT EXISTS (SELECT {visible} '{name}') THEN {statement}; END IF;"
         for name, statement in _relations("postgresql").items()
     )
-    # Writers queue behind a statement that waits for a lock, so it must give up soon.
+    # Writers queue behind a statement that waits for a lock, so it must time out soon.
     return f"""DO $$ BEGIN
         SET LOCAL lock_timeout = 0;
         PERFORM pg_advisory_xact_lock({_CREATE_LOCK});

@@ -58,7 +58,7 @@ class Table:
     def create(self) -> None:
         """Create the tables of the outbox and the inbox, unless they exist.
 
-        Many processes may call this at once. If nothing is missing, it takes no lock on a table,
+        Processes may call this concurrently. If nothing is missing, it takes no lock on a table,
         and needs no privilege to create one.
         """
         with self:

@@ -27,7 +27,7 @@ def library_of(connection: object) -> str:
     return next((each for each in packages if each in known), "")
 
 
-def commits_at_once(connection: Any) -> bool:
+def commits_immediately(connection: Any) -> bool:
     """Return whether a connection is known to be in autocommit mode, outside of a transaction."""
     match library_of(connection):
         case "django":
@@ -38,12 +38,12 @@ def commits_at_once(connection: Any) -> bool:
             pooled = connection.connection
             if library_of(pooled.driver_connection) == "asyncpg":  # its adapter begins lazily
                 return bool(pooled.dbapi_connection.autocommit)
-            return commits_at_once(pooled.driver_connection)
+            return commits_immediately(pooled.driver_connection)
         case "asyncpg":
             return not connection.is_in_transaction()
         case "psycopg" | "psycopg2":
             has_begun = connection.info.transaction_status in _LIBPQ_IN_TRANSACTION
-            # In a pipeline, the status says only that statements are under way.
+            # In a pipeline, the status says only that statements are in progress.
             is_in_block = getattr(connection, "_num_transactions", 0) > 0
             return bool(connection.autocommit and not (has_begun or is_in_block))
         case "pymysql" | "aiomysql":
@@ -74,7 +74,7 @@ def refuse_other_django_transaction(connection: Any) -> None:
 def _is_in_django_transaction(connection: Any) -> bool:
     if connection.atomic_blocks:  # those of a TestCase do not exist in production
         return not all(block._from_testcase for block in connection.atomic_blocks)
-    return not commits_at_once(connection)
+    return not commits_immediately(connection)
 
 
 def session_bind(session: Any) -> Any:

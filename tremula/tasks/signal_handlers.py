@@ -1,6 +1,6 @@
 """Replace signal handlers in this process, but not in the children that the user's code forks.
 
-`multiprocessing` stops its children with SIGTERM, and waits for ever if they inherit our handler.
+`multiprocessing` stops its children with SIGTERM, and waits forever if they inherit our handler.
 """
 
 import os

@@ -30,7 +30,7 @@ from tremula.shadowing import require_full_distribution
 from tremula.testing.functions import as_runnable, is_django_task
 from tremula.testing.redirection import HOST, redirect_clients
 
-START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes at once
+START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes concurrently
 STOP_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.02
 

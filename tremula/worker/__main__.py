@@ -81,7 +81,7 @@ def _parser() -> ArgumentParser:
         "--concurrency",
         type=argument(positive),
         metavar="N",
-        help="Jobs at once per queue. Default: the number of cores.",
+        help="Concurrent jobs per queue. Default: the number of cores.",
     )
     add(
         "--grace",

@@ -47,11 +47,11 @@ class Child:
         on_suspect: Callable[[int], None],
     ) -> None:
         """`on_suspect` gets the id of a job that should have a process to itself next time."""
-        self.is_shared = is_shared  # it runs async jobs, several at once
+        self.is_shared = is_shared  # it runs several async jobs concurrently
         self.is_ready = False
         self.started = trio.Event()  # it is ready, or has failed
         self.ended = trio.Event()
-        self.was_dismissed = False  # it was told to exit
+        self.was_dismissed = False  # it was asked to exit
         self.attempts: dict[int, Attempt] = {}  # by job id
         self._template = template
         self._settings = settings

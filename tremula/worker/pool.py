@@ -25,7 +25,7 @@ from tremula.worker.template import START_S_MAX, Route, Template
 SUSPECTS_MAX: Final = 10_000  # remembered ids of async jobs whose shared process has died
 START_S_MIN: Final = 10.0
 START_FACTOR: Final = 5  # a later process may also take this many times as long as the first
-ISOLATED_MAX: Final = 8  # processes for such jobs at once
+ISOLATED_MAX: Final = 8  # concurrent processes for such jobs
 
 
 def core_count() -> int:

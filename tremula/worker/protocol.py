@@ -1,4 +1,4 @@
-"""What the processes of a worker exchange.
+"""The messages between the processes of a worker.
 
 The template sends one frame, [[route, ...], whether it has starters, [folder, ...]], and then
 forks a child for each three descriptors that it receives: the keeper's socket, the runner's

@@ -1,4 +1,4 @@
-"""What a supervised worker runs, and the options that `tremula-worker` and Django's share."""
+"""A supervised worker's settings, and the options that it shares with Django's worker command."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from tremula.worker.template import Template
 
 WATCH_INTERVAL_S: Final = 0.5
 SLOW_LOAD_S: Final = 10.0
-EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` is over
+EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` has elapsed
 ECHO_S: Final = 0.25  # a wrapper script may pass on a signal that this process has received too
 
 
@@ -162,7 +162,7 @@ class _Supervisor:
         for queue in template.routes.keys() - self._workers.keys():
             await working.start(self._work, queue)
         queues = ", ".join(template.routes)
-        log.info("running up to %d jobs at once in each of: %s", self._settings.concurrency, queues)
+        log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)
 
     async def _work(self, queue: str, task_status: trio.TaskStatus[None]) -> None:
         settings = self._settings

@@ -1,4 +1,4 @@
-"""What all calls of a workflow function share: steps, waits and children."""
+"""The common base of a workflow function's calls: steps, waits and children."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tremula.workflows.types import LookAhead
 
 
 class Cancellation:
-    """How far a run's cancellation has come in this attempt."""
+    """The state of a run's cancellation in this attempt."""
 
     def __init__(self, journal: Journal, look_ahead: LookAhead) -> None:
         self._journal = journal

@@ -40,7 +40,7 @@ class _WithDefault(Protocol[Input_contra, Result_co]):
 
 
 class WorkflowDecorator(Protocol):
-    """What `workflow(...)` returns. It keeps the types of a function's input and result."""
+    """The result of `workflow(...)`. It keeps the types of a function's input and result."""
 
     @overload
     def __call__(

@@ -79,7 +79,7 @@ def _can_replace(call: WaitCall, entry: Entry) -> bool:
 async def repeat_unrecorded_timeout(call: Call, root: object, look_ahead: LookAhead) -> None:
     """Let a timer interrupt a step before it starts, if one has done so under release 0.4.
 
-    That release did not record such a step. The evidence is that the journal goes on with a call
+    That release did not record such a step. The evidence is that the journal continues with a call
     to which the step's success does not lead.
     """
     runtime = call.attempt.runtime

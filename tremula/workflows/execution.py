@@ -136,7 +136,7 @@ class Execution:
             raise
 
     def _must_finish(self, call: Call) -> bool:
-        """Check whether a branch's cleanup goes on when a sibling's exception cancels the branch.
+        """Check whether a branch's cleanup continues when a sibling's exception cancels the branch.
 
         A wait after an ordinary failure does not, because it may be a fallback that never ends.
         """

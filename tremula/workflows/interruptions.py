@@ -1,6 +1,6 @@
 """Record the calls whose task the function has cancelled, as a task group or a timeout does.
 
-The cancellation propagates at once. The record follows before anything new starts, so a replay
+The cancellation propagates immediately. The record follows before anything new starts, so a replay
 that reaches the compensation knows that the call must not start again.
 """
 

@@ -15,7 +15,7 @@ from tremula.workflows.runtimes.base import Event, LoopRuntime
 
 
 class Stage(IntEnum):
-    """What a call is doing. Its task is blocked unless it is BUSY or RETURNING."""
+    """The stage of a call. Its task is blocked unless it is BUSY or RETURNING."""
 
     NEW = auto()  # wants to start work
     BUSY = auto()  # runs a step, or sends a request

@@ -12,7 +12,7 @@ Pending = Coroutine[Any, Any, T]
 
 
 class PendingCall(Coroutine[Any, Any, T]):
-    """A coroutine that reports when it is used, so that a missing `await` can be told from a task
+    """A coroutine that reports when it is used, to distinguish a missing `await` from a task
     that was cancelled before its start."""
 
     def __init__(self, coroutine: Pending[T], on_used: Callable[[], object]) -> None:

@@ -1,4 +1,4 @@
-"""How far the function has come through the entries of earlier attempts."""
+"""The function's progress through the entries of earlier attempts."""
 
 from __future__ import annotations
 

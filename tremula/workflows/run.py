@@ -312,7 +312,7 @@ class Run:
     def patched(self, name: str) -> Pending[bool]:
         """Return False if the run had passed this point before a deploy added the call.
 
-        The answer is recorded, and holds for every call with this name until the run restarts.
+        The result is recorded, and applies to every call with this name until the run restarts.
         """
         return self._execution.patched(name)
 

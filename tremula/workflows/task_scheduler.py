@@ -276,7 +276,7 @@ class TaskScheduler(Scheduler):
 
     def _cancel_blocked_function(self) -> None:
         """Raise a cancellation that has ended only background tasks, on whose event or queue the
-        function would wait for ever."""
+        function would wait forever."""
         root = self._runtime.root
         if self._cancellation.is_unaware(root) and self._runtime.now() >= self._changed_at + POLL_S:
             self._cancellation.on_raised(root)

@@ -60,7 +60,7 @@ export class Member {
     await this.transport.send("POST /groups/{group}/join", { path: this.#path, body }, options);
   }
 
-  /** Renew the session for ever. If it has expired, the next fetch fails. */
+  /** Renew the session forever. If it has expired, the next fetch fails. */
   async keepAlive(): Promise<never> {
     for (;;) {
       await sleep(SESSION_MS.min / 3, this.signal);

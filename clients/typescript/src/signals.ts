@@ -1,7 +1,7 @@
 /** Drain workers on SIGTERM and SIGINT, without keeping alive a process that would have exited. */
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
-/** The time for the code after `await client.work()`, and for the process to exit by itself. */
+/** The time for the code after `await client.work()`, and for the process to exit normally. */
 const EXIT_MS = 3_000;
 
 const drains = new Set<() => Promise<unknown>>();
@@ -26,7 +26,7 @@ async function handle(name: NodeJS.Signals): Promise<void> {
   const isHandledByProgram = process.listenerCount(name) > 1 + passiveListeners();
   await Promise.allSettled([...drains].map((drain) => drain()));
   if (isHandledByProgram) return;
-  // Our listener has replaced the default action, so a server would now run for ever.
+  // Our listener has replaced the default action, so a server would now run forever.
   setTimeout(() => {
     stopListening();
     process.kill(process.pid, name);

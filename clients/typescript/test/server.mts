@@ -7,7 +7,7 @@ const [queue, mode] = process.argv.slice(2);
 const server = createServer().listen(0, "127.0.0.1");
 if (mode === "listens") process.once("SIGTERM", () => server.close());
 if (mode === "signal-exit") {
-  // Both versions listen, but act only if nobody else does. The status shows that cleanup has run.
+  // Both versions listen, but act only if no other listener does. The status shows that cleanup has run.
   const load = createRequire(import.meta.url);
   load("signal-exit").onExit(() => process.exit(7));
   load("signal-exit-3")(() => {});

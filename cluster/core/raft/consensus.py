@@ -29,7 +29,7 @@ share of a heartbeat interval."""
 STORE_CLOCK_EVERY_S = 0.1
 """How often a node checks whether its wall clock has moved against the steady clock."""
 STALLS_COMPENSATED_MAX = 2
-"""How many stalls may extend one election timeout. A node reads its sockets between two stalls, so
+"""The limit on stalls that extend one election timeout. A node reads its sockets between stalls, so
 after that the leader is really silent. Without a limit, late timers would prevent all elections."""
 CLOCK_NOTE = "clock_ms"
 """The key under which the log stores the clock difference for the next start (clock.py)."""

@@ -110,7 +110,7 @@ def _interrupt(apply: ApplyContext, run_id: int) -> int:
         (COMPLETED, CANCELLED, SCHEDULED, run_id),
     ).get or (False, False)
     if not (has_ended or is_suspended):
-        # A function that goes on may have abandoned its waits, so its next entry is cancelled.
+        # A function that continues may have abandoned its waits, so its next entry is cancelled.
         return 0
     count = journal.cancel_waiting(apply, run_id, spare_compensation=is_suspended)
     if count or not table.count_waiting(apply.connection, run_id):

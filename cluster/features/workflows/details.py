@@ -1,4 +1,4 @@
-"""What a worker records besides outcomes, so that a replay can repeat what the function saw.
+"""The details that a worker records besides outcomes, so that a replay sees the same history.
 
 These are tables of their own, because the tables of entry version 11 cannot be altered.
 """

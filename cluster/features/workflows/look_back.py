@@ -32,7 +32,7 @@ class Arrival(NamedTuple):
 
 @dataclass(slots=True)
 class _ScanCost:
-    """What the waits of one log entry have spent on looking back."""
+    """The cost of scanning past events for the waits of one log entry."""
 
     log_index: int = 0
     spent: int = 0

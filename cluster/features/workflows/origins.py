@@ -30,7 +30,7 @@ def record_start(apply: Apply, job_id: int, headers: dict[str, str]) -> None:
         return
     event = apply.event_at(revision)
     if event is None:
-        # Without a topic, the key grants nobody access. It only lets an erasure find the run.
+        # Without a topic, the key grants no access. It only lets an erasure find the run.
         key = headers[EVENT_HEADER].partition(" ")[2]
         origin = Origin(revision=min(revision, job_id), key=key or None)
     else:

@@ -1,4 +1,4 @@
-"""Which jobs a queue may deliver, and in which order: see docs/guides/job-options.md."""
+"""A model of the jobs that a queue may deliver, and their order: see docs/guides/job-options.md."""
 
 from __future__ import annotations
 

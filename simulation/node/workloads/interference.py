@@ -26,7 +26,7 @@ from tremula.values.rejection import Rejection
 PAUSE_S = 1.0  # on average
 BURST = 8
 RECENT = 50
-"""How many of the newest entries or events count as recent."""
+"""The number of entries or events that count as recent."""
 SERIES_MARK = msgpack.packb(EACH)
 
 

@@ -89,7 +89,7 @@ class QueuesClient(RoundsClient[Queues]):
                 nursery.start_soon(worker.work, client)
 
     async def finish(self, client: Client) -> bool:
-        """Complete what is left: a job that stays held for ever would show here."""
+        """Complete what is left: a job that stays held forever would show here."""
         async with trio.open_nursery() as nursery:
             for queue in self._unfinished:
                 nursery.start_soon(self._drain, client, queue)

@@ -424,7 +424,7 @@ class Owner(LoopingClient[SharedState]):
         """Wait until every event is delivered and in the history."""
         self.receiver.is_flaky = False
         for length in range(len(f"ep_{self.number}"), len(self._name)):
-            # an abandoned webhook may be disabled, which would hold back retention for ever
+            # an abandoned webhook may be disabled, which would hold back retention forever
             request = partial(client.webhooks.delete, self._name[:length])
             while (await self.call("delete", request())).error not in ("", "unknown_webhook"):
                 continue

@@ -49,7 +49,7 @@ class Workflows(ClientsWorkload):
         return None if isinstance(found, Rejection) else NAMES[found[1].state]
 
     def stop(self) -> None:
-        """The client goes on until the runs have ended."""
+        """Do nothing: the client continues until the runs have ended."""
 
     def is_done(self) -> bool:
         """A lost wake-up, a join that never fires and an orphaned child all keep a job waiting."""

@@ -197,7 +197,7 @@ async def test_a_lock_works_with_a_node_of_release_0_3(tmp_path: Path) -> None:
 def test_the_commands_of_a_template_end_with_their_parent(number: int, cleaned: int) -> None:
     """After SIGTERM they get the grace period."""
     Path("template").write_text("text")
-    # Its input ends only after the watchdog has been told about the command.
+    # Its input ends only after the watchdog has been notified of the command.
     script = "cat" + TREE.replace("env -i", "") + "wait # {file}"
     with wrapped("template", "watch", "template", "out", "--check", script, servers=3) as wrapper:
         os.killpg(wrapper.pid, number)

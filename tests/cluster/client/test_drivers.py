@@ -1,4 +1,4 @@
-"""How the blocking and the asyncio client use the threads, loops and signals of their process."""
+"""The use of threads, event loops and signals by the blocking and asyncio clients."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def until_a_thread_reads(client: Client) -> None:
 
 
 def test_requests_need_no_thread_and_no_trio(endpoint: str) -> None:
-    """That includes resolving a name and closing the client."""
+    """Resolving a name and closing the client need neither of them."""
     assert output_of(ONLY_REQUESTS, endpoint.replace("127.0.0.1", "localhost")) == "[] False\n"
 
 
@@ -170,7 +170,7 @@ def interrupt_at(point: int, function: Callable[[], object]) -> bool:
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 @pytest.mark.parametrize("threads", [0, 2])
 def test_ctrl_c_anywhere_in_a_call(client: Client, pool: ThreadPoolExecutor, threads: int) -> None:
-    """That write is applied at most once, and all others exactly once."""
+    """The interrupted write is applied at most once, and all others exactly once."""
     stop = threading.Event()
     counter = f"counter/{threads}"
 
@@ -197,7 +197,7 @@ def test_ctrl_c_anywhere_in_a_call(client: Client, pool: ThreadPoolExecutor, thr
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "lease"])
 def test_ctrl_c_anywhere_in_a_block(client: Client, kind: str) -> None:
-    """Nothing stays held or renewed, and the background thread goes on."""
+    """Nothing stays held or renewed, and the background thread keeps running."""
     lock = client.lock("interrupted", ttl="1h", timeout=f"{TIMEOUT_S:.0f}s")
 
     def hold() -> None:
@@ -288,7 +288,7 @@ def test_a_hanging_token_function_does_not_delay_a_timeout(endpoint: str) -> Non
 
 
 def test_a_subscription_starts_between_the_surrounding_writes(client: Client) -> None:
-    """That holds although it has another connection."""
+    """The order is kept although the subscription uses a separate connection."""
     for _ in range(20):
         client.publish("ordered", "before")
         with client.subscribe("ordered") as events:
@@ -338,7 +338,7 @@ def test_a_thread_that_cannot_start_is_reported(endpoint: str) -> None:
 def test_a_thread_that_dies_fails_its_callers(
     client: Client, pool: ThreadPoolExecutor, how: str
 ) -> None:
-    """Later callers get the cause, and requests go on."""
+    """Later callers get the cause, and requests still work."""
     events = client.subscribe("quiet")
     waiting = pool.submit(next, events)
     portal = client._lifetime.portal

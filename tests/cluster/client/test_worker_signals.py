@@ -66,7 +66,7 @@ def test_a_job_can_fork(address: str, flavour: str) -> None:
 
 
 def test_one_signal_stops_all_workers_and_then_the_program(calls: list[str]) -> None:
-    """The program's handler waits for the drain, because it may exit at once."""
+    """The program's handler waits for the drain, because it may exit immediately."""
     with on_stop_signal(lambda: calls.append("a")), on_stop_signal(lambda: calls.append("b")):
         signal.raise_signal(signal.SIGTERM)
         calls.append("drained")

@@ -1,4 +1,4 @@
-"""Run generated programs on an empty node, many at once, and print their problems as JSON.
+"""Run generated programs concurrently on an empty node, and print their problems as JSON.
 
     python -m tests.cluster.workflows.programs ENDPOINT asyncio 0 100
 
@@ -31,7 +31,7 @@ from tremula.errors import Rejected
 from tremula.events.event import Event
 from tremula.events.publisher import content
 
-RUNS_AT_ONCE = 25
+CONCURRENT_RUNS = 25
 SLOTS = 200  # steps that never end must leave enough for the children
 CLIENT_OPTIONS = tremula.ClientOptions(timeout_ms=int(TIMEOUT_S * 1000))
 POLL_S = 0.02
@@ -100,7 +100,7 @@ async def read_logs(client: Any) -> dict[str | None, list[tuple[str, Any]]]:
 
 async def find_problems(options: argparse.Namespace) -> dict[int, list[str]]:
     cases = {seed: Case(seed, options.runtime) for seed in range(options.first, options.end)}
-    slots = trio.Semaphore(RUNS_AT_ONCE)
+    slots = trio.Semaphore(CONCURRENT_RUNS)
 
     async def run(case: Case) -> None:
         async with slots:

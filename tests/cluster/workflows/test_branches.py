@@ -170,7 +170,7 @@ def test_a_cancellation_reaches_every_branch(endpoint: str, how: str) -> None:
         with suppress(asyncio.CancelledError):
             await both_reserve.wait()
             await asyncio.Event().wait()
-        calls.append("told")
+        calls.append("notified")
         return put(f"reserved/{how}", "")
 
     @workflow(f"cancel-{how}")
@@ -200,7 +200,7 @@ def test_a_cancellation_reaches_every_branch(endpoint: str, how: str) -> None:
         await fails(handle, "cancelled")
 
     run_on_asyncio(endpoint, flow, cancel)
-    assert calls == ["told", "told", "undo"]
+    assert calls == ["notified", "notified", "undo"]
     with tremula.open_client(endpoint) as client:
         assert client.get(f"reserved/{how}") is None
 
@@ -352,8 +352,8 @@ async def test_trio_tasks_get_the_same_items_in_each_replay(endpoint: str) -> No
     assert sorted(paid) == list(range(9))
 
 
-def test_a_cancellation_spares_a_compensation_that_is_under_way(endpoint: str) -> None:
-    """Its helper tasks and retries go on, as does a step that is not cancellable."""
+def test_a_cancellation_spares_a_running_compensation(endpoint: str) -> None:
+    """Its helper tasks and retries continue, as does a step that is not cancellable."""
     calls: list[str] = []
     refunding, cancelled = asyncio.Event(), asyncio.Event()
 

@@ -264,12 +264,12 @@ def test_erasing_a_value_or_a_child_reaches_only_its_copy() -> None:
 def test_a_gap_before_the_request_does_not_fail_the_wait_for_its_reply(is_quick: bool) -> None:
     """Another customer's event was trimmed. A reply from before the step's commit still counts."""
     run = Worker(driver := Driver())
-    driver.do("publish", "paid", "stranger", b"")
+    driver.do("publish", "paid", "unrelated", b"")
     driver.do("retention.set", "paid", 1_000, None, None)
     driver.wall_ms += 3_600_000
     for _ in range(3):
         driver.do("retention.trim", 100)
-    driver.do("publish", "paid", "k" if is_quick else "stranger", b"")
+    driver.do("publish", "paid", "k" if is_quick else "unrelated", b"")
     run.step("request")
     assert run.wait("paid", "k")[1] == ("completed" if is_quick else "waiting")
 

@@ -17,7 +17,7 @@ from tremula import BlockingRun, GiveUp, JobFailed, On, Run, StepFailed, signal_
 
 
 async def test_every_run_has_an_id(endpoint: str) -> None:
-    """A stranger's event does not match it, and children can be signalled through theirs."""
+    """An unrelated event does not match it, and children can be signalled through theirs."""
 
     @workflow("ids")
     async def child(run: Run, parent: str) -> Any:
@@ -40,7 +40,7 @@ async def test_every_run_has_an_id(endpoint: str) -> None:
     async with working(endpoint, parent, child) as client:
         handle = await client.start_workflow(parent)
         run_id = (await handle.timeline())["run_id"]
-        await client.publish("ids.paid", "stranger", key=str(handle.id))
+        await client.publish("ids.paid", "unrelated", key=str(handle.id))
         await client.publish("ids.paid", "mine", key=run_id)
         paid, *children = await (await client.find_run(parent, run_id)).wait(timeout=LONG)
     assert paid == "mine"

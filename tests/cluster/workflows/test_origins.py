@@ -263,7 +263,7 @@ def test_origins_are_deleted_with_their_last_descendant() -> None:
 
 
 def test_a_run_that_release_0_4_restarted_is_hidden_but_keeps_its_workers() -> None:
-    """That holds before and after the upgrade is confirmed."""
+    """The result is the same before and after the upgrade is confirmed."""
     driver, _, run = start_by_write(11)
     run.restart()
     for _ in range(2):

@@ -21,7 +21,7 @@ FAULTS_OF_0_4 = {
     "a cancellation misses a branch": r"has completed after the cancellation",
     "a running step is not cancelled": r"is running instead of cancelled",
     "a replaced wait keeps its signal": r"is scheduled instead of completed.*name='replaced",
-    "a waiting child frees its slot": r"children at once",
+    "a waiting child frees its slot": r"concurrent children",
     "a retry passes a compensation": r"is completed instead of dead",
 }
 

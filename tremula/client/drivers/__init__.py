@@ -20,7 +20,7 @@ REENTERED: Final = "a function that the client calls must not call that client"
 
 
 class Driver(Protocol):
-    """What the client's methods need to make requests."""
+    """The interface through which the client's methods make requests."""
 
     dispatcher: Dispatcher
 

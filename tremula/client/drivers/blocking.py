@@ -143,7 +143,7 @@ class BlockingDriver:
             self._threads.discard(thread)
 
     def _locked(self, action: Callable[..., None], *args: object) -> None:
-        """Call a function that uses the engine, and see to it that the other threads go on."""
+        """Call a function that uses the engine, and ensure that the other threads make progress."""
         with self._lock:
             if self._needs_recovery:
                 self._engine.recover(self._exchanges)

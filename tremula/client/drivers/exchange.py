@@ -27,7 +27,7 @@ class Exchange:
         self._calls: dict[int, Call] = {}  # the unfinished ones, by position
 
     def start(self, dispatcher: Dispatcher) -> None:
-        """Start the requests, which may finish at once."""
+        """Start the requests, which may finish immediately."""
         for position, (name, args, timeout_ms, trace, identity) in enumerate(self._requests):
             done = partial(self._finish, position)
             self._calls[position] = dispatcher.start(name, args, done, timeout_ms, trace, identity)

@@ -44,7 +44,7 @@ _OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "lat
 
 
 class AsyncioAccess(NamedTuple):
-    """How a blocking or asyncio client runs async functions."""
+    """The means for a blocking or asyncio client to run async functions."""
 
     loop: AbstractEventLoop | None  # the program's own; without one, each function's is chosen
     wrap: Callable[[Job], object]  # returns an `AsyncioJob`

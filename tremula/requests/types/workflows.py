@@ -25,7 +25,7 @@ Receipts = Annotated[
 
 
 class CallDetails(NamedTuple):
-    """What a worker reports with an entry."""
+    """The details that a worker reports with an entry."""
 
     fingerprint: Count
     is_in_branch: bool

@@ -1,1 +1,1 @@
-"""What differs between trio, asyncio and blocking code. All else is written once, as coroutines."""
+"""Adapters for trio, asyncio and blocking code. Everything else is written once, as coroutines."""

@@ -54,10 +54,10 @@ class RunningStep:
 
 
 class Runtime(ABC):
-    """Where one attempt of a run executes."""
+    """The event loop or thread in which one attempt of a run executes."""
 
     cancelled_errors: tuple[type[BaseException], ...] = ()
-    """What a cancelled task raises."""
+    """The exceptions that a cancelled task raises."""
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -109,7 +109,7 @@ class Runtime(ABC):
 
 
 class Event(Protocol):
-    """What the events of trio and asyncio have in common."""
+    """The common interface of trio's and asyncio's events."""
 
     def set(self) -> None: ...
     def is_set(self) -> bool: ...
@@ -117,7 +117,7 @@ class Event(Protocol):
 
 
 class TaskRole(Enum):
-    """How a task relates to the workflow function."""
+    """A task's relation to the workflow function."""
 
     AWAITED = auto()
     BACKGROUND = auto()  # nothing awaits it at the moment

@@ -78,7 +78,7 @@ class AsyncioRuntime(LoopRuntime):
                 await asyncio.wait([root])
 
     def is_worker_stopping(self) -> bool:
-        # `asyncio.run` cancels all tasks at once, so the supervisor may not have noticed yet.
+        # `asyncio.run` cancels all tasks together, so the supervisor may not have noticed yet.
         return self._supervisor.cancelling() > 0
 
     async def shield(self, work: Coroutine[Any, Any, T]) -> T:
@@ -196,7 +196,7 @@ class AsyncioRuntime(LoopRuntime):
         return Branch(outermost, None)
 
     def cancel(self, task: Any) -> None:
-        # A task group ignores a cancelled child, and would go on as if it had succeeded.
+        # A task group ignores a cancelled child, and would continue as if it had succeeded.
         for each in [task, *self.ancestors(task)]:
             if isinstance(each, asyncio.Task):
                 each.cancel()

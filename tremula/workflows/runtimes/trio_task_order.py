@@ -24,7 +24,7 @@ _ORDER: Final[ContextVar[TaskOrder]] = ContextVar("task_order")
 
 @dataclass(slots=True)
 class TaskState:
-    """What is known about one task of the function."""
+    """The state of one task of the function."""
 
     number: int
     is_cleanup: bool  # it was started while an exception was being handled
