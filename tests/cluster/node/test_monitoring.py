@@ -95,7 +95,8 @@ def test_every_queried_label_exists(where: str, expression: str) -> None:
     """In a selector or in `by`, a label that the metric does not have matches nothing."""
     known = set(SCRAPED_LABELS)
     for name, _ in _metrics(expression):
-        known |= set(sampled_metrics()[name].labels) if name in sampled_metrics() else set()
+        sampled = sampled_metrics().get(name.removesuffix("_bucket"))
+        known |= set(sampled.labels) if sampled else set()
         known |= {"le", "handler"} if name.endswith("_bucket") else set()
     queried = set(re.findall(r"[{,]\s*(\w+)\s*(?:=~|!~|!=|=)", expression))
     for names in re.findall(r"by \(([^)]*)\)", expression):
