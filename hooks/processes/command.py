@@ -138,13 +138,18 @@ class Command:
             env[ID_VARIABLE] = self._id
         await self._watchdog.start()
         try:
-            process = await self._spawn(
-                self._arguments, cwd=self._working_dir, env=env, start_new_session=True, **streams
-            )
+            with self._watchdog.expecting(self._id):
+                process = await self._spawn(
+                    self._arguments,
+                    cwd=self._working_dir,
+                    env=env,
+                    start_new_session=True,
+                    **streams,
+                )
+                self._watchdog.add(process.pid, self._id)
         except BaseException:
             await self._close_watchdog()
             raise
-        self._watchdog.add(process.pid, self._id)
         return process
 
     async def _close_watchdog(self) -> None:

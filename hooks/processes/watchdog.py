@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from subprocess import DEVNULL, PIPE
 from typing import Final
 
@@ -40,6 +42,16 @@ class Watchdog(trio.abc.AsyncResource):
                 self._process = await self._spawn(
                     arguments, stdin=PIPE, stdout=DEVNULL, env={}, start_new_session=True
                 )
+
+    @contextmanager
+    def expecting(self, command_id: str) -> Iterator[None]:
+        """Cover a command by its id alone while it starts, because its session is not known yet."""
+        entry = f"new-{command_id}:{command_id}"
+        self._send(f"+ {entry}\n")
+        try:
+            yield
+        finally:
+            self._send(f"- {entry}\n")
 
     def add(self, session: int, command_id: str) -> None:
         self._send(f"+ {session}:{command_id}\n")

@@ -55,3 +55,24 @@ def test_a_shared_watchdog_kills_only_running_commands(tmp_path: Path) -> None:
     for pid in spared:
         assert is_alive(pid)
         os.kill(pid, signal.SIGKILL)
+
+
+KILLED_WHILE_STARTING = """
+import os, signal, trio
+from hooks.processes.command import Command
+from hooks.processes.watchdog import Watchdog
+
+async def spawn_and_die(*arguments, **options):
+    process = await trio.lowlevel.open_process(*arguments, **options)
+    print(process.pid, flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+watchdog = Watchdog(trio.lowlevel.open_process)
+trio.run(Command(["sleep", "600"], os.environ, spawn=spawn_and_die, watchdog=watchdog).start)
+"""
+
+
+def test_a_command_that_has_just_started_is_killed() -> None:
+    """Its parent dies before it can report the command's session."""
+    parent = subprocess.run([sys.executable, "-c", KILLED_WHILE_STARTING], stdout=subprocess.PIPE)
+    until_sync(lambda: not is_alive(int(parent.stdout)))
