@@ -59,9 +59,14 @@ _FILTERS: Final = {  # the cheap ones first
     ),
     "error": "id IN (SELECT f.id FROM job_failures AS f WHERE instr(error, :error) > 0)",
     "search": _in_details(":search"),
-    "text": (
-        f"{_in_details(':text')} OR {_in_payload(':text')}"
-        f" OR (:json_text != :text AND {_in_payload(':json_text')})"
+    "text": " OR ".join(
+        [
+            _in_details(":text"),
+            _in_payload(":text"),
+            f"(:quoted != :text AND {_in_payload(':quoted')})",
+            f"(:ascii != :quoted AND {_in_payload(':ascii')})",
+            f"(:compact != :text AND {_in_payload(':compact')})",
+        ]
     ),
 }
 _CONTENT_FILTERS: Final = {
@@ -107,8 +112,17 @@ def condition_of(filters: dict[str, Any], *, is_restricted: bool) -> Condition |
         values["state"] = NAMES.index(filters["state"])
     if "text" in filters:
         values["all_bytes"] = bytes(range(256))
-        values["json_text"] = json.dumps(filters["text"])[1:-1]  # many encoders write ü as \u00fc
+        values.update(_json_spellings(filters["text"]))
     return Condition(" AND ".join(clauses), values)
+
+
+def _json_spellings(text: str) -> dict[str, str]:
+    """Return the other ways in which a JSON payload may contain the text."""
+    return {
+        "quoted": json.dumps(text, ensure_ascii=False)[1:-1],
+        "ascii": json.dumps(text)[1:-1],  # many encoders write ü as \u00fc
+        "compact": text.replace('": ', '":'),  # the dashboard shows a space after each name
+    }
 
 
 def _problem_of(name: str, value: Any) -> str | None:

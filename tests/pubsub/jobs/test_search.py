@@ -38,6 +38,14 @@ def test_text_matches_json_with_and_without_escapes() -> None:
     assert found(queue, text="müller") == job_ids
 
 
+@pytest.mark.parametrize("text", ['Müller "Söhne"', '"order": 7'])
+def test_text_matches_json_as_people_read_it(text: str) -> None:
+    """They type no escapes, and copy fields from an indented view."""
+    queue = Queue()
+    job_id = queue.submit(r'{"to":"Müller \"Söhne\"","order":7}'.encode())
+    assert found(queue, text=text) == [job_id]
+
+
 def test_filters_and_pages_span_queues() -> None:
     """Both ends of a period are included."""
     queue = Queue()
