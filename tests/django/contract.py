@@ -180,6 +180,29 @@ def test_a_task_has_its_own_process_retries_and_log(log: Path) -> None:
     assert f"[job {result.return_value}] tests.django.project.reports: almost" in log.read_text()
 
 
+EARLY_TASKS = f"""
+import os
+from {PACKAGE} import task
+importer = os.getpid()
+@task
+def is_inherited(): return importer != os.getpid()
+"""
+
+
+def test_task_modules_are_imported_at_the_start(tmp_path: Path) -> None:
+    """One that fails does not stop the worker, and one that --task excludes is not imported."""
+    sources = {"broken": "import missing", "excluded": "raise SystemExit", "early": EARLY_TASKS}
+    for app, source in sources.items():
+        (tmp_path / app).mkdir()
+        (tmp_path / app / "tasks.py").write_text(source)
+    settings = f"from tests.django.project.settings import *\nINSTALLED_APPS += {list(sources)}"
+    (tmp_path / "with_apps.py").write_text(settings)
+    flags = [f"--pythonpath={tmp_path}", "--settings=with_apps", "--task=bro*"]
+    with worker("a", *flags, "--task=early.tasks.is_inherited"):
+        job = backend.client.submit("a", "early.tasks.is_inherited")
+        assert job.wait(timeout="90s")["value"]
+
+
 def test_a_task_of_newer_code_waits(tasks: Any) -> None:
     """It uses no attempt, also in a worker with threads."""
     job = backend.client.submit("b", f"{tasks.__name__}.new", {"enqueued_ms": 1}, max_attempts=1)

@@ -1,15 +1,31 @@
 """Find the task that a job names. The submitter chooses that name, and an import runs code."""
 
+import re
 import sys
 from collections.abc import Collection
 from fnmatch import fnmatchcase
+from importlib import import_module
 from typing import Any
 
 from django.apps import apps
-from django.utils.module_loading import import_string
+from django.utils.module_loading import import_string, module_has_submodule
 
 from tremula.django.declarations import declares_task
 from tremula.django.framework import TASK_TYPES, base
+from tremula.runtime.logs import log
+
+
+def import_task_modules(allowed: Collection[str]) -> None:
+    """Import the `tasks` module of each installed app, unless `allowed` excludes all its tasks."""
+    prefixes = [re.split(r"[*?[]", pattern)[0] for pattern in allowed or ["*"]]
+    for app in apps.get_app_configs():
+        module = f"{app.name}.tasks"
+        is_needed = any(module.startswith(each) or each.startswith(module) for each in prefixes)
+        if is_needed and module_has_submodule(app.module, "tasks"):
+            try:
+                import_module(module)
+            except Exception as error:  # it may be meant for workers with other libraries
+                log.warning("cannot import %s: %r", module, error)
 
 
 def load_task(path: str, allowed: Collection[str] = ()) -> Any:

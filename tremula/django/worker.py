@@ -27,7 +27,7 @@ from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.connections import check_connections_in_threads, checked_connections
 from tremula.django.framework import base, signals
-from tremula.django.loading import is_allowed, load_task
+from tremula.django.loading import import_task_modules, is_allowed, load_task
 from tremula.django.options import TaskContext, options_of
 from tremula.errors import LimitExceeded, TremulaError
 from tremula.handlers.decorators import on_shutdown
@@ -155,7 +155,8 @@ class Worker:
             outcome = {"value": value, "worker": self.id}
             if (size := len(as_json(outcome).encode())) > RESULT_BYTES_MAX:
                 raise LimitExceeded("result_bytes_max", size, RESULT_BYTES_MAX)
-        except (Stopped, asyncio.CancelledError, Snooze):  # the job worker settles these
+        except (Stopped, asyncio.CancelledError, Snooze) as error:  # the job worker settles these
+            _start_traceback_in_task(error, task)
             close = db.connections.close_all  # a stopped thread is not used again
             raise
         except BaseException as error:
@@ -176,11 +177,14 @@ class Worker:
             close()
 
 
-def program_of(workers: Sequence[Worker], command: Sequence[str]) -> Program:
+def program_of(
+    workers: Sequence[Worker], command: Sequence[str], allowed: Collection[str]
+) -> Program:
     """Describe the workers to a supervisor."""
 
     def load() -> list[Handler]:
-        db.connections.close_all()  # the system checks may have opened some
+        import_task_modules(allowed)  # or each new process would, within the timeout of a task
+        db.connections.close_all()  # the imports and the system checks may have opened some
         caches.close_all()
         on_shutdown(db.connections.close_all)
         on_shutdown(_movers.shutdown)

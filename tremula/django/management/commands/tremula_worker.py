@@ -79,7 +79,7 @@ class Command(ServiceCommand):
         from tremula.worker.template_main import take_role
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
-        program = program_of(workers, command)
+        program = program_of(workers, command, options["task"])
         take_role(program)
         grace_s = (in_ms("grace", options["grace"], None) or 0) / 1000
         settings = WorkerSettings(
