@@ -61,6 +61,12 @@ def _misbehave(how: str, lock: int) -> None:
             logging.getLogger("flood").info("x" * 100)
     elif how == "command":
         subprocess.run(["sh", "-c", "touch forked; until [ -e go ]; do sleep .1; done"], check=True)
+    elif how == "cleanup":
+        try:
+            Path("entered").touch()
+            _misbehave("hang", lock)
+        finally:
+            subprocess.run(["sh", "-c", "sleep .2; touch cleaned"], check=False)
     elif how == "fifo":
         Path("fifo").read_text()
 

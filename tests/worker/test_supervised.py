@@ -13,12 +13,13 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.cluster.cli_node import running_node
 from tests.real.ports import free_port_numbers
 from tests.waiting import TIMEOUT_S, until_sync
 from tests.worker import harmful_jobs
 from tests.worker.harmful_jobs import act, act_async
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
-from tremula import Client, JobFailed
+from tremula import Client, ClientOptions, JobFailed, open_client
 from tremula.processes.process_tree import read_strings, send_signal
 from tremula.worker.pool import core_count
 
@@ -68,6 +69,40 @@ def test_a_timeout_ends_a_job_and_its_descendants(start: Start, client: Client) 
     for harmful, following in pairs:
         fails(harmful, "no end after 300ms")
         following.wait(timeout=LONG)
+
+
+def test_a_stopped_job_can_run_a_command(start: Start, client: Client, tmp_path: Path) -> None:
+    """Only the descendants from before the interruption get SIGTERM."""
+    start("--grace=1h")
+    while not (tmp_path / "entered").exists():
+        fails(client.submit(act.using(timeout="300ms"), "cleanup"), "no end after")
+    assert (tmp_path / "cleaned").exists()
+
+
+INSTALLED = """
+import asyncio, logging.handlers, threading
+from tremula import job
+logging.root.addHandler(logging.handlers.MemoryHandler(999, target=logging.FileHandler("records")))
+@job("harm", loop="asyncio", timeout="300ms")
+async def leave(job):
+    threading.Thread(target=lambda: threading.Event().wait(), name="left").start()
+    await asyncio.Event().wait()
+@job("harm")
+def threads(job):
+    logging.info("buffered")
+    return [each.name for each in threading.enumerate()]
+"""
+
+
+def test_an_installed_application(start: Start, client: Client, tmp_path: Path) -> None:
+    """A timeout ends its threads too, and its log handlers are flushed at the exit."""
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/app.py").write_text(INSTALLED)
+    worker = start(module="site-packages/app.py")
+    fails(client.submit("harm", "leave"), "no end after")
+    assert "left" not in client.submit("harm", "threads").wait(timeout=LONG)
+    assert worker.stop() == 0
+    assert "buffered" in (tmp_path / "records").read_text()
 
 
 def test_a_cancellation_ends_a_job(start: Start, client: Client, tmp_path: Path) -> None:
@@ -205,11 +240,66 @@ def test_an_unknown_job_waits_for_new_code(start: Start, client: Client, tmp_pat
     assert new.wait(timeout=LONG) == "new"
 
 
+ONE_AT_A_TIME = """
+import os, time
+from tremula import job
+@job("harm", concurrency=1)
+def alone(job):
+    os.mkdir("running")
+    while not os.path.exists("go"): time.sleep(0.01)  # sleep: polls for the test's file
+    os.rmdir("running")
+@job("harm")
+def version(job):
+    from library import VERSION
+    return VERSION
+"""
+
+
+@pytest.mark.full
+def test_a_reload_during_a_job(start: Start, client: Client, tmp_path: Path) -> None:
+    """A package that only a job imports is watched too. `concurrency` counts the old code's job."""
+    (tmp_path / "app.py").write_text(ONE_AT_A_TIME)
+    (tmp_path / "library").mkdir()
+    library = tmp_path / "library/__init__.py"
+    library.write_text("VERSION = 1")
+    worker = start("--reload", "--concurrency=3", module="app")
+    client.submit("harm", "alone")
+    until_sync((tmp_path / "running").exists)
+    library.write_text("VERSION = 2")
+    worker.wait_for("running up to", 2)
+    second = client.submit("harm", "alone")
+    assert client.submit("harm", "version").wait(timeout=LONG) == 2
+    (tmp_path / "go").touch()
+    second.wait(timeout=LONG)
+
+
+@pytest.mark.full
+def test_a_forbidden_queue_lets_the_others_drain(tmp_path: Path) -> None:
+    """New code may name a queue for which the token has no grant."""
+    source = tmp_path / "app.py"
+    source.write_text(ONE_AT_A_TIME)
+    with running_node(tmp_path) as address, ExitStack() as stack:
+        with open_client(address) as anonymous:
+            admin = anonymous.tokens.create("admin", ["admin"])["token"]
+        client = stack.enter_context(open_client(address, options=ClientOptions(token=admin)))
+        narrow = client.tokens.create("narrow", ["jobs.work:harm"])["token"]
+        with WorkerProcess(address, tmp_path, *SUPERVISED, "app", TREMULA_TOKEN=narrow) as worker:
+            running = client.submit("harm", "alone")
+            until_sync((tmp_path / "running").exists)
+            source.write_text(f"{ONE_AT_A_TIME}@job('other')\ndef other(job): pass")
+            worker.process.send_signal(signal.SIGHUP)
+            worker.wait_for("lacks the grant")
+            (tmp_path / "go").touch()
+            assert worker.process.wait(TIMEOUT_S) == 1
+            assert running.info()["state"] == "completed"
+
+
 WITH_A_THREAD = """
 import os, pathlib
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import Pool
 from tremula import job, on_shutdown, on_startup
+os.chdir("data")
 threads = ThreadPoolExecutor(1)
 threads.submit(int).result()
 @on_startup
@@ -227,10 +317,11 @@ def use(job, text: str):
 def test_code_that_cannot_be_forked(start: Start, client: Client, tmp_path: Path) -> None:
     """A thread from the import works in each process, as do callbacks and `multiprocessing`."""
     (tmp_path / "app.py").write_text(WITH_A_THREAD)
+    (tmp_path / "data").mkdir()
     worker = start(module="app")
     pid = client.submit("harm", "use", {"text": "x" * 900_000}).wait(timeout=LONG)
     assert worker.stop() == 0
-    assert (tmp_path / f"{pid}.ended").exists()
+    assert (tmp_path / f"data/{pid}.ended").exists()
 
 
 @pytest.mark.full

@@ -7,6 +7,7 @@ left. The exception is an async job that obeys its cancellation and leaves nothi
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import tempfile
 from collections.abc import Callable, Sequence
@@ -106,12 +107,15 @@ class Child:
         )
         kill_at = trio.current_time() + cleanup_s
         self._stopping[job_id] = kill_at
-        self.send(protocol.STOP, job_id)
         if not self.is_shared:
             self.retire()
             if self._keeper.pid is not None:
+                # The keeper continues it once it has listed the descendants to terminate, so that
+                # they include no command of the job's cleanup.
+                process_tree.send_signal(self._keeper.pid, signal.SIGSTOP)
                 process_tree.send_signal(self._keeper.pid, protocol.STOP_SIGNAL)
             self._keeper.stop(kill_at)
+        self.send(protocol.STOP, job_id)
 
     def retire(self) -> None:
         """Take no more jobs, and exit after the last one."""

@@ -4,6 +4,7 @@ import os
 import sys
 import threading
 import traceback
+from collections.abc import Collection
 from functools import cache
 from typing import Any, Final
 
@@ -39,16 +40,20 @@ def track_asyncio_tasks() -> None:
     asyncio_loop().set_task_factory(create)
 
 
-def has_leftovers(job: JobContext) -> bool:
-    """Return whether the job has a task, or this runner has any descendant or busy thread."""
+def has_leftovers(job: JobContext, modules: Collection[str]) -> bool:
+    """Return whether the job has a task, or this runner has any descendant or busy thread.
+
+    The packages of `modules` count as the user's code, even if they are installed like libraries.
+    """
     if any(owner is job and not task.done() for task, owner in _jobs_of_tasks.copy().items()):
         return True
     keeper = os.getppid()
     tree = ProcessTree(lambda process: process.parent == keeper)
-    return _has_busy_thread() or any(each.pid != os.getpid() for each in tree.members())
+    return _has_busy_thread(modules) or any(each.pid != os.getpid() for each in tree.members())
 
 
-def _has_busy_thread() -> bool:
+def _has_busy_thread(modules: Collection[str]) -> bool:
+    packages = set(map(_package_of, modules))
     frames = sys._current_frames()
     for thread in threading.enumerate():
         is_ours = thread is threading.main_thread() or thread.name.startswith("tremula")
@@ -58,4 +63,10 @@ def _has_busy_thread() -> bool:
             code = frame.f_code
             if code.co_qualname in _POOL_CALLS or is_user_file(code.co_filename):
                 return True
+            if _package_of(frame.f_globals.get("__name__")) in packages:
+                return True
     return False
+
+
+def _package_of(module: object) -> str:
+    return str(module).partition(".")[0]

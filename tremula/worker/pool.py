@@ -87,6 +87,11 @@ class Pool:
         for child in self._children:
             child.kill()
 
+    def kill_jobs_of(self, queue: str) -> None:
+        for child in self._children:
+            if any(attempt.job.queue == queue for attempt in child.attempts.values()):
+                child.kill()
+
     # --- Executor ---
 
     def policy_of(self, job: Job) -> Policy | None:

@@ -234,7 +234,8 @@ class _Runner:
             if isinstance(outcome, Failed) and isinstance(outcome.cause, Stopped):
                 running.report(outcome.error + "\n", None)  # shows where it was waiting
             outcome = None
-            is_dirty = has_leftovers(job)
+            modules = {each.function.__module__ for each in self._handlers.values()}
+            is_dirty = has_leftovers(job, modules)
         elif isinstance(outcome, Failed):
             log_failure(job, outcome)
         if running.span is not None:

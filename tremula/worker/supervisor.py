@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from importlib.util import cache_from_source
 from math import inf
@@ -16,6 +16,7 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.worker import Work
+from tremula.errors import TremulaError
 from tremula.runtime.logs import log
 from tremula.tasks.callables import errors_in
 from tremula.worker.health import serve_health
@@ -54,6 +55,18 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
         log.warning("still waiting for the import of the code, or for an @on_startup function")
 
 
+def _with_subpackages(folders: Iterable[bytes]) -> set[Path]:
+    found: set[Path] = set()
+    pending = [Path(os.fsdecode(each)) for each in folders]
+    while pending:
+        folder = pending.pop().resolve()
+        if folder not in found:
+            found.add(folder)
+            with suppress(OSError):  # it is being removed
+                pending += [each.parent for each in folder.glob("*/__init__.py")]
+    return found
+
+
 class _Supervisor:
     def __init__(self, program: Program, settings: WorkerSettings, nursery: trio.Nursery) -> None:
         self._program = program
@@ -62,6 +75,7 @@ class _Supervisor:
         self._pool = Pool(settings, nursery)
         self._workers: dict[str, Work] = {}
         self._stop = trio.Event()
+        self._error: TremulaError | None = None  # of the first queue that has failed
         self._loading = trio.CancelScope()
         self._closing = trio.CancelScope()  # the shut-down callbacks
         self._closing_by = inf
@@ -84,6 +98,14 @@ class _Supervisor:
         finally:
             if self._pool.template is not None:
                 self._pool.template.close()
+        if self._error is not None:
+            raise self._error
+
+    def _drain(self) -> None:
+        if not self._stop.is_set():
+            self._closing_by = trio.current_time() + self._settings.drain_s
+            self._stop.set()
+            self._loading.cancel()
 
     async def _obey(self, signals: AsyncIterator[int]) -> None:
         stopped_at = inf
@@ -91,12 +113,10 @@ class _Supervisor:
             now = trio.current_time()
             if number == signal.SIGHUP:
                 self._is_reload_requested = True
-            elif not self._stop.is_set():
+            elif stopped_at == inf:
                 log.info("waiting for the running jobs; a second signal returns them")
                 stopped_at = now
-                self._closing_by = now + self._settings.drain_s
-                self._stop.set()
-                self._loading.cancel()
+                self._drain()
             elif now > stopped_at + ECHO_S:
                 log.info("returning the running jobs to their queues")
                 self._closing_by = now
@@ -140,8 +160,9 @@ class _Supervisor:
         """Cover whole folders, because a function may import its neighbours only when it runs."""
         times = {}
         template = self._pool.template
-        for folder in template.folders if template and self._settings.reload else ():
-            for path in Path(os.fsdecode(folder)).glob("*.py"):
+        folders = template.folders if template and self._settings.reload else ()
+        for folder in _with_subpackages(folders):
+            for path in folder.glob("*.py"):
                 with suppress(OSError):  # an editor is replacing it
                     times[path] = path.stat().st_mtime_ns
         return times
@@ -172,7 +193,13 @@ class _Supervisor:
             worker = Work(jobs, self._pool, grace_s=settings.grace_s, drain_s=settings.drain_s)
             self._workers[queue] = worker
             task_status.started()
-            await worker.run(self._stop)
+            try:
+                await worker.run(self._stop)
+            except TremulaError as error:  # the jobs of the other queues can still finish
+                log.error("the worker stops, because it cannot work on %s: %s", queue, error)
+                self._error = self._error or error
+                self._pool.kill_jobs_of(queue)
+                self._drain()
 
     def _problem(self) -> str | None:
         """Return why the worker cannot take jobs, or None."""

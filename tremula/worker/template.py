@@ -8,6 +8,7 @@ import socket
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 import trio
@@ -28,6 +29,12 @@ class Route(NamedTuple):
     key: RouteKey
     is_async: bool
     policy: Policy
+
+
+@cache
+def _route(key: RouteKey, is_async: bool, policy: tuple[Any, ...]) -> Route:
+    """Reuse a route after a reload, so that its `concurrency` counts the jobs of the old code."""
+    return Route(key, is_async, Policy(*policy))
 
 
 class Template:
@@ -71,7 +78,7 @@ class Template:
         self.described = frozenset(routes)
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
         for queue, names, is_async, policy in routes:
-            route = Route((queue, names), is_async, Policy(*policy))
+            route = _route((queue, names), is_async, policy)
             by_queue.setdefault(queue, []).append((names, route))
         try:
             self.routes = {queue: Routes(each) for queue, each in by_queue.items()}

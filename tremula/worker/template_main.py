@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import logging
 import os
 import signal
 import socket
@@ -51,6 +52,7 @@ def take_role(program: Program) -> None:
 
 
 def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
+    folder = os.getcwd()
     handlers = program.load()
     flush_output()
     can_fork = not (_has_threads() or _has_connections(descriptor))
@@ -64,6 +66,7 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
         "the code starts a thread or opens a connection on import, so each process imports it"
         " again; move that to an @on_startup function to start processes faster"
     )
+    os.chdir(folder)  # the import may have left the folder in which the command finds the code
     os.set_inheritable(descriptor, True)
     command = [sys.executable, "-P", "-m", __name__, str(descriptor), *program.command]
     os.execv(sys.executable, command)
@@ -121,6 +124,7 @@ def _keep(run: Run, control: int, channel: int, board: int) -> NoReturn:
     def become_runner(signal_mask: set[int]) -> None:
         os.close(control)
         atexit._clear()  # the template's functions may remove what other runners still need
+        atexit.register(logging.shutdown)  # flushes the handlers that buffer
         for number, handler in handlers.items():
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
