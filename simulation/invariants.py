@@ -117,6 +117,14 @@ class Invariants:
         if self._disks[node.uid].term < term:
             raise Violation(f"{node.name} votes in term {term}, which is not on its disk")
 
+    def check_before_append(self, node: ObservedNode, entry: LogEntry) -> None:
+        """Check a leader's new commits while the voters are still those that had to store them."""
+        core = node.core
+        if core is None or not core.is_leader or core.commit_index <= self.committed_index:
+            return
+        if entry.command.startswith(MEMBERSHIP_KIND):
+            self.check_commit_advance(node)
+
     def check_commit_advance(self, node: ObservedNode) -> None:
         """A leader commits by counting copies only of its own term's entries (§5.4.2)."""
         core = _running_core(node)

@@ -41,10 +41,12 @@ class SimulatedLog(LogStore):
         platter: DurableLog,
         on_commit: Callable[[], bool] = lambda: True,
         on_cut: Callable[[list[LogEntry]], None] = lambda removed: None,
+        on_append: Callable[[LogEntry], None] = lambda entry: None,
     ) -> None:
         super().__init__(list(platter.entries), platter.term, platter.voted_for)
         self._durable = platter
         self._on_commit = on_commit
+        self._on_append = on_append
         self._on_truncate = on_cut  # receives the entries that a truncation removes
         self._unsynced: list[Callable[[DurableLog], None]] = []
 
@@ -53,6 +55,7 @@ class SimulatedLog(LogStore):
         self.dirty = True
 
     def append(self, entry: LogEntry) -> None:
+        self._on_append(entry)
         self._add(entry)
         self._change(lambda platter: platter.entries.append(entry))
 

@@ -92,6 +92,7 @@ class Hosts:
             process.durable_log,
             process.on_commit,
             lambda removed: self.invariants.check_truncation(process, removed),
+            lambda entry: self.invariants.check_before_append(process, entry),
         )
 
     def make_clock(self, process: Process) -> ClusterClock:

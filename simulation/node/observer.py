@@ -282,12 +282,12 @@ class Observer:
             assert isinstance(core.log, SqliteLog), "production keeps its log in SQLite"
             self._disks[life.uid] = LogDisk(core.log)
             life.term = core.log.persisted_term
-            self._watch_truncations(life, core.log)
+            self._watch_log(life, core.log)
             kept = self._persisted.get(life.uid)
             if kept is not None:
                 self.invariants.check_restart(life, *kept)
 
-    def _watch_truncations(self, life: ObservedProcess, log: SqliteLog) -> None:
+    def _watch_log(self, life: ObservedProcess, log: SqliteLog) -> None:
         truncate, reset = log.truncate, log.reset
 
         def cuts(index: int) -> None:
@@ -304,7 +304,13 @@ class Observer:
             cuts(base.index + 1)
             reset(base)
 
-        commit = log.commit
+        append, commit = log.append, log.commit
+
+        def watched_append(entry: LogEntry) -> None:
+            if life.is_current:
+                with self._recording_violations():
+                    self.invariants.check_before_append(life, entry)
+            append(entry)
 
         def watched_commit() -> None:  # a leader must not count its own copy before this
             core = life.core
@@ -317,6 +323,7 @@ class Observer:
                 with self._recording_violations():
                     raise Violation(f"{life.name} has not synced a commit of its log")
 
+        log.append = watched_append  # type: ignore[method-assign]
         log.commit = watched_commit  # type: ignore[method-assign]
         log.truncate = watched_truncate  # type: ignore[method-assign]
         log.reset = watched_reset  # type: ignore[method-assign]

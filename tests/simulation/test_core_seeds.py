@@ -35,6 +35,11 @@ def test_a_deposed_leader_may_overwrite_an_uncounted_copy() -> None:
     World(6001317, 5).run()
 
 
+def test_a_commit_is_checked_against_the_voters_of_its_time() -> None:
+    """A sole voter commits an entry, and appends a promotion before it sends any message."""
+    World(1468951190, 3).run()
+
+
 def test_the_same_seed_gives_the_same_trace_in_another_process() -> None:
     """Whatever order strings hash in: a seed that fails can be replayed."""
     one, other = fingerprints("simulation.core.world", 3)
