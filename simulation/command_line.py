@@ -7,6 +7,7 @@ seeds. Level `node` runs whole production nodes, hook services and clients.
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import random
 import signal
@@ -229,7 +230,7 @@ def _outcomes(
     recipes: Iterator[RunSpec], jobs: int, events: int, ends_at: float
 ) -> Iterator[Outcome]:
     """Yield the outcomes as the runs end. Start no run after `ends_at`."""
-    work = partial(run, events=events)
+    work = partial(_run_and_collect, events=events)
     with ProcessPoolExecutor(jobs, initializer=_prepare_worker) as pool:
         in_flight: set[Future[Outcome]] = set()
         for recipe in recipes:
@@ -241,6 +242,13 @@ def _outcomes(
                 yield from (future.result() for future in ended)
         for future in as_completed(in_flight):
             yield future.result()
+
+
+def _run_and_collect(recipe: RunSpec, events: int) -> Outcome:
+    """With a node's memory settings, finished worlds would pile up for hours."""
+    outcome = run(recipe, events)
+    gc.collect()
+    return outcome
 
 
 def _prepare_worker() -> None:
