@@ -485,8 +485,11 @@ class Owner(LoopingClient[SharedState]):
             row = self.random.choice(with_status)
             body = await client.webhooks.answer(self._name, row["number"])
             # An erasure drops the headers and the body of a response that may quote the value.
-            may_be_erased = "headers" not in row and "erasures" in self.world.options.workloads
-            if (body or not may_be_erased) and not any(
+            may_be_erased = False
+            if not body and "erasures" in self.world.options.workloads:
+                current = await client.webhooks.deliveries(self._name, row["number"] + 1, 1)
+                may_be_erased = not current or "headers" not in current[0]
+            if not may_be_erased and not any(
                 each.response
                 and (each.headers["webhook-id"], each.response.body) == (row["id"], body)
                 for each in self.receiver.attempts
