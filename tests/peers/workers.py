@@ -2,15 +2,17 @@
 
     python -m tests.peers.workers --celery /tmp/queues/bin/python
 
-Each rate is the drain of a backlog, until the server has recorded all completions. The systems
-take turns, and the medians are printed. queues/README.md says how to install Celery and Redis.
+Each rate is the drain of a backlog, until the server has recorded all completions. Each comparison
+starts only the processes that it needs, since idle nodes and workers use CPU time too. Its two
+sides take turns. queues/README.md says how to install Celery and Redis.
 """
 
 import tempfile
 import time
-from collections import defaultdict
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -41,19 +43,14 @@ if __name__ == "__main__":
     with open_client() as client:
         client.work("threads", lambda job: None, concurrency=4)
 """
-RATIOS = (
-    ("supervised", "Celery prefork"),
-    ("threads", "threads of 0.4"),
-    ("node", "node of 0.4"),
-    ("CPU, two processes", "CPU, one process"),
-)
+Rate = Callable[[], Awaitable[float]]
 
 
 async def drain_rate(client: TrioClient, name: str, job: str, count: int) -> float:
     queue = client.queue(name)
     await (await client.submit(name, "empty")).wait(timeout="1m")
     await queue.pause()
-    await client.submit_many([submit(name, job, "x" * 100)] * count)
+    *_, last = await client.submit_many([submit(name, job, "x" * 100)] * count)
 
     async def is_empty() -> bool:
         info = await queue.info()
@@ -62,6 +59,7 @@ async def drain_rate(client: TrioClient, name: str, job: str, count: int) -> flo
 
     began = time.monotonic()
     await queue.resume()
+    await last.wait(timeout="5m")  # polling would take CPU time from the workers
     await until(is_empty)
     return count / (time.monotonic() - began)
 
@@ -81,54 +79,90 @@ async def slot_delay_s(client: TrioClient) -> float:
     return time.monotonic() - began - 1.0
 
 
-async def start_cluster(stack: AsyncExitStack, folder: Path, release: dict[str, str]) -> TrioClient:
-    """Start three nodes and their workers, from this checkout unless `release` is given."""
-    await trio.Path(folder).mkdir()
+@asynccontextmanager
+async def open_cluster(
+    folder: Path, *workers: list[str], settings: str = "", release: dict[str, str] | None = None
+) -> AsyncIterator[TrioClient]:
+    """Run three nodes and the workers, from this checkout unless `release` is given."""
+    folder = Path(tempfile.mkdtemp(dir=folder))
     await trio.Path(folder / "bench_jobs.py").write_text(JOBS)
-    settings = '[hooks]\nmodules = ["bench_jobs"]\n'
-    cluster = await stack.enter_async_context(
-        RealCluster(folder, settings=settings, environment=release or None)
+    async with (
+        RealCluster(folder, settings=settings, environment=release) as cluster,
+        cluster.client() as client,
+    ):
+        # The leader comes first, so that an election does not decide which side has the extra hop.
+        labels = dict.fromkeys([await cluster.leader(), *cluster.nodes])
+        endpoints = cluster.cli_environment(labels)["TREMULA_ENDPOINTS"]
+        with ExitStack() as stack:
+            for arguments in workers:
+                stack.enter_context(WorkerProcess(endpoints, folder, *arguments, **release or {}))
+            yield client
+
+
+def supervised(queue: str, processes: int) -> list[str]:
+    flags = f"--queue={queue}", f"--concurrency={processes}", "--grace=500ms"
+    return [*SUPERVISED, "bench_jobs", *flags]
+
+
+async def compare(title: str, measured: Rate, baseline: Rate, rounds: int) -> None:
+    """Print the median rates, and the median and range of the rounds' ratios."""
+    rates: dict[Rate, list[float]] = {measured: [], baseline: []}
+    for number in range(rounds):
+        for side in (baseline, measured) if number % 2 else (measured, baseline):
+            rates[side].append(await side())
+    ratios = [ours / theirs for ours, theirs in zip(*rates.values(), strict=True)]
+    print(
+        f"{title}: {median(rates[measured]):,.1f}/s and {median(rates[baseline]):,.1f}/s,"
+        f" ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
+        flush=True,
     )
-    endpoints = cluster.cli_environment()["TREMULA_ENDPOINTS"]
-    stack.enter_context(WorkerProcess(endpoints, folder, "bench_jobs.py", **release))
-    for queue, processes in () if release else (("one", 1), ("two", 2)):
-        flags = f"--queue={queue}", f"--concurrency={processes}", "--grace=500ms"
-        stack.enter_context(WorkerProcess(endpoints, folder, *SUPERVISED, "bench_jobs", *flags))
-    return await stack.enter_async_context(cluster.client())
 
 
-async def measure(folder: Path, celery: str, rounds: int) -> None:
-    rates = defaultdict(list)
+async def compare_with_celery(folder: Path, celery: str, rounds: int) -> None:
     # Celery may prefetch the whole backlog, so that its limit does not slow it down.
     options = "--pool=prefork", "--concurrency=2", "--prefetch-multiplier=5000"
     prefork = replace(SYSTEMS["celery"], worker_options=options)
-    async with AsyncExitStack() as stack:
-        new = await start_cluster(stack, folder / "new", {})
-        old = await start_cluster(stack, folder / "old", previous_release(folder / "release", 11))
-        redis = stack.enter_context(RedisServer(folder))
-        programs = stack.enter_context(Programs(prefork, redis, celery, folder / "celery.log"))
-        programs.start_submitters(1)
-        programs.submit(100)
-        programs.start_workers(1)
-        programs.finish()
-        for _ in range(rounds):
-            rates["Celery prefork"].append(
-                await trio.to_thread.run_sync(celery_rate, programs, 1_500)
-            )
-            for queue, count in (("threads", 4_000), ("node", 4_000)):
-                rates[queue].append(await drain_rate(new, queue, "empty", count))
-                rates[f"{queue} of 0.4"].append(await drain_rate(old, queue, "empty", count))
-            rates["CPU, one process"].append(await drain_rate(new, "one", "busy", 15))
-            rates["CPU, two processes"].append(await drain_rate(new, "two", "busy", 50))
-            # Last, so that no other row runs while only the new nodes index these events.
-            rates["supervised"].append(await drain_rate(new, "two", "empty", 10_000))
-            print("; ".join(f"{name}: {rates[name][-1]:.1f}/s" for name in rates), flush=True)
-        print(f"a slot is free after {await slot_delay_s(new):.2f} s")
-    for name, baseline in RATIOS:
-        print(f"{name} / {baseline}: {median(rates[name]) / median(rates[baseline]):.2f}")
+    async with open_cluster(folder, supervised("two", 2)) as client:
+        with (
+            RedisServer(folder) as redis,
+            Programs(prefork, redis, celery, folder / "celery.log") as programs,
+        ):
+            programs.start_submitters(1)
+            programs.submit(100)
+            programs.start_workers(1)
+            programs.finish()
+            ours = partial(drain_rate, client, "two", "empty", 10_000)
+            theirs = partial(trio.to_thread.run_sync, celery_rate, programs, 1_500)
+            await compare("supervised, Celery", ours, theirs, rounds)
 
 
-def main(celery: str = "/tmp/queues/bin/python", rounds: int = 3) -> None:
+async def compare_with_release(folder: Path, rounds: int) -> None:
+    release = previous_release(folder / "release", 11)
+    settings = '[hooks]\nmodules = ["bench_jobs"]\n'
+    async with (
+        open_cluster(folder, ["bench_jobs.py"], settings=settings) as new,
+        open_cluster(folder, ["bench_jobs.py"], settings=settings, release=release) as old,
+    ):
+        for queue in ("threads", "node"):
+            sides = [partial(drain_rate, client, queue, "empty", 4_000) for client in (new, old)]
+            await compare(f"{queue}, 0.4", *sides, rounds)
+
+
+async def compare_processes(folder: Path, rounds: int) -> None:
+    async with open_cluster(folder, supervised("one", 1), supervised("two", 2)) as client:
+        two = partial(drain_rate, client, "two", "busy", 30)
+        one = partial(drain_rate, client, "one", "busy", 15)
+        await compare("two processes, one", two, one, rounds)
+        print(f"a slot is free after {await slot_delay_s(client):.2f} s")
+
+
+async def measure(folder: Path, celery: str, rounds: int) -> None:
+    await compare_with_celery(folder, celery, rounds)
+    await compare_with_release(folder, rounds)
+    await compare_processes(folder, rounds)
+
+
+def main(celery: str = "/tmp/queues/bin/python", rounds: int = 5) -> None:
     with tempfile.TemporaryDirectory() as folder:
         trio.run(measure, Path(folder), celery, rounds)
 
