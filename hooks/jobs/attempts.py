@@ -10,6 +10,7 @@ is stopped, or is missing   is returned to the queue; the attempt does not count
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -24,7 +25,6 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from tremula.client.jobs.handle import Job
-from tremula.client.jobs.progress_reports import ProgressReporter
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
 from tremula.runtime import outcomes
 
@@ -50,19 +50,18 @@ class JobAttempts:
     ) -> None:
         """Run an attempt once its handler has a slot in `free`. Cancelling `scope` stops it."""
         outcome: Outcome | None = None
-        reporter = ProgressReporter(job)
         with scope:
             if handler is not None:
-                async with free[handler.name], trio.open_nursery() as nursery:
-                    nursery.start_soon(reporter.run)
-                    outcome = await self._execute(job, handler, reporter)
-                    nursery.cancel_scope.cancel()
+                async with free[handler.name]:
+                    outcome = await self._execute(job, handler)
         timeout_s = self._limits.settle_ms_max / 1000
-        with trio.CancelScope(deadline=trio.current_time() + timeout_s, shield=True):
-            await reporter.flush()
+        if report := job.output.take_all():  # awaited, or the outcome could overtake it
+            percent, text = report
+            with trio.move_on_after(timeout_s, shield=True), suppress(TremulaError):
+                await job.progress(percent, text.removesuffix("\n"))
         try:
             # The outcome is sent immediately. The wait only shows whether it was accepted.
-            with trio.CancelScope(deadline=trio.current_time() + timeout_s, shield=True):
+            with trio.move_on_after(timeout_s, shield=True):
                 await self._report_outcome(job, handler, outcome)
         except Rejected as error:
             assert handler is not None, "it returned effects"
@@ -73,9 +72,7 @@ class JobAttempts:
         except TremulaError:
             self._port.log.warning("job lost to another worker", job=job.id, attempt=job.attempt)
 
-    async def _execute(
-        self, job: Job, handler: HandlerDefinition, reporter: ProgressReporter
-    ) -> Outcome:
+    async def _execute(self, job: Job, handler: HandlerDefinition) -> Outcome:
         port, metrics = self._port, self._history.metrics_of(handler.name)
         try:
             delivery, coalesced = delivery_of(job.delivery.event)
@@ -93,7 +90,7 @@ class JobAttempts:
             coalesced=coalesced,
             traceparent=None if span is None else span.traceparent,
             cancel_signal=job.cancelling,
-            job_output=reporter.add,
+            job_output=job.output.add,
         )
         metrics.attempts += 1
         metrics.retries += job.attempt > 1

@@ -119,12 +119,13 @@ class Pool:
             await self._changed.wait()
 
     async def _watch_leases(self) -> None:
-        """Signal cancelled jobs, and stop expiring ones before another node can take them."""
+        """Send logs, signal cancelled jobs, and stop expiring ones before another node has them."""
         while True:
             now = trio.current_time()
             next_end = min((job.until for job in self.in_flight), default=now + POLL_S)
             await trio.sleep(min(max(next_end - LEASE_MARGIN_S - now, LEASE_MARGIN_S / 2), POLL_S))
             for job, scope in self.in_flight.items():
+                job.report_nowait(job.output.take_if_due(trio.current_time()))
                 is_running, is_cancelling = tables.running_state(self._port.connection, job.id)
                 if is_cancelling:
                     job.cancelling.set()

@@ -274,7 +274,7 @@ JOB_MUTANTS = [
     ),
     Mutant(
         edit("a_handler_ignores_its_concurrency", JobAttempts.run,
-             "free[handler.name], ", ""),
+             "free[handler.name]", "trio.Lock()"),
         "jobs at a time", pinned=HANDLERS,
     ),
     Mutant(

@@ -105,6 +105,35 @@ def test_an_exception_does_not_undo_an_explicit_outcome(client: Client) -> None:
     assert failure_of(client.submit(jobs.raises_late, False))["attempt"] == 1
 
 
+def test_an_explicit_outcome_keeps_the_log(client: Client) -> None:
+    """Buffered records are sent before it."""
+    handle = client.submit(jobs.raises_late, True)
+    handle.wait(timeout=LONG)
+    assert "before the outcome" in handle.info()["log"]
+    (failure,) = failure_of(client.submit(jobs.raises_late, False))["failures"]
+    assert "before the outcome" in failure["log"]
+
+
+def test_complete_takes_a_typed_result(client: Client) -> None:
+    """Its effects may be written as `[name, arguments]`."""
+    handle = client.submit(jobs.completes_itself, ORDER)
+    assert handle.wait(timeout=LONG) == ORDER
+    assert client.get("explicit").value == str(handle.id).encode()
+
+
+def test_operations_may_follow_a_returned_effect(client: Client) -> None:
+    """`client.work` of release 0.4 accepted such a list."""
+    assert client.submit("typed", "mixes_effects").wait(timeout=LONG) is None
+    assert [client.get(f"mixed/{name}").value for name in ("built", "written")] == [b"1", b"2"]
+
+
+def test_a_record_that_cannot_be_formatted_is_reported(client: Client) -> None:
+    """The job succeeds, and its log names the line."""
+    handle = client.submit(jobs.logs_wrongly)
+    handle.wait(timeout=LONG)
+    assert "cannot format the record of typed_jobs.py" in handle.info()["log"]
+
+
 def test_a_job_continues_its_trace(client: Client) -> None:
     """Without an SDK, the context is passed on unchanged."""
     traced = client.with_meta(traceparent=f"00-{'a' * 32}-{'b' * 16}-01")

@@ -100,11 +100,28 @@ def for_workers(job: Job) -> None:
 
 @job("typed", max_attempts=2, backoff="1ms")
 def raises_late(job: JobContext, completes: bool) -> int:
+    log.info("before the outcome")
     if completes:
         job.complete(job.attempt)
     else:
         job.give_up("no such order")
     raise OSError("the clean-up failed")
+
+
+@job("typed", max_attempts=1)
+def completes_itself(job: JobContext, order: Order) -> Order:
+    job.complete(order, [put("explicit", str(job.id)).to_wire()])
+    return order
+
+
+@job("typed", max_attempts=1)
+def mixes_effects(job: Job) -> list[Any]:
+    return [put("mixed/built", "1"), put("mixed/written", "2").to_wire()]
+
+
+@job("typed")
+def logs_wrongly(job: JobContext) -> None:
+    log.warning("%d items", "many")
 
 
 @job("typed")

@@ -74,6 +74,20 @@ def _call(function: Function, job: JobContext) -> object:
     return function(job, *bound.args, **bound.kwargs)
 
 
+def _effects_of(returned: object) -> list[Effect] | None:
+    """Return the effects, or None for a result. All but the first may be `[name, arguments]`."""
+    effects = []
+    for item in returned if isinstance(returned, list | tuple) else [returned]:
+        match item:
+            case Effect():
+                effects.append(item)
+            case [str(name), [*arguments]] if effects:
+                effects.append(Effect(name, tuple(arguments)))
+            case _:
+                return None
+    return effects
+
+
 class _Attempt:
     """The block in which a function runs. Afterwards, `outcome` says how it ended."""
 
@@ -144,8 +158,8 @@ class _Attempt:
             returned = returned.result
             if not are_effects(effects):
                 raise Refused("the result cannot be stored: expected WithEffects(result, effects)")
-        elif isinstance(returned, Effect | list | tuple) and returned and are_effects(returned):
-            return Completed(effects=list(as_list(returned)))
+        elif only_effects := _effects_of(returned):
+            return Completed(effects=only_effects)
         try:
             return Completed(encode_job_result(self._function, returned), effects)
         except Exception as error:  # properties and serializers may raise anything

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from tremula.effects import Effect, WithEffects
+from tremula.effects import Effect, WithEffects, as_list
 from tremula.handlers.context import HookContext
 from tremula.handlers.exceptions import Snooze
+from tremula.jobs.options import as_json
 from tremula.lazy_imports import trio
 from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.outcomes import POLICY_PREFIX, Failed, Postponed
 from tremula.runtime.tracebacks import error_text
 from tremula.tasks.callables import ON_ASYNCIO
+from tremula.values import typed_json
 from tremula.values.units import Duration
 
 
@@ -91,9 +94,10 @@ class JobContext(HookContext):
 
     def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> Any:
         """Complete the job, at the latest when the function ends. Await it in an async one."""
-        if self.leased is not None:
-            return self.leased.complete(result, effects)
-        return self._decide(WithEffects(result, effects))
+        if self.leased is None:
+            given = [Effect(name, tuple(arguments)) for name, arguments in as_list(effects)]
+            return self._decide(WithEffects(result, given))
+        return self.leased.complete(_as_data(result), effects)
 
     def fail(
         self,
@@ -149,6 +153,18 @@ class JobContext(HookContext):
             if name == "leased" or self.leased is None:
                 raise AttributeError(f"a job has no attribute {name!r}")
             return getattr(self.leased, name)
+
+
+def _as_data(result: object) -> object:
+    """Convert a typed result for `Job.complete`, which takes JSON or bytes and refuses the rest."""
+    if isinstance(result, bytes | bytearray | memoryview):
+        return result
+    try:
+        as_json(result)
+    except (TypeError, ValueError):
+        with suppress(TypeError, ValueError):
+            return typed_json.encode_as_own_type(result)
+    return result
 
 
 def attach(

@@ -36,11 +36,19 @@ def capture_logging() -> None:
         call_handlers(logger, record)  # first, because the handlers' filters may redact it
         if job.job is not None and not f"{record.name}.".startswith(_NOT_CAPTURED):
             with suppress(Exception):  # like any handler, never fail the caller
-                job.job.report(_FORMAT.format(record) + "\n", None)
+                job.job.report(_format_record(record) + "\n", None)
 
     logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign,assignment]
     if not logging.root.handlers and logging.root.level == logging.WARNING:
         logging.root.setLevel(logging.INFO)
+
+
+def _format_record(record: logging.LogRecord) -> str:
+    try:
+        return _FORMAT.format(record)
+    except Exception as error:  # the arguments do not fit the message, or their `__str__` fails
+        where = f"{record.filename}:{record.lineno}"
+        return f"{record.levelname} {record.name}: cannot format the record of {where}: {error}"
 
 
 def worker_log_handler() -> logging.Handler:

@@ -23,7 +23,6 @@ from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
 from tremula.client.jobs.attempt import MARGIN_S
 from tremula.client.jobs.handle import Job
-from tremula.client.jobs.progress_reports import ProgressReporter
 from tremula.errors import Rejected
 from tremula.handlers.exceptions import Snooze
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
@@ -79,7 +78,6 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         environment[tracing.VARIABLE] = job.traceparent
     running = _RunningCommand(KeptCommand(command, environment), job)
     status = await running.run()
-    await running.progress_reporter.flush()
     cli.out.print_result(
         f"{job.id} {job.name}: {'done' if status == 0 else describe_status(status)}",
         {"id": job.id, "name": job.name, "attempt": job.attempt, "status": status},
@@ -95,8 +93,8 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
             f"the command printed {running.printed_bytes} bytes, the limit is {RESULT_BYTES_MAX}"
         )
         cli.out.note(f"{job.id} {job.name}: the result is not kept: {reason}", style="yellow")
-        running.progress_reporter.add(f"the result is not kept: {reason}\n")
-        await running.progress_reporter.flush()
+        job.report_nowait(job.output.take_all())  # ends the command's last line
+        job.output.add(f"the result is not kept: {reason}")
         return None
     return _parse_output(bytes(running.result))
 
@@ -112,7 +110,6 @@ class _RunningCommand:
         self._progress = commands.ProgressParser()
         self._command = command
         self._job = job
-        self.progress_reporter = ProgressReporter(job)
 
     @property
     def last_line(self) -> str:
@@ -131,7 +128,6 @@ class _RunningCommand:
         ):
             nursery.start_soon(command.follow_lease, lambda: job.until, margin_s)
             nursery.start_soon(self._stop_when_cancelled)
-            nursery.start_soon(self.progress_reporter.run)
             try:
                 await command.finish()
             finally:
@@ -148,7 +144,7 @@ class _RunningCommand:
     def _add_log(self, data: bytes) -> None:
         text = self._log_decoder.decode(data)
         self._log_tail = (self._log_tail + text)[-JOB_LOG_BYTES_MAX:]
-        self.progress_reporter.add(text, self._progress.feed(text))
+        self._job.output.add(text, self._progress.feed(text))
 
     async def _stop_when_cancelled(self) -> None:
         await self._job.cancelling.wait()

@@ -20,7 +20,7 @@ from hooks.ports import Unavailable
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.requesting import Requesting
 from tremula.errors import Rejected, Timeout, TremulaError
-from tremula.tasks.callback_result import await_callback
+from tremula.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
 from tremula.values.units import Duration
 
@@ -76,6 +76,18 @@ class LocalRequests(Requesting):
         if isinstance(result, TremulaError):
             raise result
         return result
+
+    def request_nowait(self, name: str, args: list[Any], done: Done) -> None:
+        """See `Requesting`. Unlike on a connection, a later request may overtake this one."""
+
+        async def send() -> None:
+            try:
+                response = await self.request(name, args)
+            except TremulaError as error:
+                response = error
+            done(response)
+
+        self.nursery.start_soon(send)
 
     def traces_outcomes(self) -> bool:
         """See `Requesting`."""

@@ -9,7 +9,6 @@ from typing import Final, Protocol
 import trio
 
 from tremula.client.jobs.handle import Job
-from tremula.client.jobs.progress_reports import ProgressReporter
 from tremula.groups.lease import EventsLease
 from tremula.jobs.definition import Policy
 from tremula.runtime.outcomes import Outcome
@@ -38,7 +37,6 @@ class Attempt:
         self.cancelled_at = inf  # when the worker noticed the job's cancellation
         self.stop_reason: str | None = None
         self.is_stuck = False  # it was stopped, but its code runs on
-        self.reporter = ProgressReporter(job)
         lease = job.delivery.origin
         assert isinstance(lease, EventsLease), "see `CompetingIntake`"
         self.margin_s = min(MARGIN_S, lease.length / 8)
@@ -59,7 +57,7 @@ class Attempt:
         return self.job.cancelled
 
     def report(self, text: str, percent: int | None) -> None:
-        self.reporter.add(text, percent)
+        self.job.output.add(text, percent)
 
 
 class Executor(Protocol):

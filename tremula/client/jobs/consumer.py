@@ -255,6 +255,7 @@ class _Worker(Consumer):
         waiter: Waiter | None,
     ) -> None:
         """See `JobHolder`. Hot path."""
+        job.report_nowait(job.output.take_all())
         if job.delivery in self.in_flight:
             del self.in_flight[job.delivery]
             self._cut_short.pop(job.delivery, None)

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Protocol
 
 from tremula.client.delivery import Delivery, Effect, Waiter, verdict_of
+from tremula.client.jobs.progress_buffer import ProgressBuffer, Report
 from tremula.client.requesting import in_ms, raises_malformed
 from tremula.errors import Fenced, LimitExceeded, Malformed
 from tremula.events.ancestry import event_id
@@ -75,7 +76,7 @@ class Job:
     """A job leased to this worker."""
 
     __slots__ = (
-        "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "queue",
+        "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "output", "queue",
         "started_at", "traceparent", "verdict_name",
     )  # fmt: skip
 
@@ -86,6 +87,7 @@ class Job:
         self.queue = holder.queue
         self.key = delivery.event.key  # its ordering key
         self.cancelling = cancelling  # set when the job is cancelled
+        self.output = ProgressBuffer()  # sent at the latest before the outcome
         self._origin = origin
         self.started_at = trio.current_time()
         self._delivery = delivery
@@ -225,9 +227,10 @@ class Job:
         if not isinstance(outcome, Completed) or outcome.effects:
             self._holder.expedite()  # further work waits for this outcome
 
-    def report_nowait(self, percent: int | None, text: str) -> None:
-        """Report progress and append text to the job's log, without waiting."""
-        self._holder.report_nowait(self, percent, text)
+    def report_nowait(self, report: Report | None) -> None:
+        """Send what was taken from `output`, without waiting."""
+        if report is not None and not self.is_settled:
+            self._holder.report_nowait(self, *report)
 
     async def fail(
         self,
@@ -256,6 +259,7 @@ class Job:
         """Report progress and add a line to the job's log. Return False if it was cancelled."""
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
             raise Malformed(f"percent: from 0 to 100, got {percent!r}")
+        self.report_nowait(self.output.take_all())
         is_active = await self._holder.report_progress(self, percent, f"{text}\n" if text else "")
         if not is_active:
             self.cancelling.set()

@@ -108,7 +108,7 @@ class Work:
         policy = self._executor.policy_of(job)
         if policy is None:
             _warn_of_unknown_name(job.queue, job.name)
-            job.report_nowait(None, f'a worker has no function for "{job.name}"\n')
+            job.output.add(f'a worker has no function for "{job.name}"\n')
             job.settle_nowait(Postponed(UNKNOWN_NAME_DELAY_MS))
             return False
         earlier = self._by_key.get(job.key or job.id)
@@ -162,7 +162,6 @@ class Work:
         if self._by_key.get(job.key or job.id) is attempt:
             del self._by_key[job.key or job.id]
         if not job.is_settled:
-            attempt.reporter.flush_nowait()
             self._settle(attempt, outcome or _outcome_of_stop(attempt))
         if attempt in self._stuck:
             del self._stuck[attempt]
@@ -192,7 +191,7 @@ class Work:
             await trio.sleep(POLL_INTERVAL_S)
             now = trio.current_time()
             for attempt in list(self._attempts):
-                attempt.reporter.flush_if_due(now)
+                attempt.job.report_nowait(attempt.job.output.take_if_due(now))
                 if attempt.is_stuck and attempt not in self._stuck:
                     self._replace_stuck(attempt)
                 elif attempt.stop_reason is None and attempt in self._attempts:
