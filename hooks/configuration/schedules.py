@@ -101,6 +101,8 @@ def _check_action(reader: TableReader) -> None:
     actions = [key for key in ("publish", "put", "job") if key in reader.table]
     if "job_options" in reader.table and "job" not in actions:
         reader.problem("job_options", "requires job")
+    if "key" in reader.table and "key" in reader.values.get("job_options", {}):
+        reader.problem("key", "is also set in job_options; remove one of them")
     if len(actions) > 1:
         reader.problem(actions[1], "set only one of publish, put and job")
     elif not actions:

@@ -52,6 +52,7 @@ def load(
     if "loop" in table and isinstance(table.setdefault("hooks", {}), dict):
         # `cluster init` writes it before all sections, so that [hooks] can be appended or included.
         table["hooks"].setdefault("loop", table.pop("loop"))
+        sources.add_alias(("hooks", "loop"), written_as=("loop",))
     problems = [*_override(table, environment, sources), *_schemas(table, sources)]
     reader = _read_sections(table)
     sections = reader.values
@@ -115,6 +116,12 @@ class _KeySources:
         self.included_lines: dict[Path, int] = {}
         self.schemas: list[str] = []  # files that were read for veto rules
         self.variables: dict[Path, str] = {}
+
+    def add_alias(self, path: Path, written_as: Path) -> None:
+        """Locate a key at the line of its other spelling, unless it has a line of its own."""
+        for lines in (self._lines, self.included_lines):
+            if written_as in lines:
+                lines.setdefault(path, lines[written_as])
 
     def locate(self, problem: Problem) -> LocatedProblem:
         for length in range(len(problem.path), 0, -1):

@@ -497,3 +497,9 @@ def test_a_file_includes_the_sections_of_another(tmp_path: Path) -> None:
     (folder / "hooks.toml").unlink()
     (problem,) = _problems(tmp_path, include)
     assert problem == "node.toml:1: include: there is no file shared/hooks.toml"
+
+
+def test_an_invalid_loop_before_the_sections_names_its_line(tmp_path: Path) -> None:
+    """The key is validated as part of [hooks], but is written elsewhere."""
+    (problem,) = _problems(tmp_path, f'loop = "uvloop"\n{MINIMAL}\n[hooks]\n')
+    assert problem.startswith("node.toml:1: hooks.loop: expected one of")

@@ -80,6 +80,13 @@ def test_error_names_the_key_and_the_fix(changed: dict[str, Any], expected: str)
     assert expected in problem
 
 
+def test_a_job_has_only_one_key() -> None:
+    """Neither of two keys silently overrides the other."""
+    table = {"name": "a", "when": "1m", "job": "q/a", "key": "a", "job_options": {"key": "b"}}
+    (problem,) = errors_for(table)
+    assert "schedules.0.key: is also set in job_options" in problem
+
+
 def test_missing_keys_are_reported() -> None:
     """All missing keys are reported together."""
     problems = errors_for({"payload": "x"})
