@@ -205,7 +205,7 @@ def _rate(text: object) -> dict[str, int | None]:
         return {"rate_jobs": None, "rate_ms": None}
     jobs, _, time = str(text).partition("/")
     try:
-        rate_ms = parse_duration(time if time[:1].isdigit() else f"1{time}")
+        rate_ms = parse_duration(f"1{time}" if time[:1].isalpha() else time)
         return {"rate_jobs": int(jobs), "rate_ms": rate_ms}
     except ValueError:
         raise ValueError(f"rate: expected a rate like 100/1m, got {text!r}") from None

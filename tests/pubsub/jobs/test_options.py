@@ -157,6 +157,7 @@ def test_earlier_entries_refuse_new_options_as_before(name: str) -> None:
         ({"backoff": 5}, "expected a duration"),
         ({"rate_key": "k"}, "requires a rate"),
         ({"rate": "fast"}, "expected a rate"),
+        ({"rate": "10/.5s"}, "expected a rate"),  # not 10 in 1.5 s
         ({"debounce_max": "1s"}, "requires debounce"),
         ({"debounce": "1s", "delay": "1s"}, "cannot be combined"),
         ({"debounce": "2s", "debounce_max": "1s"}, "at least debounce"),
