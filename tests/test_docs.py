@@ -305,6 +305,23 @@ def test_the_python_reference_has_every_member() -> None:
             assert missing == [], item.name
 
 
+def test_the_django_reference_matches_the_source() -> None:
+    """The page is not generated, because importing the module needs a project's settings."""
+    page = (DOCS / "reference/python/django.md").read_text()
+    module = ast.parse((ROOT / "tremula/django/options.py").read_text())
+    nodes = [node for node in module.body if isinstance(node, ast.FunctionDef | ast.ClassDef)]
+    public = [node for node in nodes if node.name[0] != "_" and node.name != "options_of"]
+    assert {node.name for node in public} == set(re.findall(r"## (?:Class )?`(\w+)`", page))
+    for node in public:
+        assert ast.get_docstring(node) in page
+        if isinstance(node, ast.FunctionDef):
+            signature = f"{node.name}({ast.unparse(node.args)}) -> {ast.unparse(node.returns)}"
+            assert re.sub(r"\bT\b", "Task", signature) in page
+        else:
+            fields = [each.target.id for each in node.body if isinstance(each, ast.AnnAssign)]
+            assert [name for name in fields if f"| `{name}` |" not in page] == []
+
+
 def test_every_public_name_has_a_description() -> None:
     """Add a docstring or a comment, or list the name as internal in python_pages.toml."""
     assert list(python_reference.undescribed()) == []

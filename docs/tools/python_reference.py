@@ -86,7 +86,7 @@ def render_page(page: str) -> str:
     for item in listed:
         if inspect.isclass(item.value):
             blocks += _class(item)
-    return "\n\n".join(filter(None, blocks))
+    return "\n\n".join(filter(None, blocks)).replace("BlockingClient", "Client")  # its public name
 
 
 def _resolve(path: str) -> object:

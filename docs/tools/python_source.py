@@ -93,6 +93,7 @@ def _read_body(module: str, body: list[ast.stmt]) -> dict[str, Definition]:
             found |= _read_body(module, node.body)
         if not isinstance(node, FunctionNode):
             continue
+        _inline_defaults(module, node.args)
         decorators = {ast.unparse(each).rpartition(".")[2] for each in node.decorator_list}
         definition = Definition(ast.get_docstring(node) or "", f"{module}:{node.lineno}")
         if "overload" in decorators:
@@ -104,6 +105,16 @@ def _read_body(module: str, body: list[ast.stmt]) -> dict[str, Definition]:
         if node.name == "__init__":
             found = dict(_read_constructor(module, node)) | found
     return found
+
+
+def _inline_defaults(module: str, arguments: ast.arguments) -> None:
+    """Replace the names of constants with their values, which a reader could not look up."""
+    for defaults in (arguments.defaults, arguments.kw_defaults):
+        for index, default in enumerate(defaults):
+            if isinstance(default, ast.Name):
+                value = getattr(sys.modules[module], default.id, None)
+                if type(value) in (str, int, float):
+                    defaults[index] = ast.Constant(value)
 
 
 def _read_constructor(module: str, node: FunctionNode) -> Iterator[tuple[str, Definition]]:

@@ -208,7 +208,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     async def batch(
         self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
     ) -> Written:
-        """Apply `put`, `delete`, `publish`, `emit` and `submit` effects atomically."""
+        """Apply effects atomically. A batch can contain any effect except `txn`."""
         return Written(*await self.request("batch", [items(operations)], **wait))
 
     async def txn(

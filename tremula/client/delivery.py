@@ -173,7 +173,7 @@ class Delivery:
     async def extend(self, lease_ms: int | None = None, *, lease: Duration | None = None) -> None:
         """Extend the lease beyond the group's default.
 
-        The consumer renews leases automatically; this requests more time at once. It does nothing
+        The consumer renews leases automatically; this requests a longer one. It does nothing
         in a partitioned group, which has no leases.
         """
         lease_ms = in_ms("lease", lease, lease_ms)

@@ -147,6 +147,7 @@ class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
     flush = SharedMethod(Consumer.flush)
     member = SharedAttribute[str]()
     """The member name in the group."""
+    problem = SharedAttribute[str | None]()
 
     def __init__(
         self, lifetime: Lifetime, portal: Portal, target: Consumer, auto_ack: bool

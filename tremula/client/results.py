@@ -37,7 +37,7 @@ class Entry(NamedTuple):
 
     @property
     def lease(self) -> int | None:
-        """The ID of the key's lease. It is no field, because programs unpack an entry."""
+        """The ID of the key's lease. Unpacking an entry does not include it."""
         return getattr(self, "_lease", None)
 
 

@@ -43,7 +43,7 @@ class Snooze(Exception):
         if not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
             raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
         super().__init__(f"not for {format_duration(found)}")
-        self.delay_ms = found  # the time until the job runs again
+        self.delay_ms: int = found  # the time until the job runs again
 
     def __reduce__(self) -> tuple[object, ...]:
         """Support `copy` and process pools. The default would pass the message as the delay."""

@@ -44,8 +44,9 @@ class JobOptions(TypedDict, total=False):
     tenant: str | None  # tenants take turns in the queue
     unique_key: str | None  # only one unfinished job can have this key
     unique: Duration | bool | None
-    """The time for which the unique key, by default the name and payload, stays reserved."""
-    unique_ms: int | None
+    """The time for which the unique key stays reserved, or True for as long as the job is
+    unfinished. Without `unique_key`, the key is derived from the name and payload."""
+    unique_ms: int | None  # the same in milliseconds; requires `unique_key`
     if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
     """The action for a duplicate submission. The default returns the existing job."""
     tags: Iterable[str]  # labels to search by

@@ -40,8 +40,8 @@ class Relay:
     def __init__(self, client: BlockingClient, url: str, *, metrics_address: str | None = None):
         if not isinstance(client, BlockingClient):
             raise TypeError("a relay needs the blocking client, from tremula.open_client()")
-        self.delivered = 0  # the number of rows that this relay has delivered
-        self.is_active = False  # whether it is the elected relay
+        self.delivered: int = 0  # the number of rows that this relay has delivered
+        self.is_active: bool = False  # whether it is the elected relay
         self._client = client
         self._url = url
         self._metrics_address = metrics_address

@@ -23,11 +23,11 @@ Row = Sequence[Any]  # begins with the id and the nonce, which identify a row fo
 
 
 class Status(NamedTuple):
-    """The rows that wait for delivery, the age of the oldest, and the rows that were set aside."""
+    """The row counts of an outbox."""
 
-    backlog: int
-    oldest_age_ms: int
-    refused: int
+    backlog: int  # the rows that wait for delivery
+    oldest_age_ms: int  # the age of the oldest waiting row
+    refused: int  # the rows that were set aside
 
 
 class RefusedRow(NamedTuple):

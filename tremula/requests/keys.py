@@ -88,8 +88,8 @@ def txn(
 ) -> t.TxnResult:
     """Run `success` if all comparisons hold, and otherwise `failure`, atomically. An item is a
     request name followed by its arguments: `put`, `delete`, `publish`, `publish_later`, `emit`,
-    `respond`, `job.submit`, `get`, or `range`, which returns `[rows, more]`. A `lock` comparison
-    with `=` is true while that token holds the lock."""
+    `respond`, `job.submit`, `workflow.signal`, `get`, or `range`, which returns `[rows, more]`.
+    A `lock` comparison with `=` is true while that token holds the lock."""
 
 
 @Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)

@@ -65,7 +65,7 @@ class Run:
     ) -> None:
         self.id: str = _id_of(execution.journal, name)
         """The id that the run was started with, or else "run-" and the id of its job."""
-        self.job_id = execution.attempt.job_id
+        self.job_id: int = execution.attempt.job_id
         """The id of the run's job."""
         self.context = context
         """The context of the job's current attempt."""
@@ -117,7 +117,7 @@ class Run:
     ) -> Pending[Any]:
         """Call a function until it succeeds, and commit its result and effects together.
 
-        Raises StepFailed after its last attempt, or at once if it raises GiveUp.
+        Raises StepFailed after its last attempt, or immediately if it raises GiveUp.
         """
         name = self._names.assign(name)
         check_cancellation = self._execution.scheduler.check_cancellation

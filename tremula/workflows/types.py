@@ -60,7 +60,7 @@ class WaitOptions(TypedDict, total=False):
 
 
 class StepFailed(Exception):
-    """A step, a wait or a child has failed for good. If it is not caught, the run is dead."""
+    """A step, a wait or a child has failed permanently. If it is not caught, the run is dead."""
 
     def __init__(self, step: str, error: str) -> None:
         super().__init__(step, error)
@@ -68,7 +68,7 @@ class StepFailed(Exception):
         """The name of the call."""
         self.error = error
         """The stored message."""
-        self.error_type = error_type_of(error)
+        self.error_type: str | None = error_type_of(error)
         """The class name of the exception, such as "ValueError", also from inside a child."""
 
     def __str__(self) -> str:

@@ -111,6 +111,15 @@ def test_a_delivery_has_all_settlement_methods(facade: type) -> None:
         assert hasattr(Delivery, name)
 
 
+def test_a_blocking_consumer_has_a_problem_attribute(endpoint: Endpoint) -> None:
+    """The guide refers to it for acks that cannot be committed."""
+    with blocking.open_client([endpoint]) as client:
+        group = client.group("healthy")
+        group.create("healthy.>")
+        with group.consume() as consumer:
+            assert consumer.problem is None
+
+
 def test_blocking_reads_and_writes(endpoint: Endpoint) -> None:
     """Results and errors match those of the trio client."""
     with blocking.open_client([endpoint]) as client:

@@ -434,7 +434,7 @@ class Queueing(Requesting):
 
         `functions` is one function, a list of functions with `@job` or `@workflow`, or a mapping
         from job names to functions. Sync functions run in threads. Async ones run on the loop of
-        an async client; the blocking client picks asyncio or trio, whichever their code uses.
+        an async client; the blocking client chooses by `loop=`, their code and TREMULA_LOOP.
         docs/guides/workers.md compares this with the supervised worker.
         """
         from tremula.client.jobs import worker as job_worker

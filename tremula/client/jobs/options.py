@@ -12,6 +12,6 @@ Functions = Function | Sequence[Function] | Mapping[str, Function]
 class Working(TypedDict, total=False):
     """Options of `work`."""
 
-    concurrency: int  # jobs to run at once; default 1
+    concurrency: int  # the number of concurrent jobs; default 1
     worker: str | None  # a name for this process
     grace: Duration  # time to finish after a cancellation or shutdown; default "5s"

@@ -88,7 +88,7 @@ class Lock:
     """
 
     def __init__(self, client: Requesting, settings: LockSettings) -> None:
-        self.name = settings.name  # the lock's name
+        self.name: str = settings.name  # the lock's name
         self._settings = settings
         self._client = client
         self._blocks: OpenBlocks[HeldLock] = OpenBlocks()
