@@ -34,7 +34,7 @@ class JobContext(HookContext):
 
     queue: str  # the name of the job's queue
     leased: Any = None  # in `client.work`: the `Job`, `AsyncioJob` or `TrioJob`
-    # what `complete`, `fail`, `snooze` or `give_up` has put in the place of the return value
+    # set by `complete`, `fail`, `snooze` or `give_up`; overrides the return value
     decided: list[object] = field(default_factory=list)
 
     def __repr__(self) -> str:

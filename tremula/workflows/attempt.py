@@ -39,7 +39,7 @@ _TEMPORARY_REASONS: Final = (
 _NOT_REPEATABLE: Final = ("workflow.spawn", "workflow.restart", "workflow.interrupt")
 POSTPONE_MS: Final = 2_000
 POSTPONE_FOR_SPACE_MS: Final = 300_000  # after a step, which then has to run again
-KEEP_RESULT_S: Final = 30.0  # how long a worker tries to record a step before it gives up its slot
+KEEP_RESULT_S: Final = 30.0  # how long a worker tries to record a step before it frees its slot
 RESEND_S: Final = 1.0
 
 
@@ -80,7 +80,7 @@ class Attempt:
         return self.stop(Snooze(delay_ms=delay_ms))
 
     def check(self) -> None:
-        """Raise Suspended if the attempt is over."""
+        """Raise Suspended if the attempt has ended."""
         if self.outcome is not None or self.runtime.is_worker_stopping():
             raise self.stop(Snooze())
 

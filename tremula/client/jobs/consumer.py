@@ -436,7 +436,7 @@ class Jobs:
 
     @property
     def concurrency(self) -> int:
-        """How many jobs may be in flight."""
+        """The maximum number of jobs in flight."""
         return self._worker.concurrency
 
     @property

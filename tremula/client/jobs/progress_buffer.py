@@ -8,7 +8,7 @@ from tremula.limits.events import JOB_LOG_BYTES_MAX
 from tremula.values.encoding import keep_tail
 
 REPORT_EVERY_S: Final = 1.0
-"""How often new output is appended to a job's log. Each append is a Raft entry."""
+"""The interval at which new output is appended to a job's log. Each append is a Raft entry."""
 
 Report = tuple[int | None, str]
 """A percentage, and lines for the log."""

@@ -1,8 +1,8 @@
 """The loop of every worker program: claim the jobs of a queue, watch their limits, settle them.
 
 An executor runs the functions, in this process (threads.py) or in others (`tremula.worker`). An
-attempt is stopped when it times out, when the worker may have lost the lease, or when the time
-after a cancellation or a shutdown is over. Its job stays leased, and so keeps its key, until the
+attempt is stopped when it times out, when the worker may have lost the lease, or when the grace
+period of a cancellation or a shutdown ends. Its job stays leased, and so keeps its key, until the
 executor reports that its code has ended.
 """
 
@@ -40,7 +40,7 @@ GRACE: Final = "5s"
 UNKNOWN_NAME_DELAY_MS: Final = 5_000
 BUSY_KEY_DELAY_MS: Final = 1_000
 STUCK_SLOTS_MAX: Final = 64
-"""How many stuck threads a worker replaces. Each may hold memory and connections for ever."""
+"""The limit on stuck threads that a worker replaces. Each may leak memory and connections."""
 
 
 class Work:
@@ -112,7 +112,7 @@ class Work:
             job.settle_nowait(Postponed(UNKNOWN_NAME_DELAY_MS))
             return False
         earlier = self._by_key.get(job.key or job.id)
-        if earlier is not None and not earlier.job.is_settled:  # the cluster has given up on it
+        if earlier is not None and not earlier.job.is_settled:  # the cluster has abandoned it
             job.settle_nowait(Postponed(BUSY_KEY_DELAY_MS))
             return False
         attempt = Attempt(job, policy, self._on_end)
