@@ -75,7 +75,6 @@ class Replica:
         # A new cluster begins at a held version, unless it has `[initial]`, which needs the newest.
         held = config.cluster.hold_entry_version if config.initial is None else 0
         self._founding_version = min(max(held, VERSION_MIN), VERSION) if held else VERSION
-        self._write_marker: Callable[[int, int], None]  # set by `open`
         self._last_leader: str | None = None
         self._last_members: Membership | None = None
         self._position = (0, 0)  # the applied and the persisted index after the last step
@@ -98,7 +97,6 @@ class Replica:
         self._disk_space.has_alarm = bool(self.storage.machine.alarms)
         marker = self.directory.marker()
         raft_log.on_truncate = marker.lower
-        self._write_marker = marker.write
         core = make_core(raft_log, self.storage.machine)
         self.storage.on_results = partial(self._respond_early, core)
         driver = Driver(
@@ -135,7 +133,7 @@ class Replica:
         """Record how far the Raft log goes, and close all databases."""
         assert self.storage is not None, _NOT_OPEN
         assert self.index is not None, _NOT_OPEN
-        self._write_marker(raft_log.term, raft_log.persisted_index)
+        self.directory.marker().write(raft_log.term, raft_log.persisted_index)
         self.index.close()
         self.storage.close()
         raft_log.close()

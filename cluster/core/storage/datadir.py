@@ -78,7 +78,8 @@ class DataDir:
         self.index_path, self.incoming_path = path / INDEX, path / INCOMING
         self.identity = identity
         self.lost_data = lost_data  # what was missing, if the old contents were just moved aside
-        self._lock = lock
+        self._lock: int | None = lock
+        self._marker = Marker(path / MARK)
 
     @classmethod
     def open(cls, path: Path, node: str, new_uid: Callable[[], str]) -> DataDir:
@@ -187,7 +188,8 @@ class DataDir:
         sync_directory(self.path)
 
     def marker(self) -> Marker:
-        return Marker(self.path / MARK)
+        """Return the marker, which closes with the directory."""
+        return self._marker
 
     def finish_installation(self, log: SqliteLog) -> None:
         """Complete a snapshot installation that crashed after the log was reset."""
@@ -199,7 +201,10 @@ class DataDir:
         self.incoming_path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        os.close(self._lock)
+        self._marker.close()
+        if self._lock is not None:  # after the first call, its number may belong to another file
+            os.close(self._lock)
+            self._lock = None
 
 
 class Marker:
