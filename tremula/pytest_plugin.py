@@ -108,6 +108,13 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     return simulated
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item) -> None:
+    """Stop the workers before other fixtures undo their patches or empty their databases."""
+    if _LOCAL in item.stash:
+        item.stash[_LOCAL]._stop_workers()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]

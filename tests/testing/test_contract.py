@@ -60,6 +60,8 @@ async def echo_on_trio(job: JobContext, order: Order) -> Order:
 def misbehave(job: JobContext, how: str) -> list[Effect]:
     if how == "raises" or (how == "raises once" and job.attempt == 1):
         raise OSError("no")
+    if how == "is cancelled":
+        raise asyncio.CancelledError
     if how == "gives up":
         raise GiveUp("no")
     if how == "snoozes" and job.client.get(f"{job.queue}/snoozed") is None:
@@ -129,6 +131,7 @@ def test_a_job_has_types_and_a_client(
     [
         ("raises", "dead", 5),
         ("raises once", "completed", 2),
+        ("is cancelled", "dead", 5),
         ("gives up", "dead", 1),
         ("snoozes", "completed", 1),
         ("bad effect", "dead", 1),

@@ -114,3 +114,31 @@ def test_a_call_is_recorded_as_the_effect_of_its_name(
     """A test can compare the two."""
     getattr(fake_cluster.client, method)(*arguments, **options)
     assert fake_cluster.effects() == [getattr(tremula, method)(*arguments, **options)]
+
+
+@job("numbers", max_attempts=1)
+async def end(job: JobContext, how: str) -> None:
+    if how == "fail":
+        pytest.fail("not expected")
+    if how == "range":
+        await job.client.range(prefix="a")
+    future = asyncio.get_running_loop().create_future()
+    if how == "cancelled":
+        future.cancel()
+    await future
+
+
+def test_no_exception_leaves_a_job_running(fake_cluster: FakeCluster) -> None:
+    """`raise_errors=False` hides neither a failure of the test nor a limit of the fake."""
+
+    async def time_out() -> None:
+        async with asyncio.timeout(0):
+            await fake_cluster.run_jobs_async(end, raise_errors=False)
+
+    fake_cluster.client.batch([submit(end, how) for how in ("cancelled", "fail", "range", "hang")])
+    for error in (pytest.fail.Exception, Rejected):
+        with pytest.raises(error):
+            fake_cluster.run_jobs(end, raise_errors=False)
+    with pytest.raises(TimeoutError):
+        asyncio.run(time_out())
+    assert [each.state for each in fake_cluster.jobs()] == ["dead", "dead", "dead", "ready"]

@@ -1,5 +1,6 @@
 """`LocalCluster` gives each test a new node. test_contract.py has more tests with one."""
 
+import threading
 from datetime import date
 from pathlib import Path
 from shutil import copytree
@@ -73,3 +74,17 @@ def test_a_worker_runs_while_time_is_frozen(local_cluster: LocalCluster) -> None
     with freezegun.freeze_time("2020-01-01"):
         assert local_cluster.client.submit(year).wait(timeout="60s") == 2020
     assert local_cluster.client.submit(year).wait(timeout="60s") > 2020
+
+
+def test_workers_stop_before_other_fixtures_end(
+    local_cluster: LocalCluster, request: pytest.FixtureRequest
+) -> None:
+    """Leftover jobs would otherwise call the real services once `monkeypatch` has restored them."""
+    before = set(threading.enumerate())
+    local_cluster.start_worker(year)
+    (worker,) = [each for each in {*threading.enumerate()} - before if "(_work)" in each.name]
+
+    def check() -> None:
+        assert not worker.is_alive()
+
+    request.addfinalizer(check)

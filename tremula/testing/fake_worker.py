@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -21,7 +22,8 @@ from tremula.runtime.context import JobContext, attach
 from tremula.runtime.logs import WorkerLog
 from tremula.runtime.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
 from tremula.runtime.routes import Routes, policy_of
-from tremula.tasks.callables import ON_ASYNCIO
+from tremula.runtime.tracebacks import error_text
+from tremula.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.testing.fake_jobs import NOT_SUPPORTED, SubmittedJob, now_ms, policy, rank, unsupported
 from tremula.testing.fake_state import FakeState, make_event
 from tremula.testing.functions import as_runnable, is_django_task
@@ -62,18 +64,30 @@ class FakeAttempt:
 
     def call(self) -> Outcome | Awaitable[Outcome]:
         """Call a sync function."""
-        if not self._is_django_task:
-            return call_job(self.function, self._context)
-        # Like Django's test client, keep the connection that has the test's transaction.
-        with (
-            patch("django.db.close_old_connections"),
-            patch("tremula.django.worker.checked_connections", nullcontext),
-        ):
-            return call_job(self.function, self._context)
+        with ExitStack() as stack:
+            if self._is_django_task:
+                # Like Django's test client, keep the connection that has the test's transaction.
+                stack.enter_context(patch("django.db.close_old_connections"))
+                stack.enter_context(patch("tremula.django.worker.checked_connections", nullcontext))
+            try:
+                return call_job(self.function, self._context)
+            except BaseException as error:
+                return Failed(error_text(error), cause=error)
 
     async def finish(self, begun: Awaitable[Outcome] | None) -> Outcome:
         """Await an async function, or what `call` has returned, on the current loop."""
-        rest = begun or await_job(self.function, self._context)
+        try:
+            return await self._await(begun or await_job(self.function, self._context))
+        except BaseException as error:
+            if _is_caller_cancelled(error):
+                with self._state.lock:  # a worker that stops returns its job too
+                    self._state.jobs.update(
+                        self._job.id, state="ready", attempt=self._job.attempt - 1
+                    )
+                raise
+            return Failed(error_text(error), cause=error)
+
+    async def _await(self, rest: Awaitable[Outcome]) -> Outcome:
         if trio.lowlevel.in_trio_task():
             async with open_trio_client() as self._trio_client:
                 with trio.CancelScope() as scope:
@@ -95,8 +109,8 @@ class FakeAttempt:
                     self._state.apply_atomically(items(outcome.effects))
                 except DefiniteError as error:
                     outcome = Failed(str(error), is_final=True, cause=error)
-                    raise_errors = raise_errors or error.code == NOT_SUPPORTED
             if isinstance(outcome, Failed):
+                raise_errors = raise_errors or any(map(_ends_the_test, errors_in(outcome.cause)))
                 event = self._context.delivery.event
                 outcome = outcome.under(policy_of(self.function), event, self._job.attempt)
             self._state.jobs.settle(self._job, outcome)
@@ -119,6 +133,21 @@ class FakeAttempt:
 
     def of_sync(self, origin: Origin) -> BlockingClient:
         return self._client
+
+
+def _is_caller_cancelled(error: BaseException) -> bool:
+    """A job also gets `CancelledError` if it awaits a cancelled task, which is its own failure."""
+    if trio.lowlevel.in_trio_task():
+        return any(isinstance(each, trio.Cancelled) for each in errors_in(error))
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def _ends_the_test(error: BaseException) -> bool:
+    """Return whether it is a limit of the fake, Ctrl-C, `pytest.fail` or the like."""
+    if isinstance(error, DefiniteError):
+        return error.code == NOT_SUPPORTED
+    return not isinstance(error, Exception | SystemExit | asyncio.CancelledError)
 
 
 def claim_jobs(

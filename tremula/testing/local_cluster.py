@@ -65,7 +65,7 @@ class LocalCluster:
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="tremula-")))
             ports = {name: _reserve_port(stack) for name in ("client", "peer", "http")}
-            self.endpoint = f"{HOST}:{ports['client']}"
+            self.endpoint: str = f"{HOST}:{ports['client']}"
             """The node's client address, which is also in `TREMULA_ENDPOINTS`."""
             stack.enter_context(redirect_clients(ports["client"]))
             self._process = self._start_node(ports, hooks, config)
@@ -76,6 +76,7 @@ class LocalCluster:
             if problems := self.client.hooks.settings()["load_problems"]:
                 raise RuntimeError(f"the node could not load its handlers: {problems}")
             self._wait_until(self._has_registered_handlers, "a handler")
+            stack.callback(self._stop_workers)
             self._stack = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -116,9 +117,13 @@ class LocalCluster:
             lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
         )
 
+    def _stop_workers(self) -> None:
+        while self._workers:
+            _, worker = self._workers.popitem()
+            worker.running.close()
+
     def _restart(self, queue: str, worker: _Worker) -> None:
         worker.running.close()
-        self._stack.push(worker.running)
         for work in filter(None, [list(worker.functions.values()), worker.run_task]):
             client = open_client()
             arguments = (client, queue, work, worker.concurrency)
