@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial, wraps
 from inspect import isawaitable
 from typing import NoReturn
@@ -16,13 +17,35 @@ from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine
 from simulation.testing.asyncio_clients import HandlerClients
 from simulation.testing.handlers import AttemptRecorder, LoadedHooks
+from simulation.testing.loop_choice import is_asyncio_handler, loop_of_handler
 from simulation.testing.step_crashes import Crashed
 from simulation.testing.virtual_loop import VirtualLoop
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import Loop
-from tremula.handlers.loop_choice import choose_loop
 from tremula.tasks.callables import ON_ASYNCIO, call_blocking, is_async, resolve
 from tremula.workflows.runtimes.blocking import take_turns
+
+
+@dataclass(kw_only=True)
+class HostPolicy:
+    """How all hosts of a run treat the user's functions."""
+
+    scenario_loop: Loop
+    fakes: list[object]
+    callbacks: bool | None  # None: only for asyncio code, and they may fail
+    notes: dict[str, str] = field(default_factory=dict)  # for a failed test, by callback
+    _has_asyncio: bool | None = None
+
+    def runs_callbacks(self, hooks: LoadedHooks) -> bool:
+        """Tests without asyncio may be from 0.4, whose nodes ran no callbacks."""
+        if self.callbacks is not None:
+            return self.callbacks
+        if self._has_asyncio is None:
+            self._has_asyncio = any(map(is_asyncio_handler, hooks.registry.functions.values()))
+        return self._has_asyncio or self.scenario_loop == "asyncio"
+
+    def loop_of(self, handler: Function) -> Loop:
+        return loop_of_handler(handler, self.fakes if self.scenario_loop == "trio" else ())
 
 
 class HandlerHost:
@@ -34,6 +57,7 @@ class HandlerHost:
         machine: Machine,
         load: Callable[[], LoadedHooks],
         attempts: AttemptRecorder,
+        policy: HostPolicy,
     ) -> None:
         self.loop = VirtualLoop(run, machine.name)
         self._run = run
@@ -41,7 +65,10 @@ class HandlerHost:
         self._load = load
         self._attempts = attempts
         self._loops: dict[Function, Loop] = {}
+        self._policy = policy
         self._hooks = load()
+        has_callbacks = bool(self._hooks.on_startup or self._hooks.on_shutdown)
+        self._runs_callbacks = has_callbacks and policy.runs_callbacks(self._hooks)
         self.registry = self._hooks.registry
         self._install(self._hooks)
 
@@ -52,10 +79,13 @@ class HandlerHost:
         await self._run_callbacks(self._hooks.on_shutdown)
 
     async def _run_callbacks(self, callbacks: list[Function]) -> None:
-        """An error fails the test immediately, instead of leaving it to wait for held handlers."""
         for callback in callbacks:
             name = getattr(callback, "__name__", type(callback).__name__)
+            if not self._runs_callbacks:
+                self._policy.notes[name] = f"the callback {name} did not run: see `callbacks=True`"
+                continue
             self._run.record(self._machine.name, f"callback {name}")
+            self._loops[callback] = loop_of_handler(callback)
             try:
                 with trio.fail_after(DEFAULT_LIMITS.host_callbacks_ms_max / 1000):
                     if is_async(callback):
@@ -63,13 +93,15 @@ class HandlerHost:
                     elif isawaitable(returned := callback()):
                         await self._await(callback, partial(resolve, returned))
             except Exception as error:
-                error.add_note(
-                    f"raised by the callback {name} on node {self._machine.name}: replace what it"
-                    " opens through `outside`, or pass callbacks=False"
+                if not self._machine.is_connected:
+                    return
+                self._policy.notes[name] = (
+                    f"the callback {name} on node {self._machine.name} raised {error!r}: replace"
+                    " what it opens through `outside`, or pass callbacks=False"
                 )
-                if self._machine.is_connected:
+                if self._policy.callbacks:
                     self._run.fail(error)
-                return
+                    return
 
     def _install(self, hooks: LoadedHooks) -> None:
         for handler_id, function in hooks.registry.functions.items():
@@ -126,8 +158,7 @@ class HandlerHost:
     async def _await(self, function: Function, call: Callable[[], object]) -> object:
         """Await `call()` on the loop of the user's function."""
         if function not in self._loops:
-            # A replay of one test must not depend on the other tests that pytest has imported.
-            self._loops[function] = choose_loop(function, follows_project=False)
+            self._loops[function] = self._policy.loop_of(function)
         if self._loops[function] == "trio":
             return await resolve(call())
 

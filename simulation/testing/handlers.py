@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import module_from_spec
-from inspect import unwrap
 from types import ModuleType
 from typing import Any
 
@@ -25,16 +24,16 @@ from hooks.configuration.sections import HooksConfig
 from hooks.handlers.inprocess import INLINE_ADVICE
 from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled
+from simulation.testing.callbacks import Callback, preset_globals, without_faked
 from simulation.testing.module_copies import execute_copy
 from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.handlers.context import HookContext
 from tremula.handlers.decorators import CALLBACKS
-from tremula.handlers.references import References, instructions
+from tremula.handlers.references import References
 from tremula.tasks.callables import is_wrong_loop
 
 HookSource = ModuleType | str | Callable[..., Any]
-_Callback = tuple[str, Callable[[], object]]  # with "startup" or "shutdown"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -79,7 +78,6 @@ class HookModules:
         hooks: Sequence[HookSource],
         outside: Mapping[str, object],
         reload: Sequence[ModuleType] = (),
-        runs_callbacks: bool = True,
     ) -> None:
         """Accept modules, module names or single functions, and raise if one is invalid."""
         if isinstance(hooks, ModuleType | str) or not isinstance(hooks, Sequence):
@@ -95,10 +93,10 @@ class HookModules:
                 self._functions.append(module)
         self._imported = [module for module in reload if module not in self._modules]
         self._outside = tuple(outside)
-        self._runs_callbacks = runs_callbacks
         self._check()
         registry, _ = self._execute(outside)
-        self._shared_callbacks = self._find_shared_callbacks(registry)
+        shared = self._find_shared_callbacks(registry)
+        self.shared_callbacks = without_faked(shared, preset_globals(shared))
         definitions, problems = with_registered(HooksConfig(), registry.found)
         if problems:
             raise ValueError("hooks: " + "; ".join(map(str, problems)))
@@ -131,22 +129,14 @@ class HookModules:
     def load(self, outside: Mapping[str, object]) -> LoadedHooks:
         """Load copies of the modules for one start of a node, with the `outside` names replaced."""
         registry, own_callbacks = self._execute(outside)
-        callbacks = [*self._shared_callbacks, *own_callbacks] if self._runs_callbacks else []
-        # A fake takes the place of a pool, so that pool is neither opened nor closed.
-        opened = {name for _, each in callbacks for name in _globals(each, "STORE_GLOBAL")}
-        faked = opened & set(outside)
-        callbacks = [
-            (when, each)
-            for when, each in callbacks
-            if not faked & _globals(each, "STORE_GLOBAL", "LOAD_GLOBAL")
-        ]
+        callbacks = without_faked([*self.shared_callbacks, *own_callbacks], outside)
         return LoadedHooks(
             registry,
             on_startup=[each for when, each in callbacks if when == "startup"],
             on_shutdown=[each for when, each in reversed(callbacks) if when == "shutdown"],
         )
 
-    def _find_shared_callbacks(self, registry: Registry) -> list[_Callback]:
+    def _find_shared_callbacks(self, registry: Registry) -> list[Callback]:
         """Return the callbacks of the modules that the handlers use, but that no node copies."""
         copied = {module.__name__ for module in (*self._imported, *self._modules)}
         used: set[str] = set()
@@ -154,7 +144,7 @@ class HookModules:
             used |= References(function).user_modules - copied
         return [(when, each) for when, each in CALLBACKS if each.__module__ in used]
 
-    def _execute(self, outside: Mapping[str, object]) -> tuple[Registry, list[_Callback]]:
+    def _execute(self, outside: Mapping[str, object]) -> tuple[Registry, list[Callback]]:
         registry = Registry()
         earlier_callbacks = len(CALLBACKS)
         modules = [*self._imported, *self._modules]
@@ -179,13 +169,6 @@ class HookModules:
         for function in self._functions:
             registry.add(function)
         return registry, callbacks
-
-
-def _globals(function: Function, *operations: str) -> set[str]:
-    """Return the global names on which a function performs one of these bytecode operations."""
-    code = getattr(unwrap(function), "__code__", None)
-    steps = [] if code is None else instructions(code)
-    return {step.argval for step in steps if step.opname in operations}
 
 
 def _install_module(name: str, module: ModuleType | None) -> None:

@@ -35,8 +35,9 @@ from simulation.node.hosts import Hosts, are_in_sync
 from simulation.node.machine import Machine
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.options import Options
+from simulation.testing.callbacks import restoring_globals
 from simulation.testing.failure_report import FailureReport
-from simulation.testing.handler_host import HandlerHost
+from simulation.testing.handler_host import HandlerHost, HostPolicy
 from simulation.testing.handlers import AttemptRecorder, HookModules
 from simulation.testing.loop_choice import loop_used_by
 from simulation.testing.outside import ExternalSystems
@@ -75,6 +76,7 @@ class Run(Hosts):
         modules: HookModules,
         outside: Mapping[str, object],
         loop: Loop,
+        callbacks: bool | None,
     ) -> None:
         """`labels` has an entry for every node, by name. `loop` is that of the scenario."""
         random = Random(seed)
@@ -86,6 +88,7 @@ class Run(Hosts):
         self.modules = modules
         self.attempts = AttemptRecorder(self.record, lambda: self.now)
         self.loop = loop
+        self.policy = HostPolicy(scenario_loop=loop, fakes=[*outside.values()], callbacks=callbacks)
         self.outside = ExternalSystems(outside, self.fork_random(), self, loop)
         self.faults = NodeFaults(self.stage, [])
         self.log: list[Event] = []  # as far as any node has applied it
@@ -131,12 +134,15 @@ class Run(Hosts):
             with (
                 tempfile.TemporaryDirectory(prefix="tremula-") as folder,
                 SimulatedDisks.installed() as disks,
+                restoring_globals(self.modules.shared_callbacks),
             ):
                 disks.seed(self.fork_random())
                 scheduler.run(self.random.getrandbits(64), main)
         finally:
             global_random.setstate(state)
         if self.problem is not None:
+            for note in self.policy.notes.values():
+                self.problem.add_note(note)
             raise self.problem
         return results[0]
 
@@ -433,7 +439,7 @@ class _HookMachine(Machine):
             return
         if not self.is_alive:
             load = partial(run.modules.load, run.outside.proxies_for(self))
-            self._host = HandlerHost(run, self, load, run.attempts)
+            self._host = HandlerHost(run, self, load, run.attempts, run.policy)
             self.registry = self._host.registry
         super().start()
 

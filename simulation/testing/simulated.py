@@ -20,7 +20,7 @@ from simulation.testing.loop_choice import loop_used_by
 from simulation.testing.run import Run
 from simulation.testing.step_crashes import crashing_steps
 from simulation.testing.time_skipping import skip_operation
-from simulation.testing.virtual_loop import ordered_as_completed
+from simulation.testing.virtual_loop import repeatable_asyncio
 from tremula.handlers.decorators import Loop
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class SimulatedCluster:
         reload: Sequence[ModuleType] = (),
         within_s: float = LIMIT_S,
         loop: Loop | None = None,
-        callbacks: bool = True,
+        callbacks: bool | None = None,
     ) -> T:
         """Run `scenario(cluster)` on a fresh cluster with these hooks, and return its result.
 
@@ -60,7 +60,9 @@ class SimulatedCluster:
         - `reload`: modules that the hooks import and whose state must die with a node.
         - `within_s`: the virtual seconds that the scenario may take, apart from skipped time.
         - `loop`: "asyncio" or "trio" for the scenario; by default the one that it uses, or trio.
-        - `callbacks`: whether the nodes run `@on_startup` and `@on_shutdown`.
+        - `callbacks`: whether the nodes run `@on_startup` and `@on_shutdown`, whose errors then
+          fail the test. `loop="asyncio"` implies it. Otherwise they run only for asyncio code, and
+          may fail.
         """
         __tracebackhide__ = True
         if not inspect.iscoroutinefunction(scenario):
@@ -69,6 +71,8 @@ class SimulatedCluster:
             raise RuntimeError("run is called from an ordinary test: def, not async def")
         if loop not in (None, *get_args(Loop)):
             raise ValueError(f'loop={loop!r}: expected "asyncio" or "trio"')
+        if callbacks is None and loop == "asyncio":
+            callbacks = True
         loop = loop or loop_used_by(scenario, "trio")
         _refuse_open_states()
         every = {name: dict[str, str]() for name in _names(nodes)}
@@ -76,12 +80,13 @@ class SimulatedCluster:
             if name not in every:
                 raise ValueError(f"labels: no node is called {name!r}, only {', '.join(every)}")
             every[name] |= given
-        modules = HookModules(hooks, outside or {}, reload, callbacks)
+        modules = HookModules(hooks, outside or {}, reload)
         self._runs += 1
-        run = self._last = Run(f"{self.seed}/{self._runs}", every, modules, outside or {}, loop)
+        seed = f"{self.seed}/{self._runs}"
+        run = self._last = Run(seed, every, modules, outside or {}, loop, callbacks)
         run.attempts.crashes_jobs = self.crash_steps
         crashes = crashing_steps() if self.crash_steps else nullcontext()
-        with skip_operation(), ordered_as_completed(), crashes:
+        with skip_operation(), repeatable_asyncio(), crashes:
             return run.play(Cluster(run), scenario, within_s)
 
     def story(self) -> list[str]:

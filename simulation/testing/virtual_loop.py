@@ -42,6 +42,22 @@ class _Task(asyncio.Task[Any]):
         return self._number
 
 
+class _Future(asyncio.Future[Any]):
+    """Like `_Task`, for the sets that `asyncio.wait` returns."""
+
+    def __init__(self, *, number: int, loop: VirtualLoop) -> None:
+        self._number = number
+        super().__init__(loop=loop)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class _GatheringFuture(asyncio.tasks._GatheringFuture):  # type: ignore[name-defined,misc]
+    def __hash__(self) -> int:
+        return hash(self._children[0])
+
+
 class _NoSelector:
     def select(self, timeout: float | None) -> list[object]:
         return []
@@ -178,6 +194,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         return _Task(coro, number=next(self._numbers), loop=self, **options)
 
+    def create_future(self) -> asyncio.Future[Any]:
+        return _Future(number=next(self._numbers), loop=self)
+
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
         self._wake()
         return super().call_soon(callback, *args, context=context)
@@ -250,12 +269,15 @@ async def in_trio(function: Callable[[], Awaitable[T]]) -> T:
 
 
 @contextmanager
-def ordered_as_completed() -> Iterator[None]:
-    """Make `asyncio.as_completed` start its coroutines in order, instead of by memory address."""
+def repeatable_asyncio() -> Iterator[None]:
+    """Keep memory addresses from ordering the coroutines of `as_completed`, or sets of gathers."""
     original = asyncio.as_completed
 
     def as_completed(awaitables: Iterable[Awaitable[Any]], **options: Any) -> Any:
         return original(list(map(asyncio.ensure_future, dict.fromkeys(awaitables))), **options)
 
-    with patch.object(asyncio, "as_completed", as_completed):
+    with (
+        patch.object(asyncio, "as_completed", as_completed),
+        patch.object(asyncio.tasks, "_GatheringFuture", _GatheringFuture),
+    ):
         yield

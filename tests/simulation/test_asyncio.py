@@ -223,3 +223,17 @@ def test_a_socket_and_an_endless_scenario_fail_the_test() -> None:
         play(lambda *_: asyncio.open_connection("127.0.0.1", 0))
     with pytest.raises(AssertionError, match="did not finish within 2 virtual s"):
         play(lambda *_: asyncio.sleep(3), within_s=2)
+
+
+def test_sets_of_futures_have_the_same_order_in_every_run() -> None:
+    """`asyncio.wait` returns such sets."""
+    kept: list[object] = []  # so that the second run gets other addresses
+
+    async def scenario(cluster: Cluster, calls: list[str]) -> None:
+        loop = asyncio.get_running_loop()
+        futures = [loop.run_in_executor(None, str, number) for number in range(20)]
+        done, _ = await asyncio.wait([*futures, *map(asyncio.gather, futures)])
+        kept.append(done)
+        calls.extend(str(each.result()) for each in done)
+
+    assert play(scenario) == play(scenario)
