@@ -4,11 +4,11 @@ from contextlib import suppress
 
 import trio
 
-from tremula import Client, LockLost, put
+from tremula import LockLost, TrioClient, put
 from tremula.testing import Cluster, SimulatedCluster
 
 
-async def write_report(client: Client, text: str) -> None:
+async def write_report(client: TrioClient, text: str) -> None:
     with suppress(LockLost):
         async with client.lock("report", ttl="5s") as lock:
             await trio.sleep(1)  # the work
