@@ -322,6 +322,13 @@ def test_the_django_reference_matches_the_source() -> None:
             assert [name for name in fields if f"| `{name}` |" not in page] == []
 
 
+def test_every_public_attribute_has_a_type() -> None:
+    """Annotate its assignment, even if mypy can infer the type."""
+    for item in python_reference.items():
+        for name, member in item.members.items():
+            assert member.signatures or member.annotation, f"{item.name}.{name}"
+
+
 def test_every_public_name_has_a_description() -> None:
     """Add a docstring or a comment, or list the name as internal in python_pages.toml."""
     assert list(python_reference.undescribed()) == []
