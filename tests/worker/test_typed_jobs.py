@@ -162,6 +162,8 @@ def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
     """An event starts one of them."""
     receipt = jobs.Receipt(ORDER, date(2027, 1, 2), "none")
     assert client.start_workflow(jobs.fulfil_all, [ORDER] * 2).wait(timeout=LONG) == [receipt] * 2
+    run = client.start_workflow(jobs.fulfil_with_key, ORDER)
+    assert run.wait(timeout=LONG) == ["position", "name"]
 
     def started() -> Any:
         client.publish("orders.placed", {"id": str(ORDER.id), "price": "1.10"}, key="7")

@@ -140,6 +140,14 @@ def fulfil_all(run: BlockingRun, orders: list[Order]) -> list[Receipt]:
     return run.map("send", send, orders)
 
 
+@workflow("typed")
+def fulfil_with_key(run: BlockingRun, order: Order) -> list[str]:
+    return [
+        run.child("send", send, order, "position", priority=1).key,
+        run.child("send", send.using(key="option"), order=order, key="name").key,
+    ]
+
+
 if __name__ == "__main__":
     functions = [each for each in list(globals().values()) if hasattr(each, "using")]
     with open_client() as client:

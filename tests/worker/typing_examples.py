@@ -145,3 +145,15 @@ async def on_trio(client: TrioClient, day: date) -> None:
     assert_type(await (await client.find_run(flow, "1")).wait(), float)
     await client.submit(send, 1)  # type: ignore
     await client.start_workflow(flow, "today")  # type: ignore
+
+
+@job("mail")
+def remind(job: JobContext, day: date, times: int, note: str = "") -> bytes:
+    return b""
+
+
+async def children_with_several_arguments(run: Run, blocking: BlockingRun, day: date) -> None:
+    assert_type(await run.child("a", remind, day, 2), bytes)
+    assert_type(blocking.child("b", remind.using(key="option"), day, times=2), bytes)
+    await run.child("c", remind, day, "twice")  # type: ignore
+    blocking.child("d", remind, day)  # type: ignore

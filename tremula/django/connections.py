@@ -41,9 +41,8 @@ def _has_transaction(connection: Any) -> bool:
         return True
     if connection.connection is None or connection.vendor not in ("postgresql", "sqlite"):
         return False
-    return connection.autocommit and not commits_immediately(
-        connection.connection
-    )  # a BEGIN in SQL
+    # Django does not know of a BEGIN in raw SQL.
+    return connection.autocommit and not commits_immediately(connection.connection)
 
 
 class _CheckingExecutor(ThreadPoolExecutor):

@@ -134,7 +134,7 @@ class HookContext:
         Return False if the job was cancelled. Outside a job this does nothing.
         """
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
-            raise ValueError(f"percent: from 0 to 100, got {percent!r}")
+            raise ValueError(f"percent: an integer from 0 to 100, got {percent!r}")
         if self.job is None:
             return True
         self.job.report(f"{text}\n" if text else "", percent)

@@ -7,7 +7,7 @@ it, and a later version of the function can add a parameter with a default.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
 from inspect import Parameter
 from types import GenericAlias
@@ -35,8 +35,12 @@ class Arguments:
         return bool(self._signature.parameters)
 
     @property
-    def are_optional(self) -> bool:
-        return not self._required
+    def names(self) -> Collection[str]:
+        return self._signature.parameters
+
+    def are_complete(self, names: Collection[str]) -> bool:
+        """Return whether the names include all required parameters."""
+        return all(name in names for name in self._required)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any] | None:
         """Return the payload. Raises TypeError or ValueError if a worker could not restore it."""

@@ -7,10 +7,15 @@ from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
 
 from tremula.effects import Effects
+from tremula.jobs.functions import Submittable
 from tremula.jobs.options import JobOptions
 from tremula.workflows.pending import Pending, finish
 from tremula.workflows.run import Run
-from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
+from tremula.workflows.starting import (
+    TargetWithoutInput,
+    TypedTarget,
+    UntypedTarget,
+)
 from tremula.workflows.types import StepFailed, StepOptions, WithEffects
 
 P = ParamSpec("P")
@@ -105,6 +110,15 @@ class BlockingRun:
     def child(
         self,
         name: str,
+        target: Submittable[P, T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
+    @overload
+    def child(
+        self,
+        name: str,
         target: TargetWithoutInput[T],
         *,
         id: str | None = None,
@@ -125,12 +139,12 @@ class BlockingRun:
         name: str,
         target: Any,
         input: object = None,
-        *,
+        *more: Any,
         id: str | None = None,
-        **options: Unpack[JobOptions],
+        **options: Any,
     ) -> Any:
         """See `Run.child`."""
-        return finish(self._run.child(name, target, input, id=id, **options))
+        return finish(self._run.child(name, target, input, *more, id=id, **options))
 
     @overload
     def map(

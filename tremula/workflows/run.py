@@ -9,6 +9,7 @@ from functools import wraps
 from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from tremula.effects import Effect, Effects, as_list, submit
+from tremula.jobs.functions import P, Submittable
 from tremula.jobs.options import JobOptions
 from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.results import limited_json, result_type
@@ -25,6 +26,7 @@ from tremula.workflows.starting import (
     TypedTarget,
     UntypedTarget,
     encode_input,
+    start_child,
     start_workflow,
 )
 from tremula.workflows.steps import ClockCall, StepCall
@@ -196,6 +198,15 @@ class Run:
     def child(
         self,
         name: str,
+        target: Submittable[P, T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Pending[T]: ...
+    @overload
+    def child(
+        self,
+        name: str,
         target: TargetWithoutInput[T],
         *,
         id: str | None = None,
@@ -217,15 +228,16 @@ class Run:
         name: str,
         target: Any,
         input: object = None,
-        *,
+        *more: Any,
         id: str | None = None,
-        **options: Unpack[JobOptions],
+        **options: Any,
     ) -> Pending[Any]:
         """Start a workflow or a job, and wait for its result.
 
-        With an `id`, it can be found and signalled. Raises StepFailed, also if the id is taken.
+        A job takes its arguments as in `submit`, and other keywords are its options. With an `id`,
+        the child can be found and signalled. Raises StepFailed, also if the id is taken.
         """
-        job = start_workflow(target, input, id=id, **options)
+        job = start_child(target, [input, *more], id, options)
         call = ChildCall(self._journal, self._names.assign(name), [job], result_type(target))
         return self._execution.submit(call)
 

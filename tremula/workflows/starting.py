@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from inspect import Parameter
 from types import CodeType
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
@@ -99,18 +99,41 @@ def start_workflow(
     **options: Unpack[JobOptions],
 ) -> Effect:
     """Start a run, unless the workflow has one with this `id`. The options are those of a job."""
+    given = options if headers is None else {**options, "headers": headers}
+    return _submission(target, [input], {}, id, given)
+
+
+def start_child(
+    target: Target, inputs: Sequence[object], id: str | None, keywords: dict[str, Any]
+) -> Effect:
+    """Like `start_workflow`, but a keyword that names a job's parameter is its argument."""
+    job = definition_of(target)
+    names = () if job is None else job.arguments.names
+    arguments = {name: value for name, value in keywords.items() if name in names}
+    options = {name: value for name, value in keywords.items() if name not in names}
+    return _submission(target, inputs, arguments, id, options)
+
+
+def _submission(
+    target: Target,
+    inputs: Sequence[object],
+    arguments: dict[str, Any],
+    id: str | None,
+    options: Any,
+) -> Effect:
+    input, *more = inputs
     job = definition_of(target)
     merged: Any = options if job is None else dict(job.using(**options).options)
-    if headers is not None:
-        merged["headers"] = headers
     if id is not None:
         merged["unique_key"] = unique_key_of(target, id)
         if "unique_ms" not in merged:
             merged.setdefault("unique", UNIQUE)
     payload: object
     if job is not None and job.arguments:  # the input is its first argument
-        is_omitted = input is None and job.arguments.are_optional
-        payload = job.arguments.encode([] if is_omitted else [input], {})
+        is_omitted = input is None and not more and job.arguments.are_complete(arguments)
+        payload = job.arguments.encode([] if is_omitted else inputs, arguments)
+    elif more:
+        raise TypeError("only a @job function takes several arguments: combine them in a dataclass")
     else:
         payload = encode_input(getattr(target, DEFINITION, None), input)
     queue, name = address_of(target)

@@ -223,7 +223,7 @@ class Job:
             else:
                 settle(self, "nack", [outcome.retry_in_ms, outcome.error], None, None)
         except Fenced:
-            log.warning("%r was lost: another worker has it", self, extra={"job_id": self.id})
+            log.warning("%r was lost: its lease has ended", self, extra={"job_id": self.id})
         if not isinstance(outcome, Completed) or outcome.effects:
             self._holder.expedite()  # further work waits for this outcome
 
@@ -258,7 +258,7 @@ class Job:
     async def progress(self, percent: int | None = None, text: str = "") -> bool:
         """Report progress and add a line to the job's log. Return False if it was cancelled."""
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
-            raise Malformed(f"percent: from 0 to 100, got {percent!r}")
+            raise Malformed(f"percent: an integer from 0 to 100, got {percent!r}")
         self.report_nowait(self.output.take_all())
         is_active = await self._holder.report_progress(self, percent, f"{text}\n" if text else "")
         if not is_active:
