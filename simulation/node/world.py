@@ -300,6 +300,8 @@ class World(Environment):
                     machine.start()
                 await trio.sleep(CHECK_EVERY_S)
             return
+        if down := [name for name, machine in self.machines.items() if not machine.is_up]:
+            what = f"{what} (the nodes {down} are down or still stopping)"
         raise Violation(f"not within {RECOVERY_S:.0f} s after the faults: {what}")
 
     def fail(self, problem: Exception) -> None:

@@ -83,7 +83,7 @@ class FakeNode:
         """Return an empty index, so that every query scans the events."""
         return IndexView([], None)
 
-    def submit(self, operation: bytes, done: Done) -> None:
+    def submit(self, operation: bytes, done: Done, is_own: bool = False) -> None:
         """See `ServedNode`."""
         self.request_count += 1
         if self.leader is None:

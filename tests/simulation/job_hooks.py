@@ -42,3 +42,10 @@ async def export(context: HookContext) -> object:
     """Take a minute."""
     await trio.sleep(60)
     return context.attempt
+
+
+@job("long")
+async def write_late(context: HookContext) -> None:
+    """Use the client after a second."""
+    await trio.sleep(1)
+    await context.client.put("written", b"late")

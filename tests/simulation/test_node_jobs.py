@@ -97,6 +97,23 @@ def test_a_node_that_stops_hands_its_job_back() -> None:
     SimulatedCluster(0).run(scenario, hooks=[job_hooks])
 
 
+@pytest.mark.parametrize("has_rule", [False, True])
+def test_a_stopping_node_accepts_the_writes_of_its_handlers(has_rule: bool) -> None:
+    """Otherwise their attempts could not finish. Veto rules give writes another path."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            if has_rule:
+                await client.vetoes.set("allow", "true", keys="written")
+            handle = await client.submit("long", "write_late")
+            await cluster.eventually(lambda: cluster.attempts("write_late"))
+            cluster.stop(cluster.attempts("write_late")[0].node)
+            await handle.wait(timeout="3m")
+            assert len(cluster.attempts("write_late")) == 1
+
+    SimulatedCluster(0).run(scenario, hooks=[job_hooks])
+
+
 def test_a_cancelled_job_ends_at_once() -> None:
     """Cancelling a job cancels its async handler."""
 

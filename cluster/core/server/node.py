@@ -61,8 +61,11 @@ class ServedNode(Protocol):
     def open_index(self) -> IndexView:
         """Open the current event index for one query in a thread. The caller closes it."""
 
-    def submit(self, operation: bytes, done: Done) -> None:
-        """Replicate a packed operation, and call `done` once this node has applied it."""
+    def submit(self, operation: bytes, done: Done, is_own: bool = False) -> None:
+        """Replicate a packed operation, and call `done` once this node has applied it.
+
+        A node that is stopping accepts only its own, which include those of its handlers.
+        """
 
     def disk_refusal(self) -> DiskFull | None:
         """Return the error for requests that grow the state, while the disks are nearly full."""

@@ -57,9 +57,9 @@ class Proposer:
 
     def submit_for(self, rights: Rights) -> Submit:
         """Return the function that submits the operations of a client with these rights."""
-        if not self._gate.is_on:
-            return self._node.submit
-        return self._gate.submit_exempt if rights.is_handler else self._gate.submit
+        if self._gate.is_on:
+            return self._gate.submit_exempt if rights.is_handler else self._gate.submit
+        return partial(self._node.submit, is_own=True) if rights.is_handler else self._node.submit
 
     def propose(
         self,

@@ -176,10 +176,9 @@ class VetoGate(WriteGate):
         """Propose a handler's own operation, which is exempt from veto rules."""
         request = _Request(operation, *_unpack(operation))
         active = self._node.machine.states[RuleCache].active
-        if active is None or not may_apply(active, request.name, request.args):
-            self._node.submit(operation, done)
-        else:
-            self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
+        if active is not None and may_apply(active, request.name, request.args):
+            operation = _wrapped(request, [None, [], [], request.name, request.args])
+        self._node.submit(operation, done, is_own=True)
 
     def redact(self, name: str, args: Args, grants: Grants, done: Done, result: object) -> None:
         done(redact_veto(result, name, args, grants, self._node.machine.states[RuleCache].active))
