@@ -30,5 +30,5 @@ class Environment:
 
     def install_offline(self, wheel: Path) -> None:
         """Install or upgrade a wheel. Its dependencies are those of the tests' environment."""
-        self.install("--upgrade", "--no-deps", "--no-index", wheel)
+        self.install("--upgrade", "--no-compile", "--no-deps", "--no-index", wheel)
         (self.packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))

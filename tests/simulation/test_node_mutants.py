@@ -11,6 +11,7 @@ import os
 import re
 import tomllib
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -47,6 +48,8 @@ ALL = (
 )  # fmt: skip
 SINGLE_NODE_SEEDS = 6
 """Most bugs outside Raft also show on a single node, at a third of the cost."""
+SHORT_S = 1.5
+"""Many checks come at the end of a run, although the bug strikes in its first second."""
 RUNS_FILE = Path(__file__).with_name("catching_runs.toml")
 
 
@@ -55,6 +58,7 @@ class Run(NamedTuple):
 
     seed: int
     nodes: int
+    is_short: bool = False  # its faults and workloads end after SHORT_S
 
 
 RECORDED = {name: Run(**run) for name, run in tomllib.loads(RUNS_FILE.read_text()).items()}
@@ -67,7 +71,7 @@ def test_a_planted_bug_is_caught(mutant: Mutant) -> None:
     run = find_cheap_run(mutant) or search_seeds(mutant)
     assert run, f"not caught in {SEEDS_MAX} seeds"
     if os.environ.get("TREMULA_RECORD_RUNS"):
-        record_run(mutant, run)
+        record_run(mutant, shorten_run(mutant, run))
 
 
 @pytest.mark.full
@@ -82,6 +86,8 @@ def find_cheap_run(mutant: Mutant) -> Run | None:
     if recorded := RECORDED.get(str(mutant)):
         if is_caught(mutant, recorded):
             return recorded
+        if recorded.is_short and is_caught(mutant, whole := recorded._replace(is_short=False)):
+            return whole
         if recorded.nodes > 1:
             return None
     runs = (Run(seed, 1) for seed in range(SINGLE_NODE_SEEDS))
@@ -97,6 +103,14 @@ def search_seeds(mutant: Mutant) -> Run | None:
     return next((run for run in runs if is_caught(mutant, run)), None)
 
 
+def shorten_run(mutant: Mutant, run: Run) -> Run:
+    """Return the short form of a run, if that fails with the bug and passes without it."""
+    if run.is_short or mutant.pinned.get("safety_s", inf) <= 2 * SHORT_S:
+        return run
+    short = run._replace(is_short=True)
+    return short if is_caught(mutant, short) and not violation_for(mutant, short) else run
+
+
 def is_caught(mutant: Mutant, run: Run) -> bool:
     """Plant the bug, and return whether the intended check fails."""
     with pytest.MonkeyPatch.context() as patch:
@@ -109,7 +123,10 @@ def violation_for(mutant: Mutant, run: Run) -> str:
     drawn = replace(World(run.seed, mutant.nodes).options, nodes=run.nodes, workloads=())
     # Unless a bug needs these, a new limit must not invalidate its recorded run.
     drawn = replace(drawn, limits={}, burst_s=0.0, interference=())
-    world = World(run.seed, run.nodes, options=replace(drawn, **mutant.pinned))
+    options = replace(drawn, **mutant.pinned)
+    if run.is_short:
+        options = replace(options, safety_s=SHORT_S)
+    world = World(run.seed, run.nodes, options=options)
     try:
         world.run()
     except Exception as problem:
@@ -135,5 +152,7 @@ def record_run(mutant: Mutant, run: Run) -> None:
         file.seek(0)
         file.write("# Written by test_node_mutants.py, with TREMULA_RECORD_RUNS=1.\n")
         for name in sorted(runs.keys() & map(str, ALL)):
-            file.write("{} = {{ seed = {seed}, nodes = {nodes} }}\n".format(name, **runs[name]))
+            seed, nodes, is_short = Run(**runs[name])
+            length = ", is_short = true" if is_short else ""
+            file.write(f"{name} = {{ seed = {seed}, nodes = {nodes}{length} }}\n")
         file.truncate()
