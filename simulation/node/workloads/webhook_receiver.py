@@ -142,7 +142,8 @@ class Receiver:
     async def _respond_to_challenge(self, request: Request) -> Response:
         await trio.sleep(0.2)
         webhook, challenge = self.webhook, request.headers["webhook-challenge"]
-        secret = webhook.versions[-1].secrets[0].text
+        # Not the newest version: a rotation with an unknown outcome may never take effect.
+        secret = webhook.versions[webhook.state.version or 0].secrets[0].text
         assert secret is not None, "the owner of a verified webhook chooses its secrets"
         status, shown = 204, challenge_response(secret, webhook.name, challenge)
         lie = self.random.randrange(8) if self.is_flaky else None
