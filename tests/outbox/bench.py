@@ -76,16 +76,18 @@ def direct_rate(client: Client, rows: int, size: int, in_flight: int, kind: str)
 
 
 def throughput(client: Client, database: psycopg.Connection, rows: int, kind: str) -> None:
-    ratios: dict[tuple[int, int], list[float]] = {each: [] for each in BATCHING}
+    rates: dict[tuple[int, int], list[tuple[float, float]]] = {each: [] for each in BATCHING}
     for _ in range(ROUNDS):
         relayed = relay_rate(client, database, rows, kind)
         time.sleep(rows / 50_000)  # direct publishing must not pay for indexing the relay's events
-        for (size, in_flight), found in ratios.items():
+        for (size, in_flight), found in rates.items():
             direct = direct_rate(client, rows, size, in_flight, kind)
-            found.append(relayed / direct)
+            found.append((relayed, direct))
             print(f"relay {relayed:,.0f}/s, publish_batch ({in_flight} x {size}) {direct:,.0f}/s")
-    for (size, in_flight), found in ratios.items():
-        print(f"ratio for {kind}, {in_flight} x {size}: {median(found):.2f} (target: 0.5 or more)")
+    for (size, in_flight), found in rates.items():
+        ratio = median(relayed / direct for relayed, direct in found)
+        medians = " and ".join(f"{median(side):,.0f}/s" for side in zip(*found, strict=True))
+        print(f"{kind}, {in_flight} x {size}: {medians}, ratio {ratio:.2f} (target: 0.5 or more)")
 
 
 def latency(client: Client, database: psycopg.Connection) -> None:
@@ -108,7 +110,10 @@ def latency(client: Client, database: psycopg.Connection) -> None:
     print(f"median of a direct publish: {median(direct) * 1000:.2f} ms")
     for name, times in ("start", relayed), ("end", after_commit):
         ratio = median(times) / median(direct)
-        print(f"latency ratio from the {name} of COMMIT: {ratio:.2f} (target: 3 or less)")
+        print(
+            f"from the {name} of COMMIT: {median(times) * 1000:.2f} ms,"
+            f" ratio {ratio:.2f} (target: 3 or less)"
+        )
 
 
 def memory(client: Client, database: psycopg.Connection, rows: int, pid: int) -> None:
