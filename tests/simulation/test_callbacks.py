@@ -82,7 +82,7 @@ class TrioPool:
         yield self
 
     async def put(self, row: str) -> None:
-        await trio.sleep(0.01)
+        await trio.sleep(0.01)  # sleep: on virtual time
         self.rows.append(row)
 
 

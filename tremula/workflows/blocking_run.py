@@ -134,14 +134,14 @@ class BlockingRun:
         id: str | None = None,
         **options: Unpack[JobOptions],
     ) -> Any: ...
-    def child(
+    def child(  # type: ignore[misc]  # `options` also receives a job's keyword arguments
         self,
         name: str,
         target: Any,
         input: object = None,
         *more: Any,
         id: str | None = None,
-        **options: Any,
+        **options: Unpack[JobOptions],
     ) -> Any:
         """See `Run.child`."""
         return finish(self._run.child(name, target, input, *more, id=id, **options))

@@ -222,7 +222,7 @@ class Run:
         id: str | None = None,
         **options: Unpack[JobOptions],
     ) -> Pending[Any]: ...
-    @_checked
+    @_checked  # type: ignore[misc]  # `options` also receives a job's keyword arguments
     def child(
         self,
         name: str,
@@ -230,7 +230,7 @@ class Run:
         input: object = None,
         *more: Any,
         id: str | None = None,
-        **options: Any,
+        **options: Unpack[JobOptions],
     ) -> Pending[Any]:
         """Start a workflow or a job, and wait for its result.
 

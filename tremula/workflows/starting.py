@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from types import CodeType
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
@@ -104,7 +104,7 @@ def start_workflow(
 
 
 def start_child(
-    target: Target, inputs: Sequence[object], id: str | None, keywords: dict[str, Any]
+    target: Target, inputs: Sequence[object], id: str | None, keywords: Mapping[str, Any]
 ) -> Effect:
     """Like `start_workflow`, but a keyword that names a job's parameter is its argument."""
     job = definition_of(target)
