@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 import apsw
 
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.terms import Scope
 from hooks.execution.partition import Item
 from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
@@ -77,7 +78,16 @@ class Predecessors:
             return known
         number = definition.partition_of(delivery.order_key)
         group = definition.group_of(self._node)
-        return groups.is_completed(connection, group, number, delivery.revision) is not False
+        completed = groups.is_completed(connection, group, number, delivery.revision)
+        return not self._will_get(definition, delivery.revision) if completed is None else completed
+
+    def _will_get(self, definition: HandlerDefinition, revision: int) -> bool:
+        """Return whether a new handler, whose group does not exist yet, will get this event."""
+        lacks_code = definition.scope is Scope.NODE and definition.name not in self._works
+        if lacks_code or not definition.gets_events:
+            return False
+        start = definition.start
+        return start <= revision if isinstance(start, int) else start == "earliest"
 
 
 def circular(after: Mapping[str, Iterable[str]]) -> list[str]:

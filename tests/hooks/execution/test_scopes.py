@@ -280,6 +280,22 @@ async def test_handler_waits_for_its_predecessors(clock: MockClock) -> None:
         assert later not in [run.revision for run in fleet.begun if run.handler == "first"]
 
 
+async def test_after_waits_for_a_handler_whose_group_is_created_later(clock: MockClock) -> None:
+    """It does not wait for one that will start after the event."""
+    async with running_fleet() as fleet:
+        elsewhere = {"scope": "selector", "selector": {"zone": "x"}}
+        fleet.add_handler("first", returns_immediately, **elsewhere)
+        fleet.add_handler("new", returns_immediately, start="latest", **elsewhere)
+        fleet.add_handler("then", returns_immediately, after=["first"])
+        fleet.add_handler("free", takes_10_ms, after=["new"])
+        revision = fleet.cluster.put("k")
+        await fleet.start("a")
+        await until(lambda: fleet.revisions("free"))
+        await fleet.start("b", labels={"b": {"zone": "x"}})
+        await until(lambda: fleet.revisions("then") == [revision])
+        assert [run.handler for run in fleet.ended] == ["free", "first", "then"]
+
+
 async def test_dependency_cycle_does_not_deadlock(clock: MockClock) -> None:
     """A cycle of `after` dependencies, which files of different nodes can form, does not
     deadlock."""
