@@ -323,3 +323,20 @@ def test_a_failed_commit_is_not_followed_by_one_that_skips_its_entries(
             log.commit()
     assert log.persisted_index == persisted
     log.close()
+
+
+def test_nothing_is_written_after_a_failed_commit(path: Path) -> None:
+    """Other tasks run until the node has stopped. Their notes would get no checksum."""
+    log = SqliteLog.open(path)
+    term = log.term
+    log._connection.set_commit_hook(lambda: True)  # rolls back, like a failed fsync
+    log.set_term(term + 1, "a")
+    with pytest.raises(StorageFailed):
+        log.commit()
+    log._connection.set_commit_hook(None)
+    with pytest.raises(StorageFailed):
+        log.set_meta("addresses", "[]")
+    log.close()
+    log = SqliteLog.open(path)
+    assert (log.term, log.get_meta("addresses")) == (term, None)
+    log.close()

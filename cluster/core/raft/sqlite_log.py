@@ -68,6 +68,7 @@ class SqliteLog(LogStore):
         self.persisted_term = self.term
         self._chain = chain
         self._open = False  # whether a transaction is open
+        self._failure: str | None = None  # of the first write that failed
         # Appended entries are written at commit, so that a leader can send them first.
         self._unwritten: list[tuple[int, int, bytes, int]] = []
         self._meta_dirty = False
@@ -252,9 +253,13 @@ class SqliteLog(LogStore):
         self._unwritten.clear()  # only now: after a failure, no commit may succeed without them
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
+        # A failure may have ended the transaction, so a later statement would commit on its own.
+        if self._failure is not None:
+            raise StorageFailed(self._path, self._failure)
         try:
             self._cursor.execute(statement, bindings)
         except apsw.Error as error:
+            self._failure = str(error)
             raise StorageFailed(self._path, str(error)) from error
 
 
