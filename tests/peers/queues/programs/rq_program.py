@@ -1,6 +1,6 @@
 """RQ on Redis."""
 
-from program import PAYLOAD, batches, no_op, obey
+from program import PAYLOAD, batches, no_op, serve_commands
 from redis import Redis
 from rq import Queue, SimpleWorker
 
@@ -27,4 +27,4 @@ def submit(socket: str) -> None:
     def unfinished() -> int:
         return queue.count + queue.started_job_registry.get_job_count(cleanup=False)
 
-    obey(enqueue, unfinished)
+    serve_commands(enqueue, unfinished)
