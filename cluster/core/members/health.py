@@ -29,7 +29,15 @@ def describe(
         "entry_version": core.versions.agreed,
         "members": members,
         "waiting": [each.name for each in candidates if not core.members.has(each.name, each.uid)],
+        "read_rounds": _read_rounds(core, members),
     }
+
+
+def _read_rounds(core: Core, members: list[dict[str, Any]]) -> list[list[int]]:
+    """Return `[term, round]` of the newest round, and of the newest that healthy peers echoed."""
+    healthy = {each["name"] for each in members if each["state"] == HEALTHY}
+    echoed = [peer.round for name, peer in core.progress().items() if name in healthy]
+    return [[core.term, core.read_round], [core.term, min(echoed, default=core.read_round)]]
 
 
 def _describe_member(

@@ -71,6 +71,11 @@ class Replicator(Consensus):
         """Return the replication progress of each peer; empty unless this node leads."""
         return self._progress
 
+    @property
+    def read_round(self) -> int:
+        """The number of this term's newest round of reads, which peers echo."""
+        return self._rounds.number
+
     def compensate_stall(self, now: float, stalled: float) -> None:
         super().compensate_stall(now, stalled)
         for progress in self._progress.values():
