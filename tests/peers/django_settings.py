@@ -5,6 +5,7 @@ from tests.django.project import settings
 DATABASES = settings.DATABASES
 INSTALLED_APPS = [*settings.INSTALLED_APPS, "django_tasks_db"]
 TASKS = {
-    "default": {"BACKEND": "django_tasks_db.DatabaseBackend"},
+    **settings.TASKS,  # the project's tasks name these backends and their queues
+    "default": {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": []},
     "tremula": {"BACKEND": "tremula.django.backend.TremulaBackend"},
 }

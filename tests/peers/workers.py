@@ -158,7 +158,8 @@ async def compare_processes(folder: Path, rounds: int) -> None:
 
 async def measure(folder: Path, celery: str, rounds: int) -> None:
     await compare_with_celery(folder, celery, rounds)
-    await compare_with_release(folder, rounds)
+    # Single rounds vary by a third, and this comparison must show a difference of a tenth.
+    await compare_with_release(folder, 5 * rounds)
     await compare_processes(folder, rounds)
 
 
