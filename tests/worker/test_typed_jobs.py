@@ -164,6 +164,7 @@ def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
     assert client.start_workflow(jobs.fulfil_all, [ORDER] * 2).wait(timeout=LONG) == [receipt] * 2
     run = client.start_workflow(jobs.fulfil_with_key, ORDER)
     assert run.wait(timeout=LONG) == ["position", "name"]
+    assert client.start_workflow(jobs.page_sizes).wait(timeout=LONG) == [None, 1, None, 10]
 
     def started() -> Any:
         client.publish("orders.placed", {"id": str(ORDER.id), "price": "1.10"}, key="7")

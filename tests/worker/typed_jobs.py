@@ -148,6 +148,20 @@ def fulfil_with_key(run: BlockingRun, order: Order) -> list[str]:
     ]
 
 
+@job("typed")
+def page_size(job: JobContext, limit: int | None = 10) -> int | None:
+    return limit
+
+
+@workflow("typed")
+def page_sizes(run: BlockingRun) -> list[int | None]:
+    return [
+        *run.map("items", page_size, [None, 1]),
+        run.child("named", page_size, limit=None),
+        run.child("omitted", page_size),
+    ]
+
+
 if __name__ == "__main__":
     functions = [each for each in list(globals().values()) if hasattr(each, "using")]
     with open_client() as client:

@@ -27,7 +27,7 @@ from tremula.workflows.starting import (
     UntypedTarget,
     encode_input,
     start_child,
-    start_workflow,
+    start_item,
 )
 from tremula.workflows.steps import ClockCall, StepCall
 from tremula.workflows.types import (
@@ -294,8 +294,7 @@ class Run:
         if options.get("concurrency") is not None:
             options.setdefault("concurrency_key", map_key(self.job_id, name))
         jobs = [
-            start_workflow(target, each, id=None if id is None else id(each), **options)
-            for each in inputs
+            start_item(target, each, None if id is None else id(each), options) for each in inputs
         ]
         return self._join(name, jobs, result_type(target), return_exceptions)
 

@@ -114,12 +114,18 @@ def start_child(
     return _submission(target, inputs, arguments, id, options)
 
 
+def start_item(target: Target, item: object, id: str | None, options: JobOptions) -> Effect:
+    """Like `start_workflow`, but None is an input like any other, and never an omitted one."""
+    return _submission(target, [item], {}, id, options, may_be_omitted=False)
+
+
 def _submission(
     target: Target,
     inputs: Sequence[object],
     arguments: dict[str, Any],
     id: str | None,
     options: Any,
+    may_be_omitted: bool = True,
 ) -> Effect:
     input, *more = inputs
     job = definition_of(target)
@@ -130,7 +136,8 @@ def _submission(
             merged.setdefault("unique", UNIQUE)
     payload: object
     if job is not None and job.arguments:  # the input is its first argument
-        is_omitted = input is None and not more and job.arguments.are_complete(arguments)
+        is_default = may_be_omitted and input is None and not more
+        is_omitted = is_default and job.arguments.are_complete(arguments)
         payload = job.arguments.encode([] if is_omitted else inputs, arguments)
     elif more:
         raise TypeError("only a @job function takes several arguments: combine them in a dataclass")
