@@ -48,7 +48,8 @@ def typed_values(draw: st.DrawFn, may_lose: bool, depth: int = 3) -> tuple[Any, 
     parts = typed_values(may_lose, draw(st.integers(0, depth - 1)))
     value, hint = draw(parts)
     other, other_hint = draw(parts)
-    match draw(st.sampled_from(["model", "model", "dataclass", "list", "dict", "tuple", "union"])):
+    shapes = ["model", "model", "dataclass", "list", "dict", "tuple", "union", "none", "empty"]
+    match draw(st.sampled_from(shapes)):
         case "model":
             return draw_model(draw, {"a": (value, hint), "b": (other, other_hint)}, may_lose)
         case "dataclass":
@@ -61,6 +62,10 @@ def typed_values(draw: st.DrawFn, may_lose: bool, depth: int = 3) -> tuple[Any, 
             return {key: value}, dict[type(key), hint]
         case "tuple":
             return (value, other), tuple[hint, other_hint]
+        case "none":
+            return None, hint | None
+        case "empty":
+            return draw(st.sampled_from([([], list[hint]), ({}, dict[str, hint])]))
         case _:
             return value, (other_hint if may_lose else None) | hint
 

@@ -20,6 +20,7 @@ from tremula.values.typed_json import decode, encode, encode_as
 
 T = TypeVar("T")
 Color = Enum("Color", "RED")
+Answer = Enum("Answer", {"UNKNOWN": None})
 Size = StrEnum("Size", "BIG")
 Access = Flag("Access", "READ WRITE")
 Planet = Enum("Planet", {"EARTH": (5.97, date.min)})
@@ -106,6 +107,10 @@ def store_and_restore(value: Any, hint: Any) -> Any:
         ([timedelta.max, timedelta.min, timedelta(-200_000, 0, 1)], list[timedelta]),
         ([10**400, -0.0, True], list[int | float | bool]),
         (True, Literal[1, True]),
+        (None, int | None),
+        (None, object),
+        ({None}, set[date | None]),
+        (Answer.UNKNOWN, Answer),
         ({None: 1, 2.5: 2}, dict[float | None, int]),
         ((Access.READ | Access.WRITE, Access(0)), tuple[Access, ...]),
         (Planet.EARTH, Planet),
@@ -229,3 +234,22 @@ def test_an_error_names_the_field_that_does_not_fit() -> None:
     order = make_dataclass("Order", [("lines", list[line])])
     with pytest.raises(ValueError, match='field "lines": field "total": not a valid Decimal'):
         decode({"lines": [{"total": "x"}]}, order)
+
+
+def test_the_slots_of_a_custom_type_are_compared() -> None:
+    """It has neither `==` nor a `__dict__`."""
+
+    class Weight:
+        __slots__ = ("grams",)
+
+        def __init__(self, grams: float) -> None:
+            self.grams = grams
+
+    rounded = pydantic.PlainSerializer(lambda weight: round(weight.grams))
+
+    class Parcel(pydantic.BaseModel):
+        weight: Annotated[Weight, pydantic.PlainValidator(Weight), rounded]
+
+    assert store_and_restore(Parcel(weight=2), Parcel).weight.grams == 2
+    with pytest.raises(TypeError, match="grams"):
+        encode_as(Parcel(weight=2.5), Parcel)

@@ -108,7 +108,7 @@ def _compare_content(value: Any, restored: Any, place: Place) -> None:
     elif isinstance(value, datetime | time):
         _compare_times(value, restored, place)
     elif not records.has_equality(value):  # a custom type in a model
-        _compare(getattr(value, "__dict__", None), getattr(restored, "__dict__", None), place)
+        _compare(object.__getstate__(value), object.__getstate__(restored), place)
     elif not _is_equal(value, restored):
         raise ValueChanged(place, f"it would be read with another value: {_ADVICE}")
 
