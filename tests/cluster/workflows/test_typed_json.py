@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, StrEnum
+from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -109,6 +110,7 @@ def store_and_restore(value: Any, hint: Any) -> Any:
         (True, Literal[1, True]),
         (None, int | None),
         (None, object),
+        ({Path("/scans/a b.pdf"): Path("out")}, dict[Path, Path | None]),
         ({None}, set[date | None]),
         (Answer.UNKNOWN, Answer),
         ({None: 1, 2.5: 2}, dict[float | None, int]),

@@ -9,6 +9,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from pathlib import PurePath
 from typing import Any, Final, Literal
 from uuid import UUID
 
@@ -75,6 +76,8 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         return _decode_mapping(data, kind, arguments)
     if isinstance(data, list) and issubclass(kind, COLLECTIONS):
         return _decode_collection(data, kind, arguments)
+    if isinstance(data, str) and issubclass(kind, PurePath):
+        return kind(data)
     is_subclass = kind is not bool and issubclass(kind, type(data))
     if is_subclass or (kind is float and type(data) is int):
         return kind(data)

@@ -9,6 +9,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from math import isfinite
+from pathlib import PurePath
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -97,7 +98,7 @@ def _refuse_effects_in(value: Any, seen: set[int]) -> None:
 
 
 def _to_scalar(value: Any, exact_times: bool) -> Any:
-    if isinstance(value, Decimal | UUID):
+    if isinstance(value, Decimal | UUID | PurePath):
         return str(value)
     if exact_times and isinstance(value, datetime | time):
         return value.isoformat() + times.suffixes(value)
