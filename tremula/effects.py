@@ -26,7 +26,7 @@ from typing import (
 )
 
 from tremula.groups.steps import operation_steps
-from tremula.jobs.functions import DEFINITION, Submittable, shows_first_overload
+from tremula.jobs.functions import DEFINITION, WORKFLOW, Submittable, shows_first_overload
 from tremula.limits.events import INTEGER_MAX
 from tremula.values.lease_ids import parse_lease_id
 from tremula.values.units import Duration, in_ms
@@ -183,6 +183,8 @@ def submit(*args: Any, **kwargs: Any) -> Effect:
     """
     definition = getattr(args[0], DEFINITION, None) if args else None
     if definition is not None:
+        if hasattr(definition.function, WORKFLOW) and (args[1:] or kwargs):
+            raise TypeError(f"submit: {definition.name} is a workflow: use start_workflow")
         payload = definition.arguments.encode(args[1:], kwargs)
         return _submit_by_name(definition.queue, definition.name, payload, **definition.options)
     if args and callable(args[0]):

@@ -164,7 +164,6 @@ def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
     assert client.start_workflow(jobs.fulfil_all, [ORDER] * 2).wait(timeout=LONG) == [receipt] * 2
     run = client.start_workflow(jobs.fulfil_with_key, ORDER)
     assert run.wait(timeout=LONG) == ["position", "name"]
-    assert client.start_workflow(jobs.page_sizes).wait(timeout=LONG) == [None, 1, None, 10]
 
     def started() -> Any:
         client.publish("orders.placed", {"id": str(ORDER.id), "price": "1.10"}, key="7")
@@ -172,6 +171,26 @@ def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
             return client.find_run(jobs.fulfil, "7")
 
     assert until_sync(started).wait(timeout=LONG) == receipt
+
+
+def test_a_child_takes_its_arguments_as_in_submit(client: Client) -> None:
+    """That includes None, and the names of the parameters of `run.child`."""
+    run = client.start_workflow(jobs.page_sizes)
+    assert run.wait(timeout=LONG) == [None, 1, None, 10, None, 2]
+    run = client.start_workflow(jobs.renames)
+    assert run.wait(timeout=LONG) == [[7, "n", "i", {"target": 1}], [7, "", "", {}]]
+
+
+def test_the_result_of_a_job_without_arguments_is_checked(client: Client) -> None:
+    """Otherwise it would complete with a result that `wait` cannot read."""
+    assert "expected int" in failure_of(client.submit(jobs.miscounts))["text"]
+
+
+def test_a_workflows_error_points_to_its_code(client: Client) -> None:
+    """A sync decorator around an async workflow returns a coroutine too."""
+    text = failure_of(client.start_workflow(jobs.divides))["text"]
+    assert text.count(".py") == text.count("typed_jobs.py") == 1
+    assert "wrappers async" in failure_of(client.start_workflow(jobs.does_not_await))["text"]
 
 
 @pytest.mark.full

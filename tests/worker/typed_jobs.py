@@ -159,7 +159,37 @@ def page_sizes(run: BlockingRun) -> list[int | None]:
         *run.map("items", page_size, [None, 1]),
         run.child("named", page_size, limit=None),
         run.child("omitted", page_size),
+        run.child("positional", page_size, None),
+        run.child(name="keywords", target=page_size, input=2),
     ]
+
+
+@job("typed")
+def rename(job: JobContext, id: int = 0, name: str = "", input: str = "", **more: int) -> Any:
+    return [id, name, input, more]
+
+
+@workflow("typed")
+def renames(run: BlockingRun) -> list[Any]:
+    return [
+        run.child("arguments", rename, id=7, name="n", input="i", target=1, priority=1),
+        run.child("own id", rename, 7, id=run.id),
+    ]
+
+
+@job("typed")
+def miscounts(job: JobContext) -> int:
+    return "many"
+
+
+@workflow("typed", max_attempts=1)
+async def divides(run: Run) -> float:
+    return 1 / 0
+
+
+@workflow("typed")
+def does_not_await(run: BlockingRun) -> Any:
+    return asyncio.sleep(0)
 
 
 if __name__ == "__main__":

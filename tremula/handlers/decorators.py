@@ -201,6 +201,8 @@ def job(
     defaults, for_handler = _split_options(options)
 
     def define(function: Any) -> Any:
+        if isinstance(function, staticmethod):  # its class hands out the function inside
+            return staticmethod(define(function.__func__))
         hook(queue=queue, job=names, **for_handler)(function)
         own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
         definition = JobDefinition(
@@ -225,7 +227,7 @@ def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str
     if "pattern" in options:  # it handles events, so `priority` and `debounce` are a handler's
         return {}, dict(options)
     defaults = {name: options[name] for name in options if name in JobOptions.__annotations__}
-    if "concurrency_key" not in defaults:
+    if defaults.get("concurrency_key") is None:
         defaults.pop("concurrency", None)
     only_for_jobs = defaults.keys() - {"timeout", "timeout_ms"}
     return defaults, {name: options[name] for name in options if name not in only_for_jobs}

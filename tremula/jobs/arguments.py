@@ -7,11 +7,10 @@ it, and a later version of the function can add a parameter with a default.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from types import GenericAlias
-from typing import Any, Final
+from typing import Any, Final, Optional
 
 from tremula.values import typed_json
 
@@ -27,7 +26,9 @@ class Arguments:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
-        parameters = _parameters_of(function)
+        self._hints: dict[str, Any] = {}
+        # An untyped function may have been written for a release that ignored annotations.
+        self.is_typed, parameters = _inspect(function)
         self._signature = inspect.Signature(parameters)
         self._required = [each.name for each in parameters if _is_required(each)]
 
@@ -35,12 +36,22 @@ class Arguments:
         return bool(self._signature.parameters)
 
     @property
-    def names(self) -> Collection[str]:
-        return self._signature.parameters
+    def takes_any_keyword(self) -> bool:
+        parameters = self._signature.parameters.values()
+        return any(each.kind is Parameter.VAR_KEYWORD for each in parameters)
 
-    def are_complete(self, names: Collection[str]) -> bool:
-        """Return whether the names include all required parameters."""
-        return all(name in names for name in self._required)
+    def keywords_after(self, args: Sequence[object]) -> set[str]:
+        """Return the parameters that a keyword can still fill after these positional arguments."""
+        return {
+            each.name
+            for position, each in enumerate(self._signature.parameters.values())
+            if each.kind is Parameter.KEYWORD_ONLY
+            or (each.kind is Parameter.POSITIONAL_OR_KEYWORD and position >= len(args))
+        }
+
+    @property
+    def are_optional(self) -> bool:
+        return not self._required
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any] | None:
         """Return the payload. Raises TypeError or ValueError if a worker could not restore it."""
@@ -52,7 +63,7 @@ class Arguments:
         payload = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
             try:
-                payload[name] = typed_json.encode_as(value, self._hints[name])
+                payload[name] = typed_json.encode_as(value, self._hint(name))
             except (TypeError, ValueError) as error:
                 raise TypeError(f'argument "{name}": {error}') from None
         return payload if self else None
@@ -65,9 +76,9 @@ class Arguments:
                 raise TypeError(f'expected a JSON object with the argument "{name}"')
         bound = self._signature.bind_partial()
         for name, data in given.items():
-            if name in self._hints:
+            if name in self._signature.parameters:
                 try:
-                    bound.arguments[name] = typed_json.decode(data, self._hints[name])
+                    bound.arguments[name] = typed_json.decode(data, self._hint(name))
                 except Exception as error:  # the validators of models may raise anything
                     raise TypeError(f'argument "{name}": {error}') from None
             elif self._required:  # otherwise the function may read the payload itself
@@ -75,31 +86,34 @@ class Arguments:
         bound.apply_defaults()
         return bound
 
-    @cached_property
-    def _hints(self) -> dict[str, Any]:
-        """Resolved on first use, because they may name classes that are defined later."""
-        hints = {}
-        for name, parameter in self._signature.parameters.items():
+    def _hint(self, name: str) -> Any:
+        """Resolved on first use, because it may name a class that is defined later, or never."""
+        if name not in self._hints:
+            parameter = self._signature.parameters[name]
             hint = typed_json.annotation(self._function, name)
             if parameter.kind is Parameter.VAR_POSITIONAL:
                 hint = GenericAlias(tuple, (hint, ...))
             elif parameter.kind is Parameter.VAR_KEYWORD:
                 hint = GenericAlias(dict, (str, hint))
-            hints[name] = hint
-        return hints
+            elif parameter.default is None and hint is not Any:  # as in `limit: int = None`
+                hint = Optional[hint]  # noqa: UP045  # not every annotation supports `|`
+            self._hints[name] = hint
+        return self._hints[name]
 
 
-def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
+def _inspect(function: Callable[..., Any]) -> tuple[bool, list[Parameter]]:
+    """Return whether a function is a typed job, and the parameters that a submitter can set."""
     try:
         context, *others = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):  # it has no parameters, or no signature
-        return []
+        return False, []
     if "JobContext" in str(context.annotation):
-        return others
+        return True, others
     # Earlier releases allowed optional parameters, and ones that a decorator fills in. A submitter
     # must not be able to set those.
     is_decorated = hasattr(function, "__wrapped__")
-    return others if any(map(_is_required, others)) and not is_decorated else []
+    is_typed = any(map(_is_required, others)) and not is_decorated
+    return is_typed, others if is_typed else []
 
 
 def _is_required(parameter: Parameter) -> bool:

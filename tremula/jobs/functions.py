@@ -14,6 +14,7 @@ Returned_co = TypeVar("Returned_co", covariant=True)
 F = TypeVar("F", bound=Callable[..., Any])
 
 DEFINITION: Final = "__tremula_job__"  # the attribute that has a function's `JobDefinition`
+WORKFLOW: Final = "__tremula_workflow__"  # the further attribute of a function with `@workflow`
 
 
 class Submittable(Protocol[P, Result_co]):
@@ -42,7 +43,16 @@ class JobFunction(Submittable[P, Result_co], Protocol[P, Result_co, Returned_co]
 
 def shows_first_overload(function: F) -> F:
     """Make `help` and the reference show a function's first overload instead of `*args`."""
-    first = get_overloads(function)[0]
-    first.__doc__ = function.__doc__
-    function.__dict__["__wrapped__"] = first
+    return _show_overload(function, 0)
+
+
+def shows_last_overload(function: F) -> F:
+    """Like `shows_first_overload`, where the last one is the most general."""
+    return _show_overload(function, -1)
+
+
+def _show_overload(function: F, index: int) -> F:
+    shown = get_overloads(function)[index]
+    shown.__doc__ = function.__doc__
+    function.__dict__["__wrapped__"] = shown
     return function

@@ -98,19 +98,43 @@ _LISTS: Final = {
     "tags": "a list of strings",
 }
 _ALSO_OVERRIDES: Final = {
-    "delay": ("at", "debounce", "debounce_max"),
-    "at": ("delay", "debounce", "debounce_max"),
+    "delay": ("at", "debounce"),
+    "at": ("delay", "debounce"),
     "debounce": ("delay", "at", "debounce_max"),
     "backoff": ("backoff_max",),
+}
+_NEEDS_ONE_OF: Final = {
+    "concurrency": {"concurrency_key"},
+    "debounce_max": {"debounce"},
+    "if_exists": {"unique", "unique_key", "debounce"},
+    "rate_key": {"rate"},
 }
 
 
 def merge_job_options(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of a call, with the defaults that they do not override."""
-    names = {name.removesuffix("_ms") for name in given}
-    overridden = names.union(*(_ALSO_OVERRIDES.get(name, ()) for name in names))
+    """Return the options of a call, with the defaults that they do not override.
+
+    None removes only that default, and those that have no meaning without it.
+    """
+    overridden = {name.removesuffix("_ms") for name in given}
+    chosen = _names_in_use(given)
+    for name in chosen:
+        overridden.update(_ALSO_OVERRIDES.get(name, ()))
+    before = _names_in_use(defaults)
+    after = chosen | (before - overridden)
+    for name, needed in _NEEDS_ONE_OF.items():
+        if needed & before and not needed & after:
+            overridden.add(name)
     kept = {name: defaults[name] for name in defaults if name.removesuffix("_ms") not in overridden}
     return {**kept, **given}
+
+
+def _names_in_use(options: Mapping[str, Any]) -> set[str]:
+    return {
+        name.removesuffix("_ms")
+        for name, value in options.items()
+        if value is not None and value is not False
+    }
 
 
 def parse_job_options(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:

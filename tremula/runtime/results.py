@@ -72,17 +72,21 @@ def encode_job_result(function: Callable[..., Any], returned: object) -> str | b
         _check_size(bytes(returned))
         return bytes(returned)
     definition = definition_of(function)
-    if definition is None or not definition.arguments:  # such functions may be annotated loosely
+    if definition is None or not definition.arguments.is_typed:  # it may be annotated loosely
         with suppress(TypeError):
             return limited_json(returned)
-    return limited_json(typed_json.encode_as(returned, result_type(function)))
+    return limited_json(typed_json.encode_as(returned, _known_result_type(function)))
+
+
+def _known_result_type(function: Callable[..., Any]) -> Any:
+    try:
+        return result_type(function)
+    except Exception:  # an annotation that only type checkers can resolve, so no reader uses it
+        return Any
 
 
 def _returns_effects(function: Callable[..., Any]) -> bool:
-    try:
-        hint = result_type(function)
-    except Exception:  # an annotation that only type checkers can resolve
-        return False
+    hint = _known_result_type(function)
     return list[Effect] in (hint, *get_args(hint))
 
 

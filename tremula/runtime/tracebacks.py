@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 from traceback import TracebackException
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Final
 
 from tremula.errors import Malformed
@@ -17,9 +17,14 @@ _LAST_FRAMES: Final = 3
 def user_traceback(error: BaseException) -> TracebackType | None:
     """Return the traceback from the first frame outside this package."""
     entry = error.__traceback__
-    while entry is not None and entry.tb_frame.f_code.co_filename.startswith(_OWN_FOLDER):
+    while entry is not None and _is_own(entry.tb_frame):
         entry = entry.tb_next
     return entry
+
+
+def _is_own(frame: FrameType) -> bool:
+    is_outcome = frame.f_globals.get("__name__") == "outcome._impl"  # re-raises a workflow's error
+    return is_outcome or frame.f_code.co_filename.startswith(_OWN_FOLDER)
 
 
 def error_text(error: str | BaseException) -> str:

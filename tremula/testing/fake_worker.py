@@ -17,6 +17,7 @@ from tremula.effects import items
 from tremula.errors import DefiniteError
 from tremula.handlers.context import Origin
 from tremula.handlers.delivery import Delivery
+from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.attempt import await_job, call_job
 from tremula.runtime.context import JobContext, attach
 from tremula.runtime.logs import WorkerLog
@@ -27,7 +28,6 @@ from tremula.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.testing.fake_jobs import NOT_SUPPORTED, SubmittedJob, now_ms, policy, rank, unsupported
 from tremula.testing.fake_state import FakeState, make_event
 from tremula.testing.functions import as_runnable, is_django_task
-from tremula.workflows.starting import DEFINITION as WORKFLOW
 
 CHAIN_JOBS_MAX: Final = 1_000
 """Jobs in a row that each submit the next. A job that submits itself would never end."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tremula.runtime.routes import checked_definition
+from tremula.runtime.routes import checked_definition, policy_of
 
 
 class Runnable(NamedTuple):
@@ -18,6 +18,7 @@ def as_runnable(target: Any, queue: str | None = None) -> Runnable:
     """`queue` overrides the one that the target declares. Raises TypeError or ValueError."""
     if not is_django_task(target):
         definition = checked_definition(target)
+        policy_of(target)  # a worker does not start with an invalid option
         return Runnable(queue or definition.queue, definition.name, target)
     from tremula.django.worker import Worker  # Django is optional
 

@@ -7,7 +7,7 @@ from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
 
 from tremula.effects import Effects
-from tremula.jobs.functions import Submittable
+from tremula.jobs.functions import Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.workflows.pending import Pending, finish
 from tremula.workflows.run import Run
@@ -125,22 +125,15 @@ class BlockingRun:
         self,
         name: str,
         target: UntypedTarget,
-        input: object = ...,
+        input: object = None,
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
     ) -> Any: ...
-    def child(  # type: ignore[misc]  # `options` also receives a job's keyword arguments
-        self,
-        name: str,
-        target: Any,
-        input: object = None,
-        *more: Any,
-        id: str | None = None,
-        **options: Unpack[JobOptions],
-    ) -> Any:
+    @shows_last_overload  # type: ignore[misc]  # as in `Run`
+    def child(self, /, *args: Any, **keywords: Any) -> Any:
         """See `Run.child`."""
-        return finish(self._run.child(name, target, input, *more, id=id, **options))
+        return finish(self._run.child(*args, **keywords))
 
     @overload
     def map(

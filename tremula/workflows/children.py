@@ -33,6 +33,8 @@ class ChildrenCall(Call):
         *,
         return_exceptions: bool = False,
     ) -> None:
+        if any(map(_is_debounced, jobs)):
+            raise ValueError("a child cannot be debounced: pass function.using(debounce=None)")
         super().__init__(journal, name, "children", fingerprints.of_children(jobs))
         self.jobs = jobs
         self._result_type = result_type
@@ -110,6 +112,11 @@ def _fit_into_request(jobs: list[Effect]) -> list[Effect]:
         if position and size > PAGE_BYTES:
             return jobs[:position]
     return jobs
+
+
+def _is_debounced(job: Effect) -> bool:
+    options = job.arguments[-1]
+    return isinstance(options, dict) and "debounce_ms" in options
 
 
 def _has_new_option(job: Effect) -> bool:

@@ -13,6 +13,7 @@ from tremula.events.event import ERASED_TYPE, Event
 from tremula.handlers.context import ClientUnavailable, HookContext
 from tremula.handlers.decorators import hook, job
 from tremula.handlers.exceptions import GiveUp
+from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.lazy_imports import trio
 from tremula.runtime.context import JobContext
@@ -22,7 +23,7 @@ from tremula.workflows.pending import finish
 from tremula.workflows.runner import LeasedRun, run_attempt
 from tremula.workflows.runtimes.base import LoopRuntime, Request
 from tremula.workflows.runtimes.blocking import BlockingRuntime, take_turns
-from tremula.workflows.starting import DEFINITION, Definition, start_workflow
+from tremula.workflows.starting import Definition, start_workflow
 from tremula.workflows.types import Input_contra, Result_co, WithEffects, Workflow
 
 Input = TypeVar("Input")
@@ -99,7 +100,7 @@ def workflow(
         definition = Definition(function, queue, parameter, deadline_ms, strict_replay)
         handler = _job_function(definition)
         job(queue, name=name, **options)(handler)
-        setattr(handler, DEFINITION, definition)
+        setattr(handler, WORKFLOW, definition)
         if on is not None:
             starter = hook(
                 on, name=f"{name or function.__name__}-start", version=options.get("version")
@@ -115,6 +116,8 @@ def _input_parameter(function: Callable[..., Any]) -> inspect.Parameter | None:
     parameters = list(inspect.signature(function).parameters.values())
     if not parameters or any(each.default is each.empty for each in parameters[2:]):
         raise TypeError(f"the workflow {function!r} must take a run and at most one input")
+    if any(each.kind is each.KEYWORD_ONLY and each.default is each.empty for each in parameters):
+        raise TypeError(f"the workflow {function!r} must take its input by position: remove the *")
     if problem := validate_callable(function):
         raise TypeError(f"the workflow {function!r} {problem}")
     return parameters[1] if len(parameters) > 1 else None

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from tremula.effects import Effect, Effects, as_list, submit
-from tremula.jobs.functions import P, Submittable
+from tremula.jobs.functions import P, Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.results import limited_json, result_type
@@ -217,27 +217,25 @@ class Run:
         self,
         name: str,
         target: UntypedTarget,
-        input: object = ...,
+        input: object = None,
         *,
         id: str | None = None,
         **options: Unpack[JobOptions],
     ) -> Pending[Any]: ...
-    @_checked  # type: ignore[misc]  # `options` also receives a job's keyword arguments
-    def child(
-        self,
-        name: str,
-        target: Any,
-        input: object = None,
-        *more: Any,
-        id: str | None = None,
-        **options: Unpack[JobOptions],
-    ) -> Pending[Any]:
+    @_checked  # type: ignore[misc]  # only the implementation takes a keyword called `self`
+    @shows_last_overload
+    def child(self, /, *args: Any, **keywords: Any) -> Pending[Any]:
         """Start a workflow or a job, and wait for its result.
 
         A job takes its arguments as in `submit`, and other keywords are its options. With an `id`,
         the child can be found and signalled. Raises StepFailed, also if the id is taken.
         """
-        job = start_child(target, [input, *more], id, options)
+        # Bound here, because a job may have parameters called `name` and `target` too.
+        missing = ("name", "target")[len(args) :]
+        if not all(each in keywords for each in missing):
+            raise TypeError("expected a name for this call, and then the workflow or job")
+        name, target, *inputs = (*args, *map(keywords.pop, missing))
+        job = start_child(target, inputs, keywords)
         call = ChildCall(self._journal, self._names.assign(name), [job], result_type(target))
         return self._execution.submit(call)
 

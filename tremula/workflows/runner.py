@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Sequence
 from functools import partial
@@ -93,7 +94,13 @@ async def _call_function(definition: Definition, job: LeasedRun, execution: Exec
     inputs = _decode_inputs(definition, job, execution.attempt)
     if isinstance(execution.attempt.runtime, LoopRuntime):
         return await definition.function(run, *inputs)
-    return definition.function(BlockingRun(run), *inputs)
+    returned = definition.function(BlockingRun(run), *inputs)
+    if inspect.iscoroutine(returned):
+        returned.close()
+        raise GiveUp(
+            "the workflow returned a coroutine: make it and its decorators' wrappers async"
+        )
+    return returned
 
 
 def _decode_inputs(definition: Definition, job: LeasedRun, attempt: Attempt) -> list[Any]:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
 from tremula.effects import Effect, submit
 from tremula.handlers.decorators import MARK
 from tremula.jobs.definition import definition_of
-from tremula.jobs.functions import Submittable
+from tremula.jobs.functions import WORKFLOW, Submittable
 from tremula.jobs.options import JobOptions, encode_payload, split_target
 from tremula.values import typed_json
 from tremula.workflows.types import Workflow
@@ -19,7 +19,7 @@ Input = TypeVar("Input")
 Result = TypeVar("Result")
 
 UNIQUE: Final = "1d"
-DEFINITION: Final = "__tremula_workflow__"  # the attribute of a function with `@workflow`
+_CHILD_KEYWORDS: Final = {"input", "id", "headers", *JobOptions.__annotations__}
 
 
 class Definition(NamedTuple):
@@ -100,23 +100,29 @@ def start_workflow(
 ) -> Effect:
     """Start a run, unless the workflow has one with this `id`. The options are those of a job."""
     given = options if headers is None else {**options, "headers": headers}
-    return _submission(target, [input], {}, id, given)
-
-
-def start_child(
-    target: Target, inputs: Sequence[object], id: str | None, keywords: Mapping[str, Any]
-) -> Effect:
-    """Like `start_workflow`, but a keyword that names a job's parameter is its argument."""
     job = definition_of(target)
-    names = () if job is None else job.arguments.names
+    is_omitted = input is None and job is not None and job.arguments.are_optional
+    return _submission(target, [] if is_omitted else [input], {}, id, given)
+
+
+def start_child(target: Target, inputs: Sequence[object], keywords: Mapping[str, Any]) -> Effect:
+    """Like `start_workflow`, but a job takes its arguments as in `submit`."""
+    names: set[str] = set()
+    if job := definition_of(target):
+        names = job.arguments.keywords_after(inputs)
+        if job.arguments.takes_any_keyword:
+            names |= keywords.keys() - _CHILD_KEYWORDS
     arguments = {name: value for name, value in keywords.items() if name in names}
     options = {name: value for name, value in keywords.items() if name not in names}
-    return _submission(target, inputs, arguments, id, options)
+    if "input" in options and not inputs:
+        inputs = [options.pop("input")]
+    run_id = options.pop("id", None)
+    return _submission(target, inputs, arguments, run_id, options)
 
 
 def start_item(target: Target, item: object, id: str | None, options: JobOptions) -> Effect:
     """Like `start_workflow`, but None is an input like any other, and never an omitted one."""
-    return _submission(target, [item], {}, id, options, may_be_omitted=False)
+    return _submission(target, [item], {}, id, options)
 
 
 def _submission(
@@ -125,24 +131,25 @@ def _submission(
     arguments: dict[str, Any],
     id: str | None,
     options: Any,
-    may_be_omitted: bool = True,
 ) -> Effect:
-    input, *more = inputs
+    if "queue" in options:
+        raise TypeError(
+            'there is no option "queue": pass function.using(queue=...) or "QUEUE/NAME"'
+        )
     job = definition_of(target)
-    merged: Any = options if job is None else dict(job.using(**options).options)
+    merged: Any = dict(options if job is None else job.using(**options).options)
     if id is not None:
         merged["unique_key"] = unique_key_of(target, id)
         if "unique_ms" not in merged:
             merged.setdefault("unique", UNIQUE)
     payload: object
-    if job is not None and job.arguments:  # the input is its first argument
-        is_default = may_be_omitted and input is None and not more
-        is_omitted = is_default and job.arguments.are_complete(arguments)
-        payload = job.arguments.encode([] if is_omitted else inputs, arguments)
-    elif more:
+    if job is not None and job.arguments:
+        payload = job.arguments.encode(inputs, arguments)
+    elif len(inputs) > 1:
         raise TypeError("only a @job function takes several arguments: combine them in a dataclass")
     else:
-        payload = encode_input(getattr(target, DEFINITION, None), input)
+        definition = None if job is None else getattr(job.function, WORKFLOW, None)
+        payload = encode_input(definition, inputs[0] if inputs else None)
     queue, name = address_of(target)
     return submit(queue, name, payload, **merged)
 

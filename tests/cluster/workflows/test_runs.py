@@ -449,6 +449,7 @@ MISTAKES = {
     "two tasks": _share_a_name,
     "put await": _forget_await,
     "no if_exists": lambda run: run.child("c", "q/n", unique=True, if_exists="cancel"),
+    "debounce=None": lambda run: run.child("c", "q/n", debounce="1s"),
     "was refused": lambda run: run.wait_for("a..b"),
     "expected a duration": lambda run: run.sleep("s", "soon"),
     "with @workflow or @job": lambda run: run.map("m", print, [1]),
