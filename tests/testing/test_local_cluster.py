@@ -42,6 +42,13 @@ def test_a_failed_start_says_why(arguments: dict[str, object]) -> None:
         LocalCluster(**arguments)
 
 
+@pytest.mark.full
+def test_a_valid_handler_that_is_not_loaded_fails_the_start() -> None:
+    """Its jobs would wait forever."""
+    with pytest.raises(RuntimeError, match="too many handlers"):
+        LocalCluster(hooks=["tests.worker.typed_jobs"], config="[limits.hooks]\nhandlers_max = 1")
+
+
 @tremula.job("dates")
 def year(job: tremula.JobContext) -> int:
     return date.today().year

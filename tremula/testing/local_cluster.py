@@ -73,8 +73,6 @@ class LocalCluster:
             self._wait_until(partial(_is_ready, ports["http"]), "the node")
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
-            if problems := self.client.hooks.settings()["load_problems"]:
-                raise RuntimeError(f"the node could not load its handlers: {problems}")
             self._wait_until(self._has_registered_handlers, "a handler")
             stack.callback(self._stop_workers)
             self._stack = stack.pop_all()
@@ -188,8 +186,12 @@ class LocalCluster:
 
     def _has_registered_handlers(self) -> bool:
         """A handler misses the events that precede its registration."""
-        handlers = self.client.hooks.list()
-        return all(each["registered"] for each in handlers if each["enabled"])
+        handlers = [each for each in self.client.hooks.list() if each["enabled"]]
+        problems = self.client.hooks.settings()["load_problems"]
+        problems += [each["problem"] for each in handlers if each["problem"]]
+        if problems:
+            raise RuntimeError(f"the node could not load its handlers: {problems}")
+        return all(each["registered"] for each in handlers)
 
     def _wait_until(self, is_ready: Callable[[], bool], what: str) -> None:
         deadline = now() + START_TIMEOUT_S
