@@ -231,11 +231,10 @@ class CompetingIntake:
                 if session_losses == self._session_losses:
                     self._host.lose_session(response)
                 await trio.sleep(BACKOFF_S)
+            elif response is not None and session_losses != self._session_losses:
+                self._release_all(*response)
             elif response is not None and self._fetching:
-                if session_losses == self._session_losses:
-                    self._accept_leased(started_at, *response)
-                else:
-                    self._nack_all(*response)
+                self._accept_leased(started_at, *response)
 
     async def _fetch(self) -> Any:
         """Return the definite response to one fetch, or None if no lease is known and a new fetch
@@ -313,15 +312,17 @@ class CompetingIntake:
             self._ready.append(delivery)
         self._host.tell_news()
 
-    def _nack_all(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
-        """Nack everything that was leased in a lost session.
+    def _release_all(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
+        """Return what a fetch of a lost session has leased, without using up an attempt.
 
         The response to a repeated fetch may predate the new session, and another member may have
-        the events. Those still leased are redelivered at once; the cluster rejects the other nacks.
+        the events. Those still leased are redelivered at once; the cluster rejects the others.
         """
+        # A node that is too old for packed events may not know "later" either.
+        verdict: list[Any] = ["later", 0] if self._asks_for_packed else ["nack", [0, None]]
         removed = [item[1] for item in items if isinstance(item[1], int)]
         for revision in (*_present(items), *removed):
-            self._queue_settlement([revision, token, "nack", [0, None]])
+            self._queue_settlement([revision, token, *verdict])
 
     async def _extend_leases(self) -> None:
         while True:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+import pytest
 import trio
 import trio.testing
 
@@ -61,18 +62,22 @@ class Cluster:
         return [], True
 
 
-async def test_events_leased_in_a_lost_session_are_nacked(autojump_clock: Any) -> None:
-    """If a fetch returns after the member has rejoined, none of its events are delivered."""
+@pytest.mark.parametrize("has_rejoined", [False, True])
+async def test_events_leased_in_a_lost_session_are_released(
+    autojump_clock: Any, has_rejoined: bool
+) -> None:
+    """They are not delivered, and so they must not lose an attempt."""
     cluster = Cluster()
     cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
     async with _fetching(cluster) as intake:
         intake.invalidate()
-        intake.start_fetching()
+        if has_rejoined:
+            intake.start_fetching()
         cluster.may_answer.set()
         await trio.sleep(1.0)
         assert intake.next_nowait() is None
         ((_, (_, _, items, _)),) = cluster.submitted
-        assert items == [[5, 7, "nack", [0, None]], [6, 7, "nack", [0, None]]]
+        assert items == [[5, 7, "later", 0], [6, 7, "later", 0]]
 
 
 async def test_a_rejected_fetch_of_a_lost_session_is_ignored(autojump_clock: Any) -> None:
@@ -223,7 +228,7 @@ async def test_an_old_cluster_gets_the_old_requests(autojump_clock: Any) -> None
         assert (cluster.lost, intake.is_flushed) == ([], True)
 
 
-async def test_packed_events_of_a_lost_session_are_nacked(autojump_clock: Any) -> None:
+async def test_packed_events_of_a_lost_session_are_released(autojump_clock: Any) -> None:
     """Their revisions come from the batch's first revision and their positions."""
     cluster = Cluster()
     cluster.answer = [7, 0, [[1, b"", [1, 3], 10, 0, 0]], 0]
@@ -233,4 +238,4 @@ async def test_packed_events_of_a_lost_session_are_nacked(autojump_clock: Any) -
         cluster.may_answer.set()
         await trio.sleep(1.0)
         ((_, (_, _, items, _)),) = cluster.submitted
-        assert [item[:3] for item in items] == [[11, 7, "nack"], [13, 7, "nack"]]
+        assert [item[:3] for item in items] == [[11, 7, "later"], [13, 7, "later"]]
