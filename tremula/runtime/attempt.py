@@ -6,6 +6,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
+from dataclasses import FrozenInstanceError
 from functools import partial
 from typing import Any, Self
 
@@ -149,7 +150,9 @@ class _Attempt:
             else:
                 self._middleware.__exit__(type(error), error, error.__traceback__)
         except Exception as other:
-            self.outcome = self._outcome_of_error(other)
+            # `contextmanager` sets `__traceback__`, which an error with frozen fields refuses.
+            if error is None or not isinstance(other, FrozenInstanceError):
+                self.outcome = self._outcome_of_error(other)
 
     def _completion(self, returned: object) -> Completed:
         effects: list[Effect] = []
