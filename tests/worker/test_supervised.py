@@ -130,7 +130,7 @@ def test_a_crash_fails_only_its_job(start: Start, client: Client, tmp_path: Path
     (tmp_path / "go").touch()
     for each in waiting:
         each.wait(timeout=LONG)
-    assert f"[job {crashing.id}]" in worker.log
+    worker.wait_for(f"[job {crashing.id}]")
 
 
 @pytest.mark.full

@@ -20,10 +20,11 @@ from tremula.errors import TremulaError
 from tremula.runtime.logs import log
 from tremula.tasks.callables import errors_in
 from tremula.worker.health import serve_health
+from tremula.worker.log_thread import log_in_thread
 from tremula.worker.pool import Pool
 from tremula.worker.protocol import SUPERVISORS_SIGNALS
 from tremula.worker.settings import Program, WorkerError, WorkerSettings
-from tremula.worker.template import Template
+from tremula.worker.template import Template, linked_working_directory
 
 WATCH_INTERVAL_S: Final = 0.5
 SLOW_LOAD_S: Final = 10.0
@@ -44,7 +45,8 @@ def supervise(program: Program, settings: WorkerSettings) -> None:
                 nursery.cancel_scope.cancel()
 
     try:
-        trio.run(main)
+        with log_in_thread():
+            trio.run(main)
     except ExceptionGroup as group:  # several queues may fail for one reason
         raise next(errors_in(group)) from None
 
@@ -70,6 +72,7 @@ def _with_subpackages(folders: Iterable[bytes]) -> set[Path]:
 class _Supervisor:
     def __init__(self, program: Program, settings: WorkerSettings, nursery: trio.Nursery) -> None:
         self._program = program
+        self._folder = linked_working_directory()
         self._settings = settings
         self._nursery = nursery
         self._pool = Pool(settings, nursery)
@@ -168,7 +171,7 @@ class _Supervisor:
         return times
 
     async def _load(self, working: trio.Nursery) -> None:
-        template = Template(self._program.command)
+        template = Template(self._program.command, self._folder)
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:

@@ -37,10 +37,19 @@ def _route(key: RouteKey, is_async: bool, policy: tuple[Any, ...]) -> Route:
     return Route(key, is_async, Policy(*policy))
 
 
+def linked_working_directory() -> str | None:
+    """Return the shell's path to this folder if it has a symlink, which a deploy may redirect."""
+    path = os.environ.get("PWD", "")
+    with suppress(OSError):
+        if path != os.getcwd() and os.path.samefile(path, "."):
+            return path
+    return None
+
+
 class Template:
     """A template process. Close it after use."""
 
-    def __init__(self, command: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str], folder: str | None) -> None:
         self.routes: dict[str, Routes[Route]] = {}  # by queue
         self.described: frozenset[object] = frozenset()  # the same, as a runner reports them
         self.is_outdated = False  # a runner has imported other functions
@@ -54,6 +63,7 @@ class Template:
             # Not through trio, which would use a thread: the process dies with its parent thread.
             self._process = subprocess.Popen(
                 command,
+                cwd=folder,
                 stdin=subprocess.DEVNULL,
                 env={**os.environ, protocol.ROLE_VARIABLE: role},
                 pass_fds=[theirs.fileno()],

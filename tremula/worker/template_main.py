@@ -1,13 +1,14 @@
 """The template process: import the code once, and fork a keeper and a runner on each request.
 
-A fork copies neither threads nor the other end of a connection. If the import has started a thread
-or opened a connection, the template replaces itself with a bare one, and each runner imports the
-code for itself.
+A fork has no threads, and shares connections and the offsets of open files. If the import has left
+any of these, the template replaces itself with a bare one, and each runner imports the code for
+itself.
 """
 
 from __future__ import annotations
 
 import atexit
+import fcntl
 import gc
 import logging
 import os
@@ -55,7 +56,7 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
     folder = os.getcwd()
     handlers = program.load()
     flush_output()
-    can_fork = not (_has_threads() or _has_connections(descriptor))
+    can_fork = not (_has_threads() or _has_stateful_descriptors(descriptor))
     with open(descriptor, "wb", closefd=False) as supervisor:
         supervisor.write(_describe(handlers))
     process_tree.prctl(process_tree.SET_DEATH_SIGNAL, 0)
@@ -63,8 +64,8 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
         gc.freeze()  # so that collections in the runners do not copy these pages
         _serve(descriptor, partial(run_jobs, program, handlers))
     log.info(
-        "the code starts a thread or opens a connection on import, so each process imports it"
-        " again; move that to an @on_startup function to start processes faster"
+        "the code starts a thread or opens a connection or a file on import, so each process"
+        " imports it again; move that to an @on_startup function to start processes faster"
     )
     os.chdir(folder)  # the import may have left the folder in which the command finds the code
     os.set_inheritable(descriptor, True)
@@ -87,11 +88,13 @@ def _has_threads() -> bool:
         return threading.active_count() > 1
 
 
-def _has_connections(own: int) -> bool:
+def _has_stateful_descriptors(own: int) -> bool:
+    """Files that are only written, such as logs, can be shared. An SQLite database cannot."""
     for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, own}:
         with suppress(OSError):  # the listing's own descriptor
             mode = os.fstat(descriptor).st_mode
-            if stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode):
+            is_read = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
+            if stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and is_read):
                 return True
     return False
 
