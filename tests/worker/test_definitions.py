@@ -86,5 +86,3 @@ def test_a_workflow_that_is_used_like_a_job() -> None:
         submit(remind, "2027-01-01")
     with pytest.raises(TypeError, match="using"):
         start_workflow(remind, "2027-01-01", queue="other")
-    with pytest.raises(TypeError, match="by position"):
-        workflow("q")(lambda run, *, at: None)

@@ -116,8 +116,6 @@ def _input_parameter(function: Callable[..., Any]) -> inspect.Parameter | None:
     parameters = list(inspect.signature(function).parameters.values())
     if not parameters or any(each.default is each.empty for each in parameters[2:]):
         raise TypeError(f"the workflow {function!r} must take a run and at most one input")
-    if any(each.kind is each.KEYWORD_ONLY and each.default is each.empty for each in parameters):
-        raise TypeError(f"the workflow {function!r} must take its input by position: remove the *")
     if problem := validate_callable(function):
         raise TypeError(f"the workflow {function!r} {problem}")
     return parameters[1] if len(parameters) > 1 else None
