@@ -2,10 +2,11 @@
 
 from functools import wraps
 
+import pydantic
 import pytest
 
 from tremula import JobContext
-from tremula.jobs.arguments import Arguments
+from tremula.jobs.arguments import Arguments, UnknownArgument
 
 
 def test_released_functions_keep_their_other_parameters() -> None:
@@ -19,3 +20,27 @@ def test_released_functions_keep_their_other_parameters() -> None:
         with pytest.raises(TypeError, match="annotate its first parameter"):
             Arguments(function).encode(["other"], {})
     assert Arguments(wraps(typed)(lambda *args: None)).encode(["a"], {}) == {"folder": "a"}
+
+
+def test_only_an_empty_payload_means_the_defaults() -> None:
+    """Otherwise a misspelt `dry_run` would run the job for real."""
+
+    def purge(job: JobContext, dry_run: bool = False): ...
+
+    arguments = Arguments(purge)
+    for payload in (None, b"", {}):
+        assert arguments.decode(payload).args == (False,)
+    for payload in ([True], 0, '{"dry_run": true}'):
+        with pytest.raises(TypeError, match="expected a JSON object"):
+            arguments.decode(payload)
+    with pytest.raises(UnknownArgument):
+        arguments.decode({"dryrun": True})
+
+
+def test_a_pydantic_field_is_no_default() -> None:
+    """The function would receive the `FieldInfo`."""
+
+    def page(job: JobContext, size: int = pydantic.Field(3)): ...
+
+    with pytest.raises(TypeError, match="only inside a pydantic model"):
+        Arguments(page)

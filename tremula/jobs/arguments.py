@@ -29,6 +29,9 @@ class Arguments:
         self._hints: dict[str, Any] = {}
         # An untyped function may have been written for a release that ignored annotations.
         self.is_typed, parameters = _inspect(function)
+        for each in parameters:
+            if type(each.default).__module__ == "pydantic.fields":
+                raise TypeError(f'parameter "{each.name}": use Field only inside a pydantic model')
         self._signature = inspect.Signature(parameters)
         self._required = [each.name for each in parameters if _is_required(each)]
 
@@ -74,6 +77,8 @@ class Arguments:
         for name in self._required:
             if name not in given:
                 raise TypeError(f'expected a JSON object with the argument "{name}"')
+        if given is not payload and payload not in (None, b"", ""):
+            raise TypeError(f"expected a JSON object of arguments, got {type(payload).__name__}")
         bound = self._signature.bind_partial()
         for name, data in given.items():
             if name in self._signature.parameters:
@@ -81,7 +86,7 @@ class Arguments:
                     bound.arguments[name] = typed_json.decode(data, self._hint(name))
                 except Exception as error:  # the validators of models may raise anything
                     raise TypeError(f'argument "{name}": {error}') from None
-            elif self._required:  # otherwise the function may read the payload itself
+            else:
                 raise UnknownArgument(f'the function has no parameter "{name}"')
         bound.apply_defaults()
         return bound
