@@ -310,7 +310,8 @@ class Run(Hosts):
         for queue in queues.listing(self._connection()):
             unfinished = queue["waiting"] + queue["running"] - self._resting_runs(queue["queue"])
             if queue["queue"] in ours and unfinished:
-                found.append(f"queue {queue['queue']}: {unfinished} jobs are unfinished")
+                advice = "`advance` past any delay or backoff"
+                found.append(f"queue {queue['queue']}: {unfinished} jobs are unfinished ({advice})")
         return found
 
     def _resting_runs(self, queue: str) -> int:

@@ -41,6 +41,13 @@ def test_jobs_run_on_request(fake_cluster: FakeCluster) -> None:
     assert [each.state for each in fake_cluster.jobs(invert)] == ["scheduled"]
 
 
+def test_delayed_jobs_run_in_the_order_of_their_times(fake_cluster: FakeCluster) -> None:
+    """As they would on a node."""
+    client = fake_cluster.client
+    ids = [client.submit(count_down.using(delay=each), 0).id for each in ("7d", "1h", None)]
+    assert [each.id for each in fake_cluster.run_jobs(count_down, scheduled=True)] == ids[::-1]
+
+
 def test_an_endless_chain_of_jobs_fails(fake_cluster: FakeCluster) -> None:
     """The test would otherwise hang."""
     fake_cluster.client.submit(count_down, -1)

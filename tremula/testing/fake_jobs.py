@@ -183,6 +183,14 @@ def rank(job: SubmittedJob) -> int:
     return rank_of(job.options.get("priority") or "normal")
 
 
+def due_ms(job: SubmittedJob) -> int:
+    """Return when a job's initial delay ends, or 0 if it does not wait for that."""
+    if job.state != "scheduled" or job.started_ms is not None:
+        return 0
+    delay_ms = job.options.get("delay_ms") or job.options.get("debounce_ms") or 0
+    return int(job.options.get("at_ms") or job.submitted_ms + delay_ms)
+
+
 def policy(job: SubmittedJob) -> dict[str, Any]:
     """Return the options that a worker receives."""
     return {name: job.options[name] for name in POLICY if job.options.get(name) is not None}

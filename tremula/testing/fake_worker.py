@@ -25,7 +25,15 @@ from tremula.runtime.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
 from tremula.runtime.routes import Routes, policy_of
 from tremula.runtime.tracebacks import error_text
 from tremula.tasks.callables import ON_ASYNCIO, errors_in
-from tremula.testing.fake_jobs import NOT_SUPPORTED, SubmittedJob, now_ms, policy, rank, unsupported
+from tremula.testing.fake_jobs import (
+    NOT_SUPPORTED,
+    SubmittedJob,
+    due_ms,
+    now_ms,
+    policy,
+    rank,
+    unsupported,
+)
 from tremula.testing.fake_state import FakeState, make_event
 from tremula.testing.functions import as_runnable, is_django_task
 
@@ -162,7 +170,7 @@ def claim_jobs(
             due = [job for job in jobs.by_id.values() if job.state in states and find(job)]
         if not due:
             return
-        for job in sorted(due, key=rank):
+        for job in sorted(due, key=lambda job: (due_ms(job), rank(job))):
             with state.lock:
                 if jobs.by_id[job.id].state not in states:  # an earlier job has cancelled it
                     continue
