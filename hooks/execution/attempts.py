@@ -14,13 +14,13 @@ from hooks.attempts.job_submission import submission
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
-from hooks.execution.partition import Item, State
+from hooks.execution.partition import Item, PendingRecord, State
 from hooks.execution.slots import Slots
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
-from hooks.replicated.attempt_log import NEXT_RETRY
+from hooks.replicated import attempt_log
 from hooks.webhooks.failure_reports import FailureReporter
 from pubsub.log import read_one
 from tremula.events.event import ERASED_TEXT
@@ -156,7 +156,7 @@ class Attempts:
             if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
                 is_retried = items[0].state is State.WAITING
                 retry_ms = wall_ms + items[0].due_ms - started_ms if is_retried else None
-                _record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
+                self._record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
         if isinstance(outcome, Failed):
             port.log.warning(
                 "attempt failed",
@@ -202,6 +202,36 @@ class Attempts:
         for item in items:
             item.failures = with_failure(item.failures, failure)
 
+    def _record_delivery(
+        self,
+        item: Item,
+        attempt: Attempt,
+        outcome: Outcome,
+        wall_ms: int,
+        took_ms: int,
+        retry_ms: int | None,
+    ) -> None:
+        """Queue a record of a webhook request, for a checkpoint to store in the cluster."""
+        pending = item.partition.attempt_records
+        # The last attempt at an event is always kept: `unsettled_events_max` bounds those.
+        is_dropped = len(pending) >= DELIVERIES_KEPT_MAX and item.state is not State.FINISHED
+        if isinstance(outcome, Postponed) or is_dropped:
+            return
+        details, response_body = outcome.exchange or ({}, None)
+        details = {**details, "topic": attempt.delivery.topic}
+        if isinstance(outcome, Failed):
+            details["error"] = keep_tail(outcome.error, _ERROR_BYTES)
+        if retry_ms is not None:
+            details[attempt_log.NEXT_RETRY] = retry_ms
+        # A resend starts again with attempt 1, possibly in the same millisecond as the delivery
+        # before it. The cluster would ignore its record as a repetition.
+        connection, handler = self._port.connection, attempt.handler.name
+        key = attempt_log.Key(attempt.delivery.event.revision, attempt.number, wall_ms)
+        while key in pending or attempt_log.contains(connection, handler, key):
+            key = key._replace(started_ms=key.started_ms + 1)
+        size = _RECORD_OVERHEAD_BYTES + len(repr(details)) + len(response_body or b"")
+        pending[key] = PendingRecord(item.revision, size, [*key, took_ms, details, response_body])
+
 
 def _without_quotes(outcome: Outcome | None) -> Outcome | None:
     """Remove the texts of an outcome, which may quote a value that was erased meanwhile."""
@@ -219,21 +249,3 @@ def _outside_pattern(attempt: Attempt) -> Failed | None:
         return None
     error = f'not sent: the event does not match the current pattern "{handler.pattern.text}"'
     return Failed(FailureKind.FILTER, error, final=True, never_blocks=True)
-
-
-def _record_delivery(
-    item: Item, attempt: Attempt, outcome: Outcome, wall_ms: int, took_ms: int, retry_ms: int | None
-) -> None:
-    """Queue a record of a webhook request, for a checkpoint to store in the cluster."""
-    record = item.partition.attempt_records
-    if isinstance(outcome, Postponed) or len(record) >= DELIVERIES_KEPT_MAX:
-        return
-    details, response_body = outcome.exchange or ({}, None)
-    details = {**details, "topic": attempt.delivery.topic}
-    if isinstance(outcome, Failed):
-        details["error"] = keep_tail(outcome.error, _ERROR_BYTES)
-    if retry_ms is not None:
-        details[NEXT_RETRY] = retry_ms
-    revision = attempt.delivery.event.revision
-    size = _RECORD_OVERHEAD_BYTES + len(repr(details)) + len(response_body or b"")
-    record.append((size, [revision, attempt.number, wall_ms, took_ms, details, response_body]))

@@ -17,8 +17,10 @@ its position in the queue and all of its state (see `supersede`).
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, StrEnum
+from typing import NamedTuple
 
 from hooks.attempts.attempt import Failed
+from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
 from tremula.groups.failures import Failure, to_wire
@@ -136,6 +138,14 @@ class Item:
 _UNSTARTED = frozenset((State.QUEUED, State.READY, State.HELD))
 
 
+class PendingRecord(NamedTuple):
+    """A webhook attempt that no confirmed checkpoint has stored yet."""
+
+    revision: int  # of its `Item`; for a resent event, not the one in `fields`
+    size_bytes: int
+    fields: list[object]
+
+
 class PartitionWork(OwnedPartition):
     """A handler's partition that this node owns."""
 
@@ -162,8 +172,7 @@ class PartitionWork(OwnedPartition):
         self.open: dict[int, Item] = {}  # by revision
         self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
         self.unfinished = 0  # how many of `open` are unfinished
-        # webhook attempts, with their sizes
-        self.attempt_records: list[tuple[int, list[object]]] = []
+        self.attempt_records: dict[attempt_log.Key, PendingRecord] = {}  # oldest first
         self.bytes = 0  # the size of the unfinished events
 
     @property

@@ -4,15 +4,18 @@ Only one checkpoint is pending at a time. For each partition that advanced, it h
 event up to it is done), the events done above the floor, the dead letters, and the effects of the
 events that it completes. Those events stay in flight until the result arrives. A rejection puts
 them all back, and a checkpoint without a response is resent unchanged. This module does no I/O.
+
+A webhook's checkpoint also has the records of its attempts. No event is completed, and no partition
+released, ahead of its records, because the next owner could not supply them.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from math import inf
 
 from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
-from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, HookLimits
+from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, HookLimits
 from hooks.replicated.attempt_log import ROW_ITEMS
 from tremula.groups.failures import size_of
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
@@ -72,26 +75,28 @@ class Progress:
         floors_due = flush or now_ms >= since_ms + self._limits.floor_checkpoint_ms
         if floors_due:
             self._floors_ms = now_ms
-        items = self._take_finished()
+        records, unrecorded = self._select_records()
+        items = self._take_finished(unrecorded)
         by_partition: dict[int, list[Item]] = {}
         for item in items:
             by_partition.setdefault(item.partition.number, []).append(item)
         rows: list[list[object]] = []
         floors: list[tuple[PartitionWork, int]] = []
         record_counts: list[tuple[PartitionWork, int]] = []
-        bytes_left = CHECKPOINT_DELIVERIES_BYTES_MAX
         for partition in self.work.partitions.values():
             included = by_partition.get(partition.number, [])
             waiting = (item.revision for item in partition.open.values() if not item.included)
             floor = partition.floor_below(self.work.position_of(partition), waiting)
             is_due = flush or (floors_due and self._lags(partition))
-            row = self._row(partition, floor, included, now_ms, floors_due=is_due)
-            if partition.attempt_records and (row is not None or floors_due):
+            attempts = records.get(partition.number, ())
+            is_recorded = len(attempts) == len(partition.attempt_records)
+            is_all = is_recorded and len(included) == len(partition.open)
+            row = self._row(partition, floor, included, now_ms, is_all=is_all, floors_due=is_due)
+            if attempts and (row is not None or floors_due or unrecorded):
                 row = row or partition.empty_row()
                 row += [[] for _ in range(ROW_ITEMS - len(row))]
-                count, bytes_left = _fitting(partition.attempt_records, bytes_left)
-                row.append([attempt for _, attempt in partition.attempt_records[:count]])
-                record_counts.append((partition, count))
+                row.append(attempts)
+                record_counts.append((partition, len(attempts)))
             if row is not None:
                 rows.append(row)
                 floors.append((partition, floor))
@@ -125,7 +130,7 @@ class Progress:
             if work.partitions.get(partition.number) is partition:  # otherwise it was lost
                 partition.settle(floor, revisions.get(partition.number, ()))
         for partition, count in sent.record_counts:
-            del partition.attempt_records[:count]
+            partition.attempt_records = dict(islice(partition.attempt_records.items(), count, None))
         work.forget_settled()
         metrics.checkpoints += 1
         metrics.completed += len(sent.items) - dead_letters - refused_effects
@@ -157,7 +162,21 @@ class Progress:
         self.in_flight = None
         return sent
 
-    def _take_finished(self) -> list[Item]:
+    def _select_records(self) -> tuple[dict[int, list[object]], set[int]]:
+        """Return the attempts that fit into one command by partition, and the others' events."""
+        selected: dict[int, list[object]] = {}
+        unrecorded: set[int] = set()
+        size, count = 0, 0
+        for partition in self.work.partitions.values():
+            for record in partition.attempt_records.values():
+                size, count = size + record.size_bytes, count + 1
+                if size <= CHECKPOINT_DELIVERIES_BYTES_MAX and count <= DELIVERIES_KEPT_MAX:
+                    selected.setdefault(partition.number, []).append(record.fields)
+                else:
+                    unrecorded.add(record.revision)
+        return selected, unrecorded
+
+    def _take_finished(self, unrecorded: set[int]) -> list[Item]:
         """Mark and return the finished events that fit into one command, oldest first."""
         items: list[Item] = []
         size, units, steps, executed, costly = 0, 0, 0, 0, 0
@@ -177,7 +196,7 @@ class Progress:
                 or costly > self._costly_max
             )
             # This never splits a batch, whose newest event goes first and carries its effects.
-            if full and items and _is_costly(item):
+            if (full and items and _is_costly(item)) or item.revision in unrecorded:
                 break
             item.included = True
             items.append(item)
@@ -190,6 +209,7 @@ class Progress:
         included: list[Item],
         now_ms: int,
         *,
+        is_all: bool,
         floors_due: bool,
     ) -> list[object] | None:
         failed = [item for item in included if item.error is not None]
@@ -199,7 +219,7 @@ class Progress:
             floor,
             [item.revision for item in included],
             dead_letters,
-            is_all=len(partition.open) == len(included),
+            is_all=is_all,
             floors_due=floors_due,
         )
         if row is None:
@@ -233,12 +253,3 @@ class Progress:
 def _is_costly(item: Item) -> bool:
     """Check whether the cluster reads the event from the log to record its outcome."""
     return bool(item.effects) or item.error is not None or item.took_ms is not None
-
-
-def _fitting(records: Sequence[tuple[int, object]], bytes_left: int) -> tuple[int, int]:
-    """Return how many attempts fit into `bytes_left`, and how many bytes then remain."""
-    for count, (size, _) in enumerate(records):
-        if size > bytes_left:
-            return count, bytes_left
-        bytes_left -= size
-    return len(records), bytes_left

@@ -50,6 +50,14 @@ CREATE UNIQUE INDEX IF NOT EXISTS deliveries_once
 """
 
 
+class Key(NamedTuple):
+    """Identifies an attempt of a handler, so that a repeated checkpoint stores it only once."""
+
+    revision: int
+    attempt: int
+    started_ms: int
+
+
 class AttemptRecord(NamedTuple):
     """One attempt, as a checkpoint carries it."""
 
@@ -101,6 +109,15 @@ def record(apply: Apply, handler: str, records: Iterable[AttemptRecord]) -> None
             " (SELECT number FROM deliveries WHERE handler = ?1 ORDER BY number LIMIT ?3)",
             (handler, apply.wall_ms - DELIVERIES_AGE_MS_MAX, 2 * added),
         )
+
+
+def contains(connection: apsw.Connection, handler: str, key: Key) -> bool:
+    """Return whether an attempt with this key is stored. Hot path."""
+    query = (
+        "SELECT 1 FROM deliveries"
+        " WHERE handler = ? AND revision = ? AND attempt = ? AND started_ms = ?"
+    )
+    return bool(connection.execute(query, (handler, *key)).get)
 
 
 def forget(connection: apsw.Connection, handler: str) -> None:

@@ -37,12 +37,14 @@ class Receiver(Runner):
 
 
 @asynccontextmanager
-async def serving(port: FakePort, **settings: Any) -> AsyncIterator[Receiver]:
+async def serving(
+    port: FakePort, receiver: Receiver | None = None, **settings: Any
+) -> AsyncIterator[Receiver]:
     """Create a webhook, and run a hook service for it."""
     port.cluster._operations |= {"define": webhook_state.define, "delete": webhook_state.delete}
     port.cluster.connection.execute(authors.SCHEMA)
     port.cluster.do("define", *arguments(**settings))
-    receiver = Receiver()
+    receiver = receiver or Receiver()
     service = HookService(
         port, [], {HandlerType.WEBHOOK: receiver}, boot_id="1", sends_webhooks=True
     )
