@@ -29,6 +29,7 @@ from simulation.node.environment import Environment
 from simulation.node.faults import NodeFaults
 from simulation.node.hosts import are_in_sync
 from simulation.node.machine import Machine
+from simulation.node.models.deduplication import SHORT_WINDOWS
 from simulation.node.models.plain import PlainState, check_caches
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
@@ -143,6 +144,8 @@ NEEDED_DEFAULTS = {
     ),
 }
 """The limits that no seed shrinks in a run with this workload."""
+USES_MESSAGE_IDS = frozenset(("deliveries", "forwards", "later", "quotas", "requests"))
+"""These workloads expect a message id to last for the whole run."""
 ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
@@ -387,13 +390,17 @@ def _draw_options(
     needed = [name for workload in workloads for name in NEEDED_DEFAULTS.get(workload, ())]
     limits = {name: values for name, values in NODE_LIMITS.items() if name not in needed}
     variation = Random(f"variation/{seed}/{nodes}")  # separate, for the same reason
-    return replace(
+    options = replace(
         options,
         workloads=workloads,
         burst_s=variation.choice([0.0, 0.2, 0.5]),
         interference=tuple(name for name in INTERFERENCE if variation.random() < 0.5),
         limits=draw_limits(variation, limits),
     )
+    may_expire = "publishers" in workloads and USES_MESSAGE_IDS.isdisjoint(workloads)
+    if may_expire and variation.random() < 0.75:
+        return replace(options, limits={**options.limits, **SHORT_WINDOWS})
+    return options
 
 
 def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:

@@ -1,13 +1,16 @@
-"""Bugs planted into the client's consumer, delayed events and the cap on the whole log."""
+"""Bugs planted into consumers, delayed events, deduplication and the cap on the whole log."""
 
 from __future__ import annotations
 
+from cluster.core.machine import idempotency
 from cluster.core.server.idle_groups import IdleGroups
 from hooks.execution.reader import EventReader
 from pubsub import retention
+from pubsub.consumer_groups import competing_leases
 from pubsub.consumer_groups.losses import LossCounter
 from pubsub.consumption import Consumption
-from pubsub.publishing import delayed
+from pubsub.publishing import delayed, message_ids
+from simulation.node.models.deduplication import SHORT_WINDOWS
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET, WEBHOOKS
 from tremula.client.competing import CompetingIntake
@@ -18,6 +21,7 @@ PARTITIONED = {**QUIET, "safety_s": 4.0, "workloads": ("partitioned",)}
 COMPETING = {**QUIET, "workloads": ("competing",)}
 DELAYED = {**QUIET, "workloads": ("later",)}
 OUTAGES = {**DELAYED, "faults": {"majority": 1.0}, "fault_rate": 1.0, "safety_s": 4.0}
+EXPIRING = {**QUIET, "workloads": ("publishers",), "limits": SHORT_WINDOWS, "safety_s": 3.0}
 RETAINED = {**QUIET, "workloads": ("retained",)}
 
 LONG = {"safety_s": 12.0}  # floors advance every five seconds
@@ -59,6 +63,19 @@ CONSUMER_MUTANTS = [
         edit("a_lost_delivery_stays_valid", CompetingIntake._send,
              "[item for item, _, _ in batch]", "[i for i, _, _ in batch if i[2] != 'extend']"),
         "is still valid", pinned=COMPETING,
+    ),
+    Mutant(
+        edit("a_leased_event_cannot_be_skipped", competing_leases.take,
+             "first_revision <= ?", "first_revision < ?"),
+        "the result of skipping", pinned=COMPETING,
+    ),
+    Mutant(
+        edit("expired_keys_keep_their_space", idempotency.expire, "] += size", "] = size"),
+        "the space of idempotency keys", pinned=EXPIRING,
+    ),
+    Mutant(
+        edit("message_ids_are_forgotten_early", message_ids.forget, "_MS - 1", "_MS"),
+        "new events with the message id", pinned=EXPIRING,
     ),
     Mutant(
         edit("delayed_events_come_in_order_of_id", delayed.publish,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.core.raft.sqlite_log import SqliteLog
-from cluster.features.erasure import operations
+from cluster.features.erasure import journals, operations
 from cluster.features.erasure.purge import Purger
 from cluster.features.erasure.scan import Slice
 from pubsub.apply import Apply
@@ -33,5 +33,9 @@ ERASURE_MUTANTS = [
     Mutant(
         edit("the_current_value_is_erased", operations._target_key, "current - 1", "current"),
         "was erased without a request", pinned=ERASURES,
+    ),
+    Mutant(
+        edit("a_journal_keeps_its_errors", journals.erase_entry, "ERASED_TEXT", "each[2]"),
+        "state.db of . still has the erased", pinned=ERASURES,
     ),
 ]  # fmt: skip

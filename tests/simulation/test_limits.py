@@ -11,12 +11,13 @@ import pytest
 from cluster.core.raft import driver
 from pubsub.log import Tail
 from simulation.limits import CORE_LIMITS, NODE_LIMITS, overridden
+from simulation.node.models.deduplication import SHORT_WINDOWS
 from simulation.node.models.plain import WITHOUT_SHORTCUTS
 
 
 def test_each_name_is_read_in_its_module() -> None:
     """Overriding a name that has moved to another module would have no effect."""
-    for name in (*CORE_LIMITS, *NODE_LIMITS, *WITHOUT_SHORTCUTS):
+    for name in (*CORE_LIMITS, *NODE_LIMITS, *SHORT_WINDOWS, *WITHOUT_SHORTCUTS):
         module, _, attribute = name.partition(":")
         if attribute:
             source = inspect.getsource(import_module(module))

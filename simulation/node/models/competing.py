@@ -29,6 +29,7 @@ class CompetingModel:
     """Models one group that starts at the earliest event of one topic."""
 
     def __init__(self, group: str, topic: str, options: dict[str, Any]) -> None:
+        self.skipped: set[int] = set()
         self._group = group
         self._topic = topic
         self._options = options
@@ -51,6 +52,8 @@ class CompetingModel:
                 self._dead.clear()
             elif step.name == "group.settle":
                 self._settle(step)
+            elif step.name == "group.skip":
+                self._skip(step)
             elif step.name in ("group.pause", "group.resume"):
                 self._is_paused = step.name == "group.pause"
         self._leases.follow_sessions(step)
@@ -112,6 +115,14 @@ class CompetingModel:
         found = [(revision, code) for revision, code, _ in step.result]
         expect(f"refused settlements of {member}", sorted(found), sorted(refused))
         expect("effects of events that were not completed", list(units), [])
+
+    def _skip(self, step: Step) -> None:
+        _, revision = step.args
+        expect(f"the result of skipping {revision}", step.result, revision in self._pending)
+        if step.result:
+            del self._pending[revision]
+            self._leases.pop(revision, None)
+            self.skipped.add(revision)
 
     def _apply_verdict(self, revision: int, verdict: str, argument: Any, step: Step) -> None:
         event = self._pending[revision]

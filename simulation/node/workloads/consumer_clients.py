@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Sequence
 from random import Random
 from typing import Final
@@ -11,9 +12,11 @@ import trio
 from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads import consumers
+from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.consumers import LEASE_MS, TTL_MS, Consumers, Member, Plan
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
+from tremula.client import Client
 from tremula.client.consumer import Consumer
 from tremula.client.delivery import Delivery
 from tremula.events.event import Event
@@ -51,9 +54,20 @@ class Competing(CheckedConsumers):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, consumers.competing(random, "competing", 20))
-        self.models = [CompetingModel(self.group, self.topic, self.options)]
+        self._model = CompetingModel(self.group, self.topic, self.options)
+        self.models = [self._model]
+        (self._skipper,) = self.create(Skipper, [self.producer.number + consumers.MEMBERS + 1])
         self._has_slow_event = False
-        self.tasks += [self.health.run, self._publish_slow_event]
+        self.tasks += [self.health.run, self._publish_slow_event, self._skipper.run]
+
+    def stop(self) -> None:
+        """See `Workload`."""
+        self._skipper.stopping = True
+        super().stop()
+
+    def check_missing(self, events: Sequence[Event], missing: set[int]) -> None:
+        """See `Consumers`."""
+        super().check_missing(events, missing - self._model.skipped)
 
     def is_done(self) -> bool:
         """See `Workload`."""
@@ -66,6 +80,20 @@ class Competing(CheckedConsumers):
                 request = client.publish(self.topic, SLOW, key="slow")
                 response = await self.producer.call("publish a slow event", request)
             self._has_slow_event = response.is_ok
+
+
+class Skipper(LoopingClient[Competing]):
+    """An operator who skips events that are unread, held, leased, waiting or already done."""
+
+    async def operate(self, client: Client) -> None:
+        workload, random = self.workload, self.random
+        events = [event for event in self.world.archive.events if event.topic == workload.topic]
+        revisions = [event.revision for event in events if event.payload != SLOW]
+        # Around the newest delivery, events are in all of those states.
+        at = bisect(revisions, max(workload.tokens, default=0))
+        if nearby := revisions[max(at - 5, 0) : at + 5]:
+            await self.send(client, "group.skip", workload.group, random.choice(nearby))
+        await trio.sleep(random.random() * 0.5)
 
 
 class CheckedMember(Member[CheckedConsumers]):

@@ -1,4 +1,4 @@
-"""Secrets in keys and events, which a client erases.
+"""Secrets in keys, events and workflow runs, which a client erases.
 
 Once an erasure is reported as done, no file of a member may contain its secrets. Values that were
 not erased must stay.
@@ -22,6 +22,7 @@ NUMBER = 2_900
 PREFIX = "erased/"
 TOPIC = "erased.payloads"
 REPEATS = (1, 1, 300)  # a long value spans several pages
+RUN_SHARE = 0.3  # of the rounds
 
 
 class Erasures(ClientsWorkload):
@@ -58,11 +59,40 @@ class Erasures(ClientsWorkload):
 
 
 class Eraser(RoundsClient[Erasures]):
-    """Each round writes secrets under a new key, and starts one erasure."""
+    """Each round writes secrets under a new key or into a new run, and starts one erasure."""
 
-    ROUNDS = 3
+    ROUNDS = 4
 
     async def play_round(self, client: Client) -> None:
+        if self.random.random() < RUN_SHARE:
+            await self._erase_run(client)
+        else:
+            await self._erase_key_or_event(client)
+        await self.finish(client)
+
+    async def _erase_run(self, client: Client) -> None:
+        """Act as a run's worker. A real one could still send a secret after the erasure."""
+        queue = member = f"erased-{self.random.getrandbits(32):x}"
+        group = f"job.{queue}"
+        secrets = [self._draw_secret() for _ in range(4)]
+        payload, name, result, error = (f'"{secret.decode()}"' for secret in secrets)
+        submitted = await self.send(client, "job.submit", queue, "run", payload.encode())
+        await self.send(client, "group.join", group, member, 3_000)
+        fetched = await self.send(client, "group.fetch", group, member, 1, 1_000)
+        if not (submitted.is_ok and fetched.is_ok):
+            return
+        run, token = submitted.result[0], fetched.result[0]
+        for request, *args in (
+            ("workflow.begin",),
+            ("workflow.step", [], name, False, 0, result),
+            ("workflow.step", [], "failing", False, 0, None, error, 60_000),
+        ):
+            if not (await self.send(client, request, group, run, token, *args)).is_ok:
+                return
+        if (started := await self.send(client, "erasure.start", None, run)).is_ok:
+            self.workload.pending[started.result] = secrets
+
+    async def _erase_key_or_event(self, client: Client) -> None:
         key = f"{PREFIX}{self.random.getrandbits(32):x}"
         written = [await self._write(client, "put", key) for _ in range(2)]
         await self.send(client, "txn", [], [["get", key]], [])  # the session remembers the value
@@ -78,13 +108,15 @@ class Eraser(RoundsClient[Erasures]):
         self.workload.kept |= {revision: value for revision, value, _ in kept}
         if started.is_ok:
             self.workload.pending[started.result] = [secret for _, _, secret in erased]
-        await self.finish(client)
+
+    def _draw_secret(self) -> bytes:
+        return b"secret-%016x" % self.random.getrandbits(64)
 
     async def _write(
         self, client: Client, name: str, *args: str
     ) -> tuple[int, bytes, bytes] | None:
         """Write a new secret. Return the revision, the value and the secret."""
-        secret = b"secret-%016x" % self.random.getrandbits(64)
+        secret = self._draw_secret()
         value = secret * self.random.choice(REPEATS)
         response = await self.call(
             f"{name} {args} {secret!r}", client.request(name, [*args, value])

@@ -3,6 +3,8 @@
 Each acknowledged submission is in the log once, at the reported revision, after everything that was
 acknowledged before it. A batch is complete and contiguous, and a rejected one leaves no trace.
 That also holds for one that is sent several times with an idempotency key.
+
+In a run with `SHORT_WINDOWS`, a client reuses idempotency keys and message ids as they expire.
 """
 
 from __future__ import annotations
@@ -13,6 +15,12 @@ from typing import Any
 
 from simulation.history import Outcome
 from simulation.node.environment import Environment
+from simulation.node.models.deduplication import (
+    ID_TOPIC,
+    KEY_TOPIC,
+    SHORT_WINDOWS,
+    DeduplicationModel,
+)
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submissions
 from tremula.client import Client
@@ -39,6 +47,10 @@ class Publishers(ClientsWorkload):
     def __init__(self, world: Environment, random: Random) -> None:
         self.submissions = Submissions("b")
         super().__init__(world, random, Publisher, range(NUMBER_FROM, NUMBER_FROM + PUBLISHERS))
+        self.has_short_windows = SHORT_WINDOWS.items() <= world.options.limits.items()
+        if self.has_short_windows:
+            self.clients += self.create(Repeater, [NUMBER_FROM + PUBLISHERS])
+            self.models = [DeduplicationModel()]
 
     def check(self, events: Sequence[Event]) -> None:
         """Check the submissions against the log."""
@@ -69,7 +81,7 @@ class Publisher(LoopingClient[Publishers]):
             request = client.request(name, arguments, timeout_ms=timeout_ms, trace=submission.trace)
             return await self.call(f"{verb} {submission.name} of {count}", request)
 
-        if self.random.random() < REPEATED_SHARE:
+        if self.random.random() < REPEATED_SHARE and not self.workload.has_short_windows:
             keyed = [submission.name, b"", verb, args]
             responses = [await send(IDEMPOTENT, keyed) for _ in range(2)]
             response = min(responses, key=lambda each: _PRECEDENCE.index(each.outcome))
@@ -89,3 +101,12 @@ class Publisher(LoopingClient[Publishers]):
         if chance > 0.8:
             return self._draw_event(value)
         return (DELETE, key, None) if chance < 0.3 else (WRITE, key, value)
+
+
+class Repeater(LoopingClient[Publishers]):
+    """Publishes with the same few idempotency keys and message ids. The model checks the log."""
+
+    async def operate(self, client: Client) -> None:
+        name = self.random.choice("abc")
+        await self.send(client, IDEMPOTENT, name, b"", "publish", [KEY_TOPIC, name, b""])
+        await self.send(client, "publish", ID_TOPIC, name, b"", None, None, {"message_id": name})
