@@ -40,6 +40,7 @@ class ScheduleFiles(Workload):
         self._number = 1
         self._is_ending = False  # some files have dropped the schedule
         self._reloaded_at_s = 0.0
+        self._unrecorded: tuple[str, int | None] | None = None  # the name and version of a change
         self.tasks += [self._operate]
 
     @property
@@ -84,7 +85,9 @@ class ScheduleFiles(Workload):
                 raise Violation(f"the slot of {event} fired early")
             if slot_ms <= last_ms:
                 raise Violation(f"the slot of {event} fired again")
-            if version < last_version and not self.world.has_operator:
+            # `stop` does not wait for the change in progress, which may thus take effect after it.
+            is_overtaken = last_version == LAST and (event.topic, version) == self._unrecorded
+            if version < last_version and not (is_overtaken or self.world.has_operator):
                 raise Violation(f"an old file counts again: {event}")
             newest[event.topic] = slot_ms, version
 
@@ -111,12 +114,14 @@ class ScheduleFiles(Workload):
         if self.stopping:
             return
         self._write(machine, version)
+        self._unrecorded = self._name, version
         while not self.stopping:
             node = self.world.any_node()
             if node is not None:
                 files = _versions_in_files(node.machine.connection, self._name)
                 self._compare(files, _active_version(node.machine.connection, self._name))
                 if files.get(machine.name) == version:
+                    self._unrecorded = None
                     return
                 self._reload_again([machine.name])
             await trio.sleep(POLL_S)
