@@ -85,13 +85,17 @@ HANDLE = ("hooks", "-w", "handle", "--events", "60000")
 
 PAIRS = {
     "etcd": {
-        "put, 64 in flight on 1": Comparison(("put-64-on-8",), _bench_options("put", 64), 2.2),
+        "put, 64 in flight on 1": Comparison(
+            ("put-64-on-1", "put-64-on-8"), _bench_options("put", 64), 2.2
+        ),
         "put, 64 in flight on 8": Comparison(("put-64-on-8",), _bench_options("put", 8, 8), 1.4),
         "put, sequential": Comparison(("put-1",), _bench_options("put"), 0.8),
         "put, 100 per request, 16": Comparison(
-            ("txn100-16-on-8",), _bench_options("put", 16, batch=100), 0.7
+            ("txn100-16-on-1", "txn100-16-on-8"), _bench_options("put", 16, batch=100), 0.7
         ),
-        "get, 64 in flight": Comparison(("get-64-on-8",), _bench_options("get", 64), 2.5),
+        "get, 64 in flight": Comparison(
+            ("get-64-on-1", "get-64-on-8"), _bench_options("get", 64), 2.5
+        ),
         "events handled, to puts": Comparison(("put-64-on-8",), HANDLE, 1.5, settings=HANDLER),
         "write to subscriber, 200/s": Comparison(
             ("watch-200-per-s",), _bench_options("watch"), 1.3, "ms"
