@@ -150,6 +150,39 @@ def test_a_task_has_job_options(report: Any) -> None:
     assert (job["priority"], first.return_value) == (9, 1)
 
 
+def test_a_unique_key_belongs_to_one_task(tasks: Any, report: Any) -> None:
+    """Another task would get its return value."""
+    with_options = import_module("tremula.django.options").with_options
+    ids = {
+        with_options(each, unique_key="k", unique="1h").enqueue(1).id
+        for each in (report, tasks.echo)
+    }
+    assert len(ids) == 2
+
+
+def test_only_listed_exceptions_are_retried() -> None:
+    """The result counts all attempts, although the job keeps only 20 errors."""
+    with_options = import_module("tremula.django.options").with_options
+    download = import_module("tests.django.project.reports").download
+    assert finished(download.enqueue(3)).attempts == 3
+    assert finished(with_options(download, max_attempts=30).enqueue(22)).attempts == 22
+
+
+def test_an_expired_task_says_so(tasks: Any) -> None:
+    """It has had no attempt."""
+    task = import_module("tremula.django.options").with_options(tasks.only_in_b, expires="1ms")
+    result = finished(task.enqueue())
+    assert (result.status, result.attempts, result.started_at) == ("FAILED", 0, None)
+    assert result.errors[-1].traceback.startswith("Expired")
+
+
+def test_a_task_that_fails_its_job_signals_no_success(log: Path) -> None:
+    """Django logs each signal."""
+    result = finished(import_module("tests.django.project.reports").give_up.enqueue())
+    states = [line.split()[-1] for line in log.read_text().splitlines() if result.id in line]
+    assert (result.status, states) == ("FAILED", ["state=RUNNING"])
+
+
 def test_duplicates_in_the_outbox_share_a_result(tasks: Any, report: Any) -> None:
     """Each id can be read before and after its delivery."""
     with transaction.atomic():

@@ -146,8 +146,9 @@ class TremulaBackend(BaseTaskBackend):
             return given
         arguments = as_json([payload["args"], payload["kwargs"]]).encode()
         options = parse_job_options(given, task.module_path, arguments) or {}
-        if "unique_key" in options:  # it must fit into a result's id
-            options["unique_key"] = sha256(options["unique_key"].encode()).hexdigest()[:16]
+        if "unique_key" in options:  # it must fit into a result's id, which belongs to one task
+            key = f"{task.module_path}/{options['unique_key']}"
+            options["unique_key"] = sha256(key.encode()).hexdigest()[:16]
         return options
 
     def get_result(self, result_id: str) -> Any:

@@ -3,11 +3,12 @@
 Other backends ignore them, so the same tasks run with Django's immediate backend in tests.
 """
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, Unpack, cast
 
 from tremula.django.framework import TASK_TYPES, base
+from tremula.handlers.decorators import exception_classes
 from tremula.jobs.options import JobOptions, merge_job_options
 
 T = TypeVar("T")
@@ -16,6 +17,7 @@ T = TypeVar("T")
 @dataclass(frozen=True, kw_only=True)
 class _TaskWithOptions(base.Task):
     job_options: Mapping[str, Any] = field(compare=False)
+    retry_on: tuple[type[BaseException], ...] | None = field(compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,9 +27,20 @@ class TaskContext(base.TaskContext):
     job: Any  # a tremula.JobContext, as for `context.job.progress(50)`
 
 
-def job_options(**options: Unpack[JobOptions]) -> Callable[[T], T]:
-    """Set the default options of a task. Put this decorator above `@task`."""
-    return lambda task: with_options(task, **options)
+def job_options(
+    *, retry_on: Iterable[type[BaseException]] | None = None, **options: Unpack[JobOptions]
+) -> Callable[[T], T]:
+    """Set the default options of a task. Put this decorator above `@task`.
+
+    With `retry_on`, only exceptions of these classes are retried, by default for five attempts.
+    """
+    classes = None if retry_on is None else exception_classes(retry_on)
+
+    def decorate(task: Any) -> Any:
+        task = with_options(task, **options)
+        return task if classes is None else replace(task, retry_on=classes)
+
+    return decorate
 
 
 def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
@@ -40,8 +53,12 @@ def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
         raise TypeError("set the priority with @task(priority=...) or task.using(priority=...)")
     copied = {each.name: getattr(task, each.name) for each in fields(base.Task)}
     merged = merge_job_options(options_of(task), options)
-    return cast(T, _TaskWithOptions(**copied, job_options=merged))
+    return cast(T, _TaskWithOptions(**copied, job_options=merged, retry_on=retry_on_of(task)))
 
 
 def options_of(task: object) -> Mapping[str, Any]:
     return task.job_options if isinstance(task, _TaskWithOptions) else {}
+
+
+def retry_on_of(task: object) -> tuple[type[BaseException], ...] | None:
+    return task.retry_on if isinstance(task, _TaskWithOptions) else None

@@ -24,6 +24,7 @@ _STATUSES: Final = {
     "dead": "FAILED",
     "cancelled": "FAILED",
 }
+_TIME_LIMITS: Final = ("Expired:", "DeadlineExceeded:")  # reasons for a cancellation, not attempts
 _FAILURE: Final = re.compile(r"(?P<type>\S+): [^\n]*\nWorker: (?P<worker>\S+)\n")
 
 
@@ -85,15 +86,22 @@ def set_id(result: Any, result_id: str) -> None:
 
 def add_attempts(result: Any, job: dict[str, Any]) -> None:
     """Update a new result with the details of its job."""
-    starts = [_moment(failure["started_ms"]) for failure in job["failures"]]
+    starts = []
+    error = ""
     for failure in job["failures"]:
-        result.worker_ids.append(add_error(result, failure["error"]))
-    outcome = job["result"] or {}
+        error = failure["error"]
+        worker = add_error(result, error)
+        if not error.startswith(_TIME_LIMITS):
+            result.worker_ids.append(worker)
+            starts.append(_moment(failure["started_ms"]))
+    outcome = job["result"] if isinstance(job["result"], dict) else {"value": job["result"]}
     if job["state"] in ("running", "completed"):
         result.worker_ids.append(outcome.get("worker", UNKNOWN_WORKER))
         starts.append(_moment(job["started_ms"]))
-    elif job["state"] == "cancelled":
+    elif job["state"] == "cancelled" and not error.startswith(_TIME_LIMITS):
         add_error(result, "the job was cancelled")
+    # A job keeps only its most recent failures.
+    result.worker_ids[:0] = [UNKNOWN_WORKER] * (job["attempt"] - len(result.worker_ids))
     update(
         result,
         _STATUSES.get(job["state"], "READY"),

@@ -28,7 +28,7 @@ from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.connections import check_connections_in_threads, checked_connections
 from tremula.django.framework import base, signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
-from tremula.django.options import TaskContext, options_of
+from tremula.django.options import TaskContext, options_of, retry_on_of
 from tremula.errors import LimitExceeded, TremulaError
 from tremula.handlers.decorators import on_shutdown
 from tremula.handlers.exceptions import GiveUp, Snooze, Stopped
@@ -76,9 +76,7 @@ class Worker:
         result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
             results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())
-        earlier = result.worker_ids[:-1]  # a job keeps only its most recent attempts
-        unknown = [results.UNKNOWN_WORKER] * (job.attempt - 1 - len(earlier))
-        result.worker_ids[:] = [*unknown, *earlier, self.id]
+        result.worker_ids[-1:] = [self.id]
         if inspect.iscoroutinefunction(result.task.func):
             return self._attempt_on_asyncio(result, job)
         return self._attempt(result, job, db.close_old_connections)
@@ -170,6 +168,8 @@ class Worker:
             signals.task_finished.send_robust(sender, task_result=result)
             return Failed(failure, is_final=True, cause=error, is_logged=True)
         else:
+            if job.decided or (job.leased is not None and job.leased.delivery.is_settled):
+                return None  # it has called `context.job.fail` or the like
             results.update(result, "SUCCESSFUL", finished_at=timezone.now(), _return_value=value)
             signals.task_finished.send_robust(sender, task_result=result)
             return outcome
@@ -220,8 +220,10 @@ def _start_traceback_in_task(error: BaseException, task: Any) -> None:
 
 def _attempts_allowed(task: Any, error: BaseException) -> int:
     """Django does not retry a task, but a database outage must not fail the whole backlog."""
-    if isinstance(error, GiveUp):
+    retry_on = retry_on_of(task)
+    if isinstance(error, GiveUp) or (retry_on is not None and not isinstance(error, retry_on)):
         return 1
-    default = ATTEMPTS if isinstance(error, db.OperationalError | db.InterfaceError) else 1
+    is_outage = isinstance(error, db.OperationalError | db.InterfaceError)
+    default = ATTEMPTS if retry_on or is_outage else 1
     own = options_of(task).get("max_attempts")
     return own or task.get_backend().options.get("MAX_ATTEMPTS") or default

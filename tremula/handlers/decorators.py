@@ -197,7 +197,7 @@ def job(
     """
     if callable(queue):
         raise TypeError('@job needs a queue: @job("mail")')
-    retried = None if retry_on is None else _exception_classes(retry_on)
+    retried = None if retry_on is None else exception_classes(retry_on)
     defaults, for_handler = _split_options(options)
 
     def define(function: Any) -> Any:
@@ -233,7 +233,7 @@ def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str
     return defaults, {name: options[name] for name in options if name not in only_for_jobs}
 
 
-def _exception_classes(given: object) -> tuple[type[BaseException], ...]:
+def exception_classes(given: object) -> tuple[type[BaseException], ...]:
     classes = tuple(given) if isinstance(given, Iterable) else (given,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
         raise TypeError(f"retry_on: expected exception classes, such as [OSError], got {given!r}")

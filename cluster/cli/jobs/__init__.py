@@ -27,7 +27,7 @@ from tremula.client.call import is_permanent
 from tremula.client.jobs import Filters, JobHandle
 from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
-from tremula.jobs.validation import REFUSE, REPLACE, RESCHEDULE, RETURN
+from tremula.jobs.validation import CANCEL, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.limits.events import JOBS_CHANGED_MAX
 from tremula.values import exact_json
 from tremula.values.units import format_duration
@@ -39,7 +39,7 @@ COLUMNS = (
 )  # fmt: skip
 FIRST_COLUMNS = ("id", "name", "state", "attempt", "submitted", "starts", "priority")
 LIST_DEFAULT = 100
-IF_EXISTS = ", ".join((RETURN, REFUSE, REPLACE, RESCHEDULE))
+IF_EXISTS = ", ".join((RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL))
 
 QueueArgument = Annotated[str, typer.Argument(help="Queue name.")]
 IdArgument = Annotated[int, typer.Argument(help="Job ID, as shown by `job list`.")]

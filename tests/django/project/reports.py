@@ -25,3 +25,14 @@ def survive(context: Any) -> int:
     logging.getLogger(__name__).info("almost")
     context.job.progress(90)
     return int(context.job.id)
+
+
+@job_options(retry_on=[OSError], backoff="1ms")
+@task(takes_context=True)
+def download(context: Any, last_attempt: int) -> None:
+    raise ConnectionError if context.attempt < last_attempt else KeyError
+
+
+@task(takes_context=True)
+def give_up(context: Any) -> None:
+    context.job.give_up("no")
