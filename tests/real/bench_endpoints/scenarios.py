@@ -1,4 +1,4 @@
-"""The scenarios of the benchmark. docs/reference/measurements.md describes their method.
+"""The scenarios of the benchmark. tests/peers/README.md describes their method.
 
 Each gets the measured cluster and an empty one that runs beside it, and returns figures by row.
 """
