@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import pytest
 import trio
+from trio.testing import MockClock
 
 from hooks import authors
 from hooks.attempts.attempt import Attempt, Outcome, Succeeded
@@ -22,7 +22,6 @@ from tests.hooks.webhooks.test_state import add, arguments
 from tests.waiting import until
 
 GROUP = "hook.ep_shop"
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 class Receiver(Runner):
@@ -66,7 +65,9 @@ def test_a_late_node_does_not_recreate_the_group_of_a_deleted_webhook() -> None:
     assert driver.do(*late).code == "definition_conflict"
 
 
-async def test_nothing_is_sent_by_a_node_that_joins_as_it_learns_of_the_deletion() -> None:
+async def test_nothing_is_sent_by_a_node_that_joins_as_it_learns_of_the_deletion(
+    autojump_clock: MockClock,
+) -> None:
     """Before entry version 10 the join succeeds, and the node gets a partition."""
     port = FakePort(cluster := FakeCluster(), "a")
     port.response_delay_s = 0.1
@@ -80,7 +81,9 @@ async def test_nothing_is_sent_by_a_node_that_joins_as_it_learns_of_the_deletion
     assert receiver.revisions == []
 
 
-async def test_a_node_that_was_joining_a_deleted_webhook_serves_its_successor() -> None:
+async def test_a_node_that_was_joining_a_deleted_webhook_serves_its_successor(
+    autojump_clock: MockClock,
+) -> None:
     """The successor has another number of partitions, so the first join can never succeed."""
     port = FakePort(cluster := FakeCluster(), "a")
     port.response_delay_s = 0.1
@@ -93,7 +96,9 @@ async def test_a_node_that_was_joining_a_deleted_webhook_serves_its_successor() 
         await until(lambda: receiver.revisions == [revision])
 
 
-async def test_a_resent_event_of_an_earlier_pattern_does_not_block_its_key() -> None:
+async def test_a_resent_event_of_an_earlier_pattern_does_not_block_its_key(
+    autojump_clock: MockClock,
+) -> None:
     """It can never be sent, so it is dead-lettered even with `on_failure = "block"`."""
     port = FakePort(cluster := FakeCluster(), "a")
     settings: Any = {"on_failure": "block", "order_by": "handler"}
