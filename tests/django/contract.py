@@ -202,6 +202,26 @@ def test_a_timeout_stops_sync_and_async_tasks(tasks: Any, tmp_path: Path) -> Non
     until_sync((tmp_path / "hang").exists)
 
 
+@pytest.mark.parametrize("mode", [[], ["--threads"]])
+def test_a_task_submitted_by_name_has_its_limits(
+    tasks: Any, tmp_path: Path, mode: list[str]
+) -> None:
+    """The job's options override the task's, which override the backend's and the queue's."""
+    queue, stall = "limited.a", "tests.django.project.reports.stall"
+    backend.client.queue(queue).define(backoff="1h")
+    submit = backend.client.submit
+    expected = [
+        (submit(queue, tasks.hang.module_path, {"args": [str(tmp_path / "hang")]}), "1s", 1),
+        (submit(queue, stall, b""), "300ms", 2),
+        (submit(queue, stall, b"", timeout="400ms", max_attempts=3), "400ms", 3),
+    ]
+    with worker("a", "--backend=limited", *mode):
+        for job, limit, attempts in expected:
+            with pytest.raises(JobFailed, match=f"no end after {limit}"):
+                job.wait(timeout="90s")
+            assert job.info()["attempt"] == attempts
+
+
 def test_a_task_has_its_own_process_retries_and_log(log: Path) -> None:
     """It crashes, raises, and then succeeds."""
     result = finished(import_module("tests.django.project.reports").survive.enqueue())

@@ -136,9 +136,13 @@ class TremulaBackend(BaseTaskBackend):
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
+    def job_options_of(self, task: Any) -> dict[str, Any]:
+        """Combine the job options of the backend and the task."""
+        return merge_job_options(self._job_options(), options_of(task))
+
     def _submit_options(self, task: Any, payload: dict[str, Any]) -> dict[str, Any]:
-        """Combine the options of the backend and the task. Only arguments make tasks duplicates."""
-        given = merge_job_options(self._job_options(), options_of(task))
+        """Return the options of one call. Only arguments make tasks duplicates."""
+        given = self.job_options_of(task)
         given["priority"] = payload["priority"] or None
         if task.run_after:
             given = merge_job_options(given, {"at": task.run_after})

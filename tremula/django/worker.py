@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from threading import Thread
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import trio
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
@@ -20,6 +20,7 @@ from django.core.cache import caches
 from django.utils import timezone
 
 from tremula.client import open_trio_client
+from tremula.client.jobs.attempt import WorkerChannel
 from tremula.client.jobs.options import Working
 from tremula.client.jobs.worker import POLL_INTERVAL_S, UNKNOWN_NAME_DELAY_MS, on_stop_signal, work
 from tremula.django import overrides, results
@@ -32,7 +33,7 @@ from tremula.django.options import TaskContext, options_of, retry_on_of
 from tremula.errors import LimitExceeded, TremulaError
 from tremula.handlers.decorators import on_shutdown
 from tremula.handlers.exceptions import GiveUp, Snooze, Stopped
-from tremula.jobs.definition import Policy
+from tremula.jobs.definition import Policy, parse_policy
 from tremula.jobs.options import as_json
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.runtime.context import JobContext
@@ -71,8 +72,12 @@ class Worker:
         if alias != self._backend.alias and alias in tremula_backends():
             _movers.submit(self._hand_over, job, tremula_backends()[alias])
             raise Snooze(f"{HAND_OVER_S}s")
-        task = self._load(job, is_enqueued="enqueued_ms" in payload)
+        is_enqueued = "enqueued_ms" in payload
+        task = self._load(job, is_enqueued=is_enqueued)
         self._check_declared_queue(task, job, payload)
+        if not is_enqueued:  # a schedule or another program does not know the task's options
+            policy = parse_policy(self._backend.job_options_of(task))
+            cast(WorkerChannel, job.job).set_policy(policy)
         result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
             results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())

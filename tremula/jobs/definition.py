@@ -24,6 +24,17 @@ class Policy(NamedTuple):
     backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
 
 
+def parse_policy(options: Mapping[str, Any]) -> Policy:
+    """Return the policy among job options. Raises TypeError or ValueError."""
+    given = {name: options[name] for name in options if name.removesuffix("_ms") in _POLICY_OPTIONS}
+    parsed = parse_job_options(given, "", b"") or {}
+    return Policy(
+        timeout_ms=parsed.get("timeout_ms"),
+        max_attempts=parsed.get("max_attempts"),
+        backoff=own_backoff(parsed),
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class JobDefinition:
     """One function with `@job`. Implements `Submittable`."""
@@ -52,18 +63,7 @@ class JobDefinition:
             isinstance(self.concurrency, int) and self.concurrency > 0
         ):
             raise ValueError(f"concurrency: expected a positive integer, got {self.concurrency!r}")
-        given = {
-            name: value
-            for name, value in self.options.items()
-            if name.removesuffix("_ms") in _POLICY_OPTIONS
-        }
-        parsed = parse_job_options(given, self.name, b"") or {}
-        return Policy(
-            timeout_ms=parsed.get("timeout_ms"),
-            concurrency=self.concurrency,
-            max_attempts=parsed.get("max_attempts"),
-            backoff=own_backoff(parsed),
-        )
+        return parse_policy(self.options)._replace(concurrency=self.concurrency)
 
 
 def definition_of(function: object) -> JobDefinition | None:

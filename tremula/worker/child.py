@@ -19,6 +19,7 @@ import trio
 
 from tremula.client.jobs.attempt import LOST, TIMEOUT, Attempt
 from tremula.events.ancestry import ancestors_of
+from tremula.jobs.definition import Policy
 from tremula.processes import process_tree
 from tremula.processes.frames import FrameReader, pack
 from tremula.runtime.logs import log
@@ -290,6 +291,8 @@ class Child:
                     self._on_done(*fields)
                 elif kind == protocol.READY:
                     self._on_ready(*fields)
+                elif kind == protocol.SET_POLICY:
+                    self.attempts[fields[0]].set_policy(Policy(*fields[1]))
                 elif attempt := self.attempts.get(fields[0]):
                     attempt.report(*fields[1:])
         except ConnectionError:

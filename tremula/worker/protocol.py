@@ -15,6 +15,7 @@ From the supervisor to a runner:
 From a runner to the supervisor:
 
     [READY, [route, ...]]   the start-up callbacks have succeeded
+    [SET_POLICY, job id, policy]
     [REPORT, job id, text, percent or nil]
     [DONE, job id, outcome or nil, traceparent, peak memory, whether it has left code running]
 """
@@ -40,7 +41,7 @@ SUPERVISORS_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects that a cluster takes
 READ_BYTES: Final = 64 * 1024
 
-RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE = range(8)
+RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
 
 
 class Board:

@@ -33,6 +33,7 @@ from tremula.handlers.decorators import CALLBACKS
 from tremula.handlers.delivery import Delivery
 from tremula.handlers.exceptions import Stopped
 from tremula.handlers.loop_choice import choose_loop
+from tremula.jobs.definition import Policy
 from tremula.limits.events import JOB_LOG_BYTES_MAX
 from tremula.net.dialer import TcpDialer
 from tremula.processes.frames import FrameReader, pack
@@ -76,7 +77,7 @@ class _Channel:
 
 
 class _Running:
-    """One attempt. Implements `JobChannel`."""
+    """One attempt. Implements `WorkerChannel`."""
 
     def __init__(self, job_id: int, channel: _Channel, board: Board, span: Span | None) -> None:
         self.job_id = job_id
@@ -94,6 +95,9 @@ class _Running:
     def report(self, text: str, percent: int | None) -> None:
         text = keep_tail(text, JOB_LOG_BYTES_MAX)
         self._channel.send(pack(protocol.REPORT, self.job_id, text, percent))
+
+    def set_policy(self, policy: Policy) -> None:
+        self._channel.send(pack(protocol.SET_POLICY, self.job_id, policy))
 
 
 class _Runner:

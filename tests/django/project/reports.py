@@ -1,5 +1,6 @@
 """A task with job options. Release 0.4, which imports tasks.py, has none."""
 
+import asyncio
 import logging
 import os
 import signal
@@ -36,3 +37,9 @@ def download(context: Any, last_attempt: int) -> None:
 @task(takes_context=True)
 def give_up(context: Any) -> None:
     context.job.give_up("no")
+
+
+@job_options(timeout="300ms", max_attempts=2, backoff="1ms")
+@task
+async def stall() -> None:
+    await asyncio.Event().wait()

@@ -10,6 +10,7 @@ import trio
 
 from tremula.client.jobs.handle import Job
 from tremula.groups.lease import EventsLease
+from tremula.handlers.context import JobChannel
 from tremula.jobs.definition import Policy
 from tremula.runtime.outcomes import Outcome
 
@@ -23,17 +24,27 @@ LOST: Final = "lost"
 STOPPED: Final = "stopped"
 
 
+class WorkerChannel(JobChannel, Protocol):
+    """The channel of a job that runs in a worker program."""
+
+    def set_policy(self, policy: Policy) -> None:
+        """Replace the attempt's time limit and retries, from any thread.
+
+        This is for a function that imports a job's code, and only then knows its options.
+        """
+
+
 class Attempt:
-    """A claimed job until its code has ended. Implements `JobChannel`."""
+    """A claimed job until its code has ended. Implements `WorkerChannel`."""
 
     def __init__(
         self, job: Job, policy: Policy, on_end: Callable[[Attempt, Outcome | None], None]
     ) -> None:
         self.job = job
         self.policy = policy
-        self.timeout_ms = job.timeout_ms or policy.timeout_ms
-        self.deadline = inf
-        self.has_begun = False
+        self.function_id = id(policy)  # see `Executor.policy_of`
+        self._own_timeout_ms = job.timeout_ms
+        self._begun_at = inf
         self.cancelled_at = inf  # when the worker noticed the job's cancellation
         self.stop_reason: str | None = None
         self.is_stuck = False  # it was stopped, but its code runs on
@@ -42,11 +53,21 @@ class Attempt:
         self.margin_s = min(MARGIN_S, lease.length / 8)
         self._on_end = on_end
 
+    @property
+    def has_begun(self) -> bool:
+        return self._begun_at < inf
+
+    @property
+    def timeout_ms(self) -> int | None:
+        return self._own_timeout_ms or self.policy.timeout_ms
+
+    @property
+    def deadline(self) -> float:
+        return self._begun_at + (self.timeout_ms or inf) / 1000
+
     def begin(self) -> None:
         """Start the time limit."""
-        self.has_begun = True
-        if self.timeout_ms is not None:
-            self.deadline = trio.current_time() + self.timeout_ms / 1000
+        self._begun_at = trio.current_time()
 
     def end(self, outcome: Outcome | None) -> None:
         """Settle the job. None means that it was stopped before it had an outcome."""
@@ -58,6 +79,9 @@ class Attempt:
 
     def report(self, text: str, percent: int | None) -> None:
         self.job.output.add(text, percent)
+
+    def set_policy(self, policy: Policy) -> None:
+        self.policy = policy
 
 
 class Executor(Protocol):

@@ -56,7 +56,7 @@ class Work:
         self._stuck: dict[Attempt, None] = {}
         self._waiting: dict[Attempt, trio.CancelScope] = {}  # claimed, but not started yet
         self._by_key: dict[str | int, Attempt] = {}
-        self._running: Counter[int] = Counter()  # by the identity of the function's policy
+        self._running: Counter[int] = Counter()  # by `Attempt.function_id`
         self._stopped_at = inf
         self._changed = trio.Event()
         self._variables = copy_context()  # for attempts that the task of another one starts
@@ -122,7 +122,7 @@ class Work:
             self._waiting[attempt] = trio.CancelScope()
             self._nursery.start_soon(self._start_in_turn, attempt, self._nursery)
         else:
-            self._running[id(policy)] += 1
+            self._running[attempt.function_id] += 1
             self._executor.start(attempt, self._nursery)
         return True
 
@@ -131,14 +131,14 @@ class Work:
 
     async def _start_in_turn(self, attempt: Attempt, nursery: trio.Nursery) -> None:
         """Wait for the function's `concurrency`. A suspect also waits until it is alone."""
-        policy = attempt.policy
+        limit = attempt.policy.concurrency or inf
         with self._waiting[attempt]:
             if self._must_run_alone(attempt.job):
                 await self._wait_until(lambda: len(self._attempts) == 1 + len(self._stuck))
                 await self._jobs.flush()
-            await self._wait_until(lambda: self._running[id(policy)] < (policy.concurrency or inf))
+            await self._wait_until(lambda: self._running[attempt.function_id] < limit)
         del self._waiting[attempt]
-        self._running[id(policy)] += 1
+        self._running[attempt.function_id] += 1
         if attempt.stop_reason is None:
             self._executor.start(attempt, nursery)
         else:
@@ -158,7 +158,7 @@ class Work:
             return  # The worker has left the queue.
         job = attempt.job
         del self._attempts[attempt]
-        self._running[id(attempt.policy)] -= 1
+        self._running[attempt.function_id] -= 1
         if self._by_key.get(job.key or job.id) is attempt:
             del self._by_key[job.key or job.id]
         if not job.is_settled:
