@@ -71,7 +71,7 @@ async def test_a_run_hides_its_event_and_is_erased_with_it(
     tmp_path: Path, is_released: bool
 ) -> None:
     """The run restarts and dies. Its workers ignore a forged origin."""
-    environment = previous_release(tmp_path / "release") if is_released else {}
+    environment = previous_release(tmp_path / "release", 11) if is_released else {}
     cluster = RealCluster(tmp_path, "a")
     node, address = cluster.nodes["a"], str(cluster.endpoint("a"))
     gateway = f"{HOST}:{free_ports().http}"
