@@ -174,3 +174,18 @@ def test_reads_wait_for_the_next_leader(reader: str) -> None:
     nodes.pass_time(TIMING.election_min)
     assert nodes.core("a").leader == "b"
     assert results == [None]
+
+
+@pytest.mark.parametrize(("voters", "down"), [("ab", "b"), ("abcd", "cd")])
+def test_an_open_read_completes_when_a_removal_restores_the_quorum(voters: str, down: str) -> None:
+    """No peer echoes a newer round afterwards, so the change itself must confirm the read."""
+    nodes = Ensemble(voters)
+    nodes.elect("a")
+    for name in down:
+        nodes.crash(name)
+    results = nodes.read("a")
+    nodes.settle()
+    assert results == []
+    nodes.change("a", "removed", down[-1])
+    nodes.settle()
+    assert results == [None]

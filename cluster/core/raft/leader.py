@@ -98,6 +98,7 @@ class Replicator(Consensus):
         super()._configuration_changed()
         if self.is_leader:
             self._track_peers(self.log.last.index + 1)
+            self._confirm_reads()  # a smaller quorum may have echoed their round already
 
     def _track_peers(self, next_index: int) -> None:
         """Keep the progress of exactly the other members."""
