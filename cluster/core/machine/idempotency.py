@@ -56,6 +56,8 @@ WITH_TEXT: Final = (
 )
 """The records that an erasure reads."""
 ATTACH: Final = "idempotency.attach"
+REPETITIONS_SINCE: Final = 13
+"""The entry version from which a session records the requests that repeated a key."""
 
 _ALL_CALLERS: Final = b""
 _EXPIRY_DELAY_MS: Final = 1_000  # so that one operation deletes the records of a whole second
@@ -108,6 +110,25 @@ def recall(connection: apsw.Connection, key: Key, name: str) -> Any:
     if fingerprint != key.fingerprint:
         return _REUSED
     return FORGOTTEN if result is None else _unpack(result)
+
+
+def record_repetition(apply: ApplyContext, client_id: int, seq: int, recalled: Any) -> Any:
+    """Record in its session that a request got the `recalled` result, and return its response.
+
+    The client may resend the request after the key has expired, or has been used again.
+    """
+    if not client_id or apply.version < REPETITIONS_SINCE:
+        return recalled
+    first = apply.sessions.lookup(client_id, seq, apply.actor)
+    if first is NEW:
+        # A copy of a value could escape an erasure that has already passed the sessions.
+        may_copy = isinstance(recalled, Rejection) or not _has_text(recalled)
+        apply.sessions.record_result(client_id, seq, recalled if may_copy else FORGOTTEN)
+        return recalled
+    is_forgotten = isinstance(first, Rejection) and first.code == FORGOTTEN.code
+    if is_forgotten and not isinstance(recalled, Rejection):
+        return recalled
+    return first
 
 
 def run_and_record(apply: ApplyContext, key: Key, run: Run, name: str, args: list[Any]) -> Any:

@@ -356,7 +356,7 @@ class Machine:
                 # Before the gate, which may refuse now what was applied then.
                 known = idempotency.recall_logged(self.connection, key, name)
                 if known is not NEW:
-                    add_result(known)
+                    add_result(idempotency.record_repetition(apply, client_id, seq, known))
                     continue
                 run = partial(idempotency.run_and_record, apply, idempotency.Key(*key), run)
             if apply.gate is not None:

@@ -109,3 +109,51 @@ def test_the_cost_does_not_grow_with_the_stored_keys() -> None:
         return len(counted)
 
     assert steps(5_000) < steps(600) + 100
+
+
+def in_session(client: int, seq: int, name: str, *args: Any) -> bytes:
+    """Pack a numbered request. All have the same idempotency key."""
+    number: Any = [seq, [b"key", b"ann", name.encode(), DAY_MS, 1 << 30]]
+    return operations.pack(client, number, name, args, "ann")
+
+
+def expire_key(driver: Driver) -> None:
+    driver.wall_ms += DAY_MS
+    assert driver.do("idempotency.expire", driver.wall_ms) == 1
+
+
+@pytest.mark.parametrize(("version", "resent"), [(12, 2), (13, 1)])
+def test_a_repetition_is_resent_after_its_key_has_expired(version: int, resent: int) -> None:
+    """Entries of version 12 must still apply it a second time, as release 0.5 did."""
+    driver = Driver(version=version)
+    client = driver.do("session.open", actor="ann")
+    first, repetition = (in_session(client, seq, "put", "k", b"") for seq in (1, 2))
+    assert driver.entry(first, repetition).results == [1, 1]
+    expire_key(driver)
+    assert driver.entry(repetition).results == [resent]
+
+
+@pytest.mark.parametrize("later", [("put", "k", b""), ("delete", "k")])
+def test_a_resent_request_keeps_its_result_when_its_key_is_used_again(later: Any) -> None:
+    driver = Driver()
+    client = driver.do("session.open", actor="ann")
+    first = in_session(client, 1, "put", "k", b"")
+    assert driver.entry(first).results == [1]
+    expire_key(driver)
+    driver.entry(in_session(client, 2, *later))
+    assert driver.entry(first).results == [1]
+    driver.do("session.close", client, actor="ann")
+    assert driver.entry(first).results[0].code == "session_expired"
+
+
+def test_a_repetition_copies_no_value_into_its_session() -> None:
+    """The key provides the result while it lasts, and the request never applies again."""
+    driver = Driver()
+    client = driver.do("session.open", actor="ann")
+    read = "txn", [], [["put", "k", b"hunter2"], ["get", "k"]]
+    driver.entry(in_session(0, 0, *read))
+    repetition = in_session(client, 1, *read)
+    assert repr(driver.entry(repetition, repetition).results).count("hunter2") == 2
+    assert "hunter2" not in repr(driver.rows()["session_results"])
+    expire_key(driver)
+    assert driver.entry(repetition).results == [FORGOTTEN]
