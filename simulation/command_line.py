@@ -13,7 +13,7 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, as_completed, wait
 from functools import partial
 from itertools import count
@@ -24,7 +24,7 @@ from rich.progress import Progress
 
 from cluster.core.node.process import settle
 from simulation.history import to_edn
-from simulation.node.world import WORKLOADS
+from simulation.node.world import INCOMPATIBLE, WORKLOADS, choose_small_subsets
 from simulation.replay import LEVELS, Outcome, RunSpec, run, run_world, story, timeline
 from simulation.shrinking import shrink
 
@@ -111,7 +111,7 @@ def _workloads(text: str) -> tuple[str, ...]:
         if name and name not in WORKLOADS:
             known = ", ".join(sorted(["registers", *WORKLOADS]))
             raise argparse.ArgumentTypeError(f"{name!r} is not a workload: choose from {known}")
-    if {"erasures", "event_jobs"} <= names:
+    if INCOMPATIBLE.issubset(names):
         raise argparse.ArgumentTypeError("event_jobs expects intact jobs: run erasures separately")
     return tuple(sorted(names & WORKLOADS.keys()))
 
@@ -166,15 +166,17 @@ def _shrink(failed: Outcome, events: int) -> None:
 
 def _sweep(arguments: argparse.Namespace) -> int:
     nodes = arguments.nodes or [3, 5]
-    seeds: Iterator[int] = iter(arguments.seeds)
-    total: int | None = len(arguments.seeds) * len(nodes)
-    ends_at = float("inf")
-    if arguments.minutes is not None:
+    levels = _levels(arguments)
+    if arguments.minutes is None:
+        seeds = arguments.seeds
+        total = sum(1 for _ in _recipes(levels, seeds, nodes, arguments.workloads))
+        ends_at = float("inf")
+    else:
         first = random.randrange(RANDOM_SEED_MAX)
         print(f"seeds from {first} on", flush=True)
         seeds, total = count(first), None
         ends_at = time.monotonic() + 60 * arguments.minutes
-    recipes = _recipes(_levels(arguments), seeds, nodes, arguments.workloads)
+    recipes = _recipes(levels, seeds, nodes, arguments.workloads)
     outcomes: list[Outcome] = []
     was_stopped = False
     try:
@@ -198,7 +200,7 @@ def _sweep(arguments: argparse.Namespace) -> int:
 
 def _recipes(
     levels: tuple[str, ...],
-    seeds: Iterator[int],
+    seeds: Iterable[int],
     nodes: list[int],
     workloads: tuple[str, ...] | None,
 ) -> Iterator[RunSpec]:
@@ -207,6 +209,9 @@ def _recipes(
         for level in ("core",) if is_core_only else levels:
             for number in nodes:
                 yield RunSpec(level, seed, number, workloads=workloads)
+                if level == "node" and workloads is None:
+                    for subset in choose_small_subsets(seed):
+                        yield RunSpec(level, seed, number, workloads=subset)
 
 
 def _summarize(level: str, outcomes: list[Outcome]) -> None:

@@ -146,6 +146,8 @@ NEEDED_DEFAULTS = {
 """The limits that no seed shrinks in a run with this workload."""
 USES_MESSAGE_IDS = frozenset(("deliveries", "forwards", "later", "quotas", "requests"))
 """These workloads expect a message id to last for the whole run."""
+INCOMPATIBLE = frozenset(("erasures", "event_jobs"))
+"""These cannot run together, because the model of `event_jobs` expects intact jobs."""
 ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
@@ -411,7 +413,22 @@ def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:
     round_number, position = divmod(seed, ROUND_SEEDS)
     shuffled = Random(f"{round_number}/{nodes}").sample(list(WORKLOADS), len(WORKLOADS))
     at = shuffled.index("erasures")
-    if (at - shuffled.index("event_jobs")) % ROUND_SEEDS == 0:  # whose model expects intact jobs
+    if (at - shuffled.index("event_jobs")) % ROUND_SEEDS == 0:  # see INCOMPATIBLE
         other = at - 1 if at else 1
         shuffled[at], shuffled[other] = shuffled[other], shuffled[at]
     return tuple(sorted(shuffled[position::ROUND_SEEDS]))
+
+
+def choose_small_subsets(seed: int) -> list[tuple[str, ...]]:
+    """Return the next workload alone, and for every second seed also two or three random ones.
+
+    Some limits and checks apply only in the absence of other workloads, and the traffic of a
+    large mix can hide a missed wake-up.
+    """
+    names = list(WORKLOADS)
+    subsets: list[tuple[str, ...]] = [(names[seed % len(names)],)]
+    random = Random(f"subset/{seed}")
+    few = random.sample(names, random.randint(2, 3))
+    if seed % 2 and not INCOMPATIBLE.issubset(few):
+        subsets.append(tuple(sorted(few)))
+    return subsets

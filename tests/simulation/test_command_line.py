@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from simulation.command_line import main
+from simulation.command_line import _recipes, main
+from simulation.node.world import WORKLOADS
 from simulation.replay import Outcome, RunSpec, run
 from simulation.shrinking import shrink
 
@@ -130,3 +131,9 @@ def test_shrinking_leaves_only_the_faults_that_are_needed() -> None:
     assert smallest.recipe.faults == (3, 17)
     assert smallest.recipe.command_line.endswith("--seed 1 --nodes 3 --strikes 3,17")
     assert runs < 100
+
+
+def test_a_sweep_runs_workloads_mixed_alone_and_in_small_subsets() -> None:
+    chosen = {recipe.workloads for recipe in _recipes(("node",), range(40), [3], None)}
+    assert {None, *((name,) for name in WORKLOADS)} <= chosen
+    assert {len(subset) for subset in chosen if subset} == {1, 2, 3}
