@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     )
     from tremula.handlers.context import HookContext
     from tremula.handlers.decorators import hook, job, on_shutdown, on_startup
-    from tremula.handlers.exceptions import GiveUp, Snooze, Stopped, Veto
+    from tremula.handlers.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
     from tremula.runtime.context import JobContext
@@ -149,6 +149,7 @@ __all__ = [
     "QuotaExceeded",
     "Record",
     "Rejected",
+    "Retry",
     "RetryRefused",
     "Run",
     "RunCancelled",
@@ -211,7 +212,7 @@ _NAMES_BY_MODULE = {
     "tremula.effects": "Effect compare delete publish publish_later put respond submit txn",
     "tremula.handlers.context": "HookContext",
     "tremula.handlers.decorators": "hook job on_shutdown on_startup",
-    "tremula.handlers.exceptions": "GiveUp Snooze Stopped Veto",
+    "tremula.handlers.exceptions": "GiveUp Retry Snooze Stopped Veto",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
     "tremula.runtime.context": "JobContext",

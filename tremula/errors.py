@@ -360,7 +360,10 @@ class Fenced(DefiniteError):
 
 @dataclass(eq=False)
 class JobFailed(DefiniteError):
-    """The job is dead or cancelled. It has no result, and none of its effects were applied."""
+    """The job is dead or cancelled. It has no result, and none of its effects were applied.
+
+    With the `state` "completed", the job and its effects are done, but its result was not stored.
+    """
 
     kind = "job_failed"
     queue: str

@@ -41,7 +41,7 @@ class Failed:
     exchange: Exchange | None = None  # webhooks only
     did_not_run: bool = False  # the function returned its work instead of doing it
     quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
-    retry_in_ms: int | None = None  # jobs only: replaces the queue's backoff
+    retry_in_ms: int | None = None  # replaces the backoff
     never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
 
 

@@ -307,6 +307,8 @@ class HandlerWork:
                 planned_ms = backoff_ms(newest.attempt, random, self._limits)
             else:
                 planned_ms += int(planned_ms * random * JITTER)
+            if outcome.retry_in_ms is not None:
+                planned_ms = outcome.retry_in_ms
             self._retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0))
             return
         newest.error = outcome.error

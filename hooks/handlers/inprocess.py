@@ -39,7 +39,7 @@ from hooks.registry import Function, Registry
 from tremula.effects import Effect
 from tremula.handlers.context import Clients, HookContext, Log
 from tremula.handlers.delivery import Delivery
-from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto
+from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto, retry_delay_ms
 from tremula.jobs.definition import Policy
 from tremula.runtime import outcomes
 from tremula.runtime.attempt import await_job, call_job
@@ -285,7 +285,8 @@ def failed(error: BaseException, limits: HookLimits, loop_advice: str = "") -> F
         text, final = f"{text}; {loop_advice}", True
     quoted = first.response if isinstance(first, Refused) else ""
     error_text = keep_tail(text, limits.error_bytes_max)
-    return Failed(FailureKind.ERROR, error_text, final=final, quoted=quoted)
+    delay_ms = retry_delay_ms(error)
+    return Failed(FailureKind.ERROR, error_text, final=final, quoted=quoted, retry_in_ms=delay_ms)
 
 
 def _describe_error(error: BaseException) -> str:

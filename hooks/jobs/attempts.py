@@ -8,7 +8,6 @@ postpones the job           is retried later; the attempt does not count
 is stopped, or is missing   is returned to the queue; the attempt does not count
 """
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -126,10 +125,8 @@ class JobAttempts:
         self, job: Job, handler: HandlerDefinition | None, outcome: Outcome | None
     ) -> None:
         if isinstance(outcome, Succeeded):
-            result = outcome.result
-            value = json.loads(result) if isinstance(result, str) else result
             try:
-                await job.complete(value, outcome.effects)
+                await job.complete_encoded(outcomes.Completed(outcome.result, outcome.effects))
             except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
                 await job.give_up(error)
                 raise Rejected("malformed", error.message()) from None

@@ -18,6 +18,7 @@ from pubsub.group_state import competing_tables as tables
 from pubsub.group_state import leasing_groups
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
+from pubsub.group_state.job_tables import result_bytes_max
 from pubsub.group_state.queue import Queue
 from pubsub.released_wording import for_entry
 from tremula.events.event import expand_meta
@@ -27,7 +28,6 @@ from tremula.limits.events import (
     LEASE_MS_MAX,
     LEASE_MS_MIN,
     REDELIVERY_DELAY_MS_MAX,
-    RESULT_BYTES_MAX,
     SETTLE_ITEMS_MAX,
 )
 from tremula.values.arguments import is_count, malformed
@@ -308,13 +308,17 @@ def _validate_items(items: Any, version: int) -> Rejection | None:
         is_valid, shape, since = expected
         if not is_valid(argument) or (argument is not None and version < since):
             return malformed(f"{verdict}: expected {shape}")
+        if verdict == "ack" and _size_of(argument) > result_bytes_max(version):
+            return malformed(f"ack: expected a result of at most {result_bytes_max(version)} bytes")
     return None
 
 
 def _is_result(argument: Any) -> bool:
-    if argument.__class__ is str:
-        return len(argument.encode("utf-8", "replace")) <= RESULT_BYTES_MAX
-    return argument is None or (argument.__class__ is bytes and len(argument) <= RESULT_BYTES_MAX)
+    return argument is None or argument.__class__ in (str, bytes)
+
+
+def _size_of(result: str | bytes | None) -> int:
+    return len(result.encode("utf-8", "replace") if isinstance(result, str) else result or b"")
 
 
 def _is_nack(argument: Any) -> bool:
@@ -333,7 +337,7 @@ def _is_extension(argument: Any) -> bool:
 
 
 _ARGUMENTS: Final[dict[str, tuple[Callable[[Any], bool], str, int]]] = {
-    "ack": (_is_result, f"nil or a result of at most {RESULT_BYTES_MAX} bytes", 7),
+    "ack": (_is_result, "nil or a result", 7),
     "nack": (
         _is_nack, f"nil or [delay_ms up to {REDELIVERY_DELAY_MS_MAX} or nil, error or nil]", 3,
     ),

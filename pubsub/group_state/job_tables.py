@@ -28,9 +28,16 @@ from tremula.jobs.states import (
     priority_of,
 )
 from tremula.jobs.validation import POLICY, QUEUE_PREFIX
-from tremula.limits.events import JOBS_CHANGED_MAX, JOBS_DELETED_BYTES_MAX, NAME_BYTES_MAX
+from tremula.limits.events import (
+    JOBS_CHANGED_MAX,
+    JOBS_DELETED_BYTES_MAX,
+    NAME_BYTES_MAX,
+    OLDER_RESULT_BYTES_MAX,
+    RESULT_BYTES_MAX,
+)
 
 SLICED_BY_BYTES_SINCE: Final = 10
+LARGE_RESULTS_SINCE: Final = 13
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
 _ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)  # its start
 IS_ERASED: Final = (
@@ -399,11 +406,21 @@ def event_of(connection: apsw.Connection, group: str, job_id: int, *extra: Any) 
     )  # fmt: skip
 
 
-def deletable(jobs: list[Job], version: int) -> list[Job]:
+def result_bytes_max(version: int) -> int:
+    """Return the limit for the result of a job or step in an entry of this version."""
+    return RESULT_BYTES_MAX if version >= LARGE_RESULTS_SINCE else OLDER_RESULT_BYTES_MAX
+
+
+def deletable(connection: apsw.Connection, jobs: list[Job], version: int) -> list[Job]:
     """Return as many of the first jobs as one command may delete: each page of them is read."""
     if version < SLICED_BY_BYTES_SINCE:
         return jobs
-    sizes = accumulate(job.size_bytes for job in jobs)
+    results: dict[int, int] = {}
+    if version >= LARGE_RESULTS_SINCE:
+        query = "SELECT id, coalesce(octet_length(result), 0) FROM job_notes WHERE id = ?"
+        completed = [(job.id,) for job in jobs if job.state == COMPLETED]
+        results = dict(connection.executemany(query, completed))
+    sizes = accumulate(job.size_bytes + results.get(job.id, 0) for job in jobs)
     return jobs[: 1 + sum(size < JOBS_DELETED_BYTES_MAX for size in sizes)]
 
 
@@ -426,7 +443,7 @@ def discard(connection: apsw.Connection, group_id: int, job_ids: list[int], vers
     """Delete dead jobs whose dead letters are gone. Those that are too much for one command become
     cancelled jobs that are due for deletion."""
     jobs = [job for job_id in job_ids if (job := find(connection, group_id, job_id))]
-    count = len(deletable(jobs, version))
+    count = len(deletable(connection, jobs, version))
     delete(connection, group_id, [job.id for job in jobs[:count]])
     later = [(CANCELLED, job.id) for job in jobs[count:]]
     connection.executemany("UPDATE jobs SET state = ?, due_ms = 0 WHERE id = ?", later)

@@ -68,7 +68,8 @@ def _start_or_delete(apply: Apply, steady_ms: int) -> int:
         " LIMIT ?",
         (steady_ms, JOBS_DUE_MAX),
     ).fetchall()
-    rows = rows[: len(tables.deletable([Job(*row[1:]) for row in rows], apply.version))]
+    jobs = [Job(*row[1:]) for row in rows]
+    rows = rows[: len(tables.deletable(apply.connection, jobs, apply.version))]
     queues: dict[int, Queue] = {}
     expired: dict[int, list[int]] = {}
     for group_id, *row in rows:

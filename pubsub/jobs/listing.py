@@ -10,7 +10,7 @@ from pubsub.group_state.job_tables import COLUMNS, Job
 from pubsub.jobs.queues import unknown_queue
 from pubsub.jobs.search import Condition, condition_of
 from pubsub.wall_clock import correction_at
-from tremula.jobs.states import NAMES
+from tremula.jobs.states import COMPLETED, NAMES, dropped_result_note
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_FOUND_MAX, READ_ROWS_MAX
 from tremula.values.rejection import Rejection
@@ -61,10 +61,13 @@ def outcome_of(
     _, job = found
     if job.ended_ms is None:
         return None
-    result = connection.execute("SELECT result FROM job_notes WHERE id = ?", (job_id,)).get
+    query = "SELECT result, log FROM job_notes WHERE id = ?"
+    result, log = connection.execute(query, (job_id,)).get or (None, "")
     error = connection.execute(
         "SELECT error FROM job_failures WHERE id = ? ORDER BY number DESC LIMIT 1", (job_id,)
     ).get
+    if job.state == COMPLETED and result is None:
+        error = dropped_result_note(log) or error
     return {"state": NAMES[job.state], "result": result, "error": error}
 
 

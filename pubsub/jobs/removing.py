@@ -26,7 +26,7 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
         f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY id LIMIT ?",
         (found.id, RUNNING, JOBS_CHANGED_MAX),
     ).fetchall()
-    chosen = tables.deletable([Job(*row) for row in rows], apply.version)
+    chosen = tables.deletable(connection, [Job(*row) for row in rows], apply.version)
     if jobs <= JOBS_CHANGED_MAX and len(chosen) == len(rows):
         tables.delete_queue(connection, found.id)
         row = group_tables.load_group(connection, found.name)

@@ -87,9 +87,6 @@ def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
     """Their tracebacks have only the user's frames."""
     for payload, text in (
         ({"how": "other"}, "typed_jobs.py"),
-        ({"how": "object"}, "the result cannot be stored"),
-        ({"how": "incomplete"}, "the result cannot be stored"),
-        ({"how": "large"}, "put it under a key"),
         ({"how": 1}, 'argument "how"'),
         ([], 'a JSON object with the argument "how"'),
     ):
@@ -97,6 +94,64 @@ def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
         assert info["attempt"] == 1
         assert text in info["text"]
         assert str(ROOT / "tremula") not in info["text"]
+
+
+@pytest.mark.parametrize("how", ["object", "incomplete", "large"])
+def test_a_result_that_cannot_be_stored_is_reported(client: Client, how: str, caplog: Any) -> None:
+    """The job is completed, and its caller gets a warning."""
+    handle = client.submit("typed", "fails", {"how": how})
+    assert handle.wait(timeout=LONG) is None
+    assert "the result is not kept" in handle.info()["log"]
+    assert "the result is not kept" in caplog.text
+
+
+@pytest.mark.parametrize("explicit", [False, True])
+def test_a_result_may_be_as_large_as_a_payload(client: Client, explicit: bool) -> None:
+    """With a larger one, the job still completes with its effects."""
+    for handle in client.submit_many([submit(jobs.repeats, 2**20 - 2, explicit)] * 5):
+        assert len(handle.wait(timeout=LONG)) == 2**20 - 2
+    info = failure_of(client.submit(jobs.repeats, 2**20 - 1, explicit))
+    assert "is completed: the result is not kept" in info["text"]
+    assert client.get(f"repeated/{info['id']}").value == b"1"
+
+
+@pytest.mark.parametrize("flow", [jobs.repeats_in_steps, jobs.repeats_in_children])
+def test_workflows_have_large_results(client: Client, flow: Any) -> None:
+    """A run cannot continue without one."""
+    assert len(client.start_workflow(flow, 2**20 - 2).wait(timeout=LONG)) == 2**20 - 2
+    assert "cannot be stored" in failure_of(client.start_workflow(flow, 2**20))["text"]
+
+
+@pytest.mark.slow
+async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> None:
+    """Release 0.5 refuses a whole batch of outcomes for a result above 64 KiB."""
+    release = previous_release(tmp_path / "release", 12)
+    async with (
+        RealCluster(tmp_path, "a", environment=release) as cluster,
+        cluster.client() as client,
+    ):
+        calls = [(70_000, False), (1, False), (70_000, True)]
+        handles = await client.submit_many([submit(jobs.repeats, *each) for each in calls])
+        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", jobs.__name__):
+            assert [await each.wait(timeout=LONG) for each in handles] == [None, "x", None]
+            for handle in handles[::2]:
+                assert "the result is not kept" in (await handle.info())["log"]
+                assert (await client.get(f"repeated/{handle.id}")).value == b"1"
+            for flow in (jobs.repeats_in_children, jobs.repeats_in_steps):
+                run = await client.start_workflow(flow, 70_000)
+                with pytest.raises(JobFailed, match="cannot be stored"):
+                    await run.wait(timeout=LONG)
+            assert (await run.timeline())["entries"][0]["attempts"] == 1
+
+
+def test_retry_overrides_retry_on_and_the_backoff(client: Client) -> None:
+    """It uses an attempt, and the error names its cause."""
+    info = failure_of(client.submit(jobs.retries))
+    assert info["attempt"] == 3
+    assert "ConnectionError: the bank is busy" in info["text"]
+    run = client.start_workflow(jobs.retries_a_step)
+    assert "ConnectionError: the bank is busy" in failure_of(run)["text"]
+    assert run.timeline()["entries"][0]["attempts"] == 3
 
 
 def test_an_exception_does_not_undo_an_explicit_outcome(client: Client) -> None:

@@ -15,6 +15,7 @@ from tremula import (
     Effect,
     Job,
     JobContext,
+    Retry,
     Run,
     WithEffects,
     job,
@@ -72,7 +73,37 @@ def fails(job: JobContext, how: str) -> Any:
         raise ConnectionError("try again")
     if how == "incomplete":
         return Order.__new__(Order)
-    return {"object": object(), "large": "x" * 70_000}[how]
+    return {"object": object(), "large": "x" * 2**20}[how]
+
+
+@job("typed")
+def repeats(job: JobContext, count: int, explicit: bool = False) -> WithEffects[str]:
+    effects = [put(f"repeated/{job.id}", str(job.attempt))]
+    if explicit:
+        job.complete("x" * count, effects)
+    return WithEffects("x" * count, effects)
+
+
+@workflow("typed")
+def repeats_in_children(run: BlockingRun, count: int) -> str:
+    return min(run.map("children", repeats, [count] * 3))
+
+
+@workflow("typed")
+def repeats_in_steps(run: BlockingRun, count: int) -> str:
+    results = [run.step(name, lambda: "x" * count) for name in "abc"]
+    run.sleep("pause", "1ms")
+    return min(results)
+
+
+@job("typed", retry_on=[KeyError], max_attempts=3, backoff="1h")
+def retries(job: JobContext) -> None:
+    raise Retry("1ms") from ConnectionError("the bank is busy")
+
+
+@workflow("typed")
+def retries_a_step(run: BlockingRun) -> None:
+    run.step("charge", lambda: retries(run.context), backoff="1h")
 
 
 @job("typed")

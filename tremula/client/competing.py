@@ -25,6 +25,7 @@ from tremula.errors import (
     ConnectionLost,
     Fenced,
     Forbidden,
+    LimitExceeded,
     Malformed,
     QuotaExceeded,
     Rejected,
@@ -389,7 +390,8 @@ class CompetingIntake:
             return
         is_too_costly = isinstance(response, TremulaError) and response.code == "too_costly"
         # Outcomes that write nothing must pass, also when they are sent with others.
-        if is_forbidden or is_too_costly or (isinstance(response, QuotaExceeded) and batch[1:]):
+        is_too_large = isinstance(response, QuotaExceeded | LimitExceeded) and len(batch) > 1
+        if is_forbidden or is_too_costly or is_too_large:
             for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
                 await self._send(half, sent_at, is_certain=is_certain)
             return

@@ -39,9 +39,7 @@ class Snooze(Exception):
     """Raise this in a job to run it again after a delay like "10m". The attempt does not count."""
 
     def __init__(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
-        found = in_ms("delay", delay, delay_ms) or 0
-        if not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
-            raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
+        found = _checked_delay_ms(delay, delay_ms) or 0
         super().__init__(f"not for {format_duration(found)}")
         self.delay_ms: int = found  # the time until the job runs again
 
@@ -50,5 +48,38 @@ class Snooze(Exception):
         return type(self).__new__, (type(self), *self.args), vars(self)
 
 
+class Retry(Exception):
+    """Raise this in a job, step or hook to fail the attempt, and retry after a delay like "1m".
+
+    The attempt counts, and `retry_on` does not apply. Without a delay, the usual backoff does.
+    """
+
+    def __init__(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
+        super().__init__()
+        self.delay_ms: int | None = _checked_delay_ms(delay, delay_ms)  # until the next attempt
+
+    def __str__(self) -> str:
+        """Name the cause, because a stored error has only the outermost exception."""
+        cause = self.__cause__ if self.__suppress_context__ else self.__context__
+        if cause is None:
+            return "the function asked for another attempt"
+        return f"{type(cause).__name__}: {cause}"
+
+
 class Stopped(BaseException):
     """Raised inside a sync job function that must stop. Clean up, and let it propagate."""
+
+
+def retry_delay_ms(error: BaseException) -> int | None:
+    """Return the delay that a `Retry` asks for, or the longest one in an exception group."""
+    if isinstance(error, BaseExceptionGroup):
+        delays = map(retry_delay_ms, error.exceptions)
+        return max((each for each in delays if each is not None), default=None)
+    return error.delay_ms if isinstance(error, Retry) else None
+
+
+def _checked_delay_ms(delay: Duration | None, delay_ms: int | None) -> int | None:
+    found = in_ms("delay", delay, delay_ms)
+    if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
+        raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
+    return found

@@ -16,6 +16,8 @@ SUSPECT_HEADER: Final = "job-suspect"
 """A node adds this to a leased job that has lost a worker, and is dead if it loses another."""
 STUCK_NOTE: Final = "still running in a call that cannot be interrupted"
 """A threaded worker writes this to a job's log, where `cluster doctor` finds it."""
+DROPPED_RESULT_NOTE: Final = "the result is not kept: "
+"""A worker writes this and the reason to a job's log, where `job.wait` finds it."""
 
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 """The names of the priorities 2, 1, 0 and -1."""
@@ -30,3 +32,9 @@ def rank_of(priority: str | int) -> int:
 def priority_of(rank: int) -> str | int:
     """Return the priority of a rank: its name if it has one, or else its number."""
     return PRIORITIES[rank] if 0 <= rank < len(PRIORITIES) else _NORMAL_RANK - rank
+
+
+def dropped_result_note(log: str) -> str | None:
+    """Return the end of a job's log that says why it has no result, if there is one."""
+    _, note, reason = log.rpartition(DROPPED_RESULT_NOTE)
+    return note + reason.rstrip() if note else None

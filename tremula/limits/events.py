@@ -127,7 +127,8 @@ JOB_LOG_BYTES_MAX: Final = 16 * 1024  # the end of an attempt's output
 JOB_TIMEOUT_MS: Final = 3_600_000  # of a job without a timeout, on nodes and in `tremula-worker`
 JOB_TAGS_MAX: Final = 16  # tags of one job
 JOB_KEEP_MS_MAX: Final = 366 * 86_400_000  # how long a finished job can be kept
-RESULT_BYTES_MAX: Final = 64 * 1024  # store larger results under a key
+RESULT_BYTES_MAX: Final = 1024 * 1024  # of a job or step: the same as a payload
+OLDER_RESULT_BYTES_MAX: Final = 64 * 1024  # before entry version 13
 
 # Checkpoints and dead letters.
 COMPLETIONS_MAX: Final = 4_096  # completed events above the floor of one partition

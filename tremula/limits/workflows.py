@@ -13,6 +13,7 @@ CHILDREN_MAX: Final = 100_000  # of one `map` or `gather`
 CHILDREN_STARTED_MAX: Final = 100  # by one request
 SIGNALS_MAX: Final = 1_000  # buffered for one run
 SIGNAL_BYTES_MAX: Final = 64 * 1024  # one signal, with its name and headers
+STATUS_BYTES_MAX: Final = 64 * 1024  # of `run.set_status`, which every page of a journal repeats
 WORKFLOW_SLICE_MAX: Final = 100  # wake-ups, timeouts and cancellations by one command
 LOOK_BACK_COST_MAX: Final = 10_000  # about microseconds in which one log entry's waits scan the log
 RECEIPTS_MAX: Final = 100  # received outcomes, or warnings, that one request of a worker reports

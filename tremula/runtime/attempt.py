@@ -11,15 +11,14 @@ from functools import partial
 from typing import Any, Self
 
 from tremula.effects import Effect, WithEffects, are_effects, as_list
-from tremula.handlers.exceptions import GiveUp, Refused, Snooze
+from tremula.handlers.exceptions import GiveUp, Refused, Retry, Snooze, retry_delay_ms
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
-from tremula.jobs.options import PARENT_HEADER
 from tremula.runtime.context import JobContext
 from tremula.runtime.logs import CURRENT_JOB, capture_logging, log
 from tremula.runtime.middleware import MIDDLEWARE
 from tremula.runtime.outcomes import DONE, Completed, Failed, Outcome, Postponed
-from tremula.runtime.results import encode_job_result
+from tremula.runtime.results import encode_job_result, without_result
 from tremula.runtime.tracebacks import error_text, user_traceback
 from tremula.tasks.callables import NotRun, call_blocking, errors_in, leaves, resolve
 
@@ -154,7 +153,7 @@ class _Attempt:
             if error is None or not isinstance(other, FrozenInstanceError):
                 self.outcome = self._outcome_of_error(other)
 
-    def _completion(self, returned: object) -> Completed:
+    def _completion(self, returned: object) -> Outcome:
         effects: list[Effect] = []
         if isinstance(returned, WithEffects):
             effects = list(as_list(returned.effects))
@@ -171,15 +170,7 @@ class _Attempt:
                     "effects inside a result are not applied: return only effects, or"
                     " WithEffects(result, effects)"
                 ) from None
-            if self._needs_result():  # the work is done, and repeating it would not help
-                raise Refused(f"the result cannot be stored: {error}") from None
-            self._job.log.warning(f"the result is not kept: {error}")
-            return Completed(effects=effects)
-
-    def _needs_result(self) -> bool:
-        """A plain function in `client.work`, such as a lambda, may return a value by accident."""
-        is_plain = self._job.leased is not None and definition_of(self._function) is None
-        return not is_plain or PARENT_HEADER in self._job.event.headers
+            return without_result(self._job.event.headers, self._job.log, error, effects)
 
     def _outcome_of_error(self, error: BaseException) -> Outcome:
         errors = list(errors_in(error))
@@ -191,7 +182,8 @@ class _Attempt:
             text = error_text(f"RuntimeError: the function called sys.exit({error.code!r})")
         else:
             text = error_text(str(error) if isinstance(error, Refused) else error)
-        return Failed(text, is_final=not any(map(self._is_retried, errors)), cause=error)
+        is_final = not any(map(self._is_retried, errors))
+        return Failed(text, is_final, retry_delay_ms(error), cause=error)
 
     def _is_retried(self, error: BaseException) -> bool:
         if isinstance(error, GiveUp):
@@ -199,4 +191,4 @@ class _Attempt:
         definition = definition_of(self._function)
         if definition is None or definition.retry_on is None:
             return True
-        return isinstance(error, (UnknownArgument, *definition.retry_on))
+        return isinstance(error, (Retry, UnknownArgument, *definition.retry_on))

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, get_args, get_origin
 
 from tremula.effects import Effect, WithEffects, are_effects, as_list
-from tremula.handlers.exceptions import GiveUp
+from tremula.handlers.context import Log
+from tremula.handlers.exceptions import GiveUp, Refused
 from tremula.jobs.definition import definition_of
-from tremula.jobs.options import as_json
+from tremula.jobs.options import PARENT_HEADER, as_json
+from tremula.jobs.states import DROPPED_RESULT_NOTE
 from tremula.limits.events import RESULT_BYTES_MAX
+from tremula.runtime.outcomes import Completed, Failed
+from tremula.runtime.tracebacks import error_text
 from tremula.values import typed_json
 
 _SCALARS: Final = (int, str, bool, float)
@@ -90,13 +94,24 @@ def _returns_effects(function: Callable[..., Any]) -> bool:
     return list[Effect] in (hint, *get_args(hint))
 
 
-def limited_json(data: object) -> str:
+def limited_json(data: object, bytes_max: int = RESULT_BYTES_MAX) -> str:
     """Return data as JSON. Raises ValueError if it is too large for a result."""
     text = str(data) if type(data) is int else as_json(data)
-    _check_size(text.encode())
+    _check_size(text.encode(), bytes_max)
     return text
 
 
-def _check_size(result: bytes) -> None:
-    if len(result) > RESULT_BYTES_MAX:
-        raise ValueError(f"{len(result)} bytes, at most {RESULT_BYTES_MAX}: put it under a key")
+def _check_size(result: bytes, bytes_max: int = RESULT_BYTES_MAX) -> None:
+    if len(result) > bytes_max:
+        raise ValueError(f"{len(result)} bytes, at most {bytes_max}: put it under a key")
+
+
+def without_result(
+    headers: Mapping[str, str], log: Log, reason: object, effects: Sequence[Effect] = ()
+) -> Completed | Failed:
+    """Return the outcome of a job whose result cannot be stored. Its work must not be repeated."""
+    if PARENT_HEADER in headers:  # the run would continue with None
+        text = error_text(f"the result cannot be stored: {reason}")
+        return Failed(text, is_final=True, cause=Refused(text))
+    log.error(error_text(f"{DROPPED_RESULT_NOTE}{reason}"))
+    return Completed(effects=effects)

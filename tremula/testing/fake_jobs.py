@@ -9,7 +9,7 @@ from typing import Any, Final
 from tremula.errors import Rejected
 from tremula.events.publisher import job_content
 from tremula.groups.failures import Failure
-from tremula.jobs.states import priority_of, rank_of
+from tremula.jobs.states import dropped_result_note, priority_of, rank_of
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.runtime.outcomes import Completed, Outcome, Postponed
 
@@ -139,6 +139,8 @@ class FakeJobs:
         if job.ended_ms is None:
             raise unsupported("waiting for a job that run_jobs has not finished")
         error = job.failures[-1].error if job.failures else None
+        if job.state == "completed" and job.result is None:
+            error = dropped_result_note(job.log) or error
         return {"state": job.state, "result": job.result, "error": error}
 
     def listing(

@@ -11,6 +11,7 @@ from typing import Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, 
 from tremula.effects import Effect, Effects, as_list, submit
 from tremula.jobs.functions import P, Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
+from tremula.limits.workflows import STATUS_BYTES_MAX
 from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.results import limited_json, result_type
 from tremula.values import typed_json
@@ -330,7 +331,7 @@ class Run:
         """Publish a value for `handle.status()`, before the run's next step, wait or end."""
         if CURRENT_STEP.get() is not None:  # a replay would not repeat it
             raise TypeError("a step cannot use the run: move the call to the workflow function")
-        self._journal.status = limited_json(typed_json.encode_as_own_type(status))
+        self._journal.status = limited_json(typed_json.encode_as_own_type(status), STATUS_BYTES_MAX)
 
     @_checked
     def restart(self, input: object = None) -> Pending[NoReturn]:

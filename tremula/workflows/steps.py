@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from tremula.handlers.exceptions import GiveUp
+from tremula.handlers.exceptions import GiveUp, retry_delay_ms
 from tremula.jobs.options import parse_job_options
-from tremula.limits.events import ERROR_BYTES_MAX
+from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
 from tremula.runtime import results
 from tremula.runtime.current_step import CURRENT_STEP
@@ -109,11 +109,17 @@ class StepCall(Call):
                 log.warning('step "%s" of run %d failed', self.name, job_id, exc_info=error)
             if isinstance(error, GiveUp | NotRun):
                 retry_ms = None
+            if retry_ms is not None and retry_delay_ms(error) is not None:
+                retry_ms = retry_delay_ms(error)
             await self._record(error=_describe(error), retry_ms=retry_ms)
             return
         try:
             await self._record(result=result, units=self.attempt.units(effects, traceparent))
         except REFUSALS as error:
+            is_large = len((result or "").encode()) > OLDER_RESULT_BYTES_MAX
+            if is_large and error.code in ("malformed", "limit_exceeded"):  # as by an older cluster
+                await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
+                return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
 
     async def _call_function(self, number: int) -> Any:

@@ -83,21 +83,25 @@ export class Attempt {
     const { result, effects } = completionOf(returned);
     const verdict: Verdict = { verdict: "ack", effects: operationsOf(effects) };
     if (result === undefined) return verdict;
-    const { source } = this.member;
     try {
       const encoded = encodeResult(result);
       return this.#isJob ? { ...verdict, ...encoded } : verdict;
     } catch (error) {
       if (hasCode(error, "nested_effect")) throw error;
-      if (!("queue" in source)) return verdict;
-      if (this.#header("job-parent"))
-        throw new GiveUp(`the result cannot be stored: ${messageOf(error)}`);
-      // The work is done, and repeating it would not help.
-      this.#warn("is done, but its result is not kept", error);
-      const note = `the result is not kept: ${messageOf(error)}`;
-      await this.member.report(source.queue, this.event.receipt, null, note).catch(() => {});
-      return verdict;
+      return this.#withoutResult(verdict, error);
     }
+  }
+
+  /** The work is done, and must not be repeated because its result cannot be stored. */
+  async #withoutResult(verdict: Verdict, error: unknown): Promise<Verdict> {
+    const { source } = this.member;
+    if (!("queue" in source)) return verdict;
+    this.#warn("is done, but its result is not kept", error);
+    if (this.#header("job-parent"))
+      return failure(new GiveUp(`the result cannot be stored: ${messageOf(error)}`));
+    const note = `the result is not kept: ${messageOf(error)}`;
+    await this.member.report(source.queue, this.event.receipt, null, note).catch(() => {});
+    return { verdict: "ack", effects: verdict.effects ?? [] };
   }
 
   async #conclude(verdict: Verdict): Promise<void> {
@@ -106,6 +110,9 @@ export class Attempt {
     } catch (error) {
       // Without a status, the cluster has decided: the event is dead, or another worker has it.
       if (!(error instanceof TremulaError && error.fields.status)) throw error;
+      // A gateway, or a cluster of an older version, may have a lower limit.
+      if (verdict.result !== undefined && hasCode(error, "malformed", "limit_exceeded"))
+        return this.#conclude(await this.#withoutResult(verdict, error));
       this.#warn("has an outcome that was refused", error);
       const isFinal = [400, 403, 413].includes(Number(error.fields.status));
       const reason = `its outcome was refused: ${error.code}: ${error.message}`;

@@ -10,7 +10,7 @@ import { parseJson, stringifyJson } from "./json.js";
 import type { Member } from "./member.js";
 import { isBinary, toBase64, toBytes } from "./values.js";
 
-const RESULT_BYTES_MAX = 64 * 1024;
+const RESULT_BYTES_MAX = 1024 * 1024;
 
 export type Verdict = Omit<api.Settlement, "receipt">;
 
@@ -68,6 +68,19 @@ export class Snooze extends Error {
   }
 }
 
+/** Throw this to fail the attempt, and retry after a delay or the backoff. The attempt counts. */
+export class Retry extends Error {
+  override readonly name = "Retry";
+
+  constructor(
+    readonly delayMs?: number,
+    options?: { cause?: unknown },
+  ) {
+    super("the handler asked for another attempt", options);
+    if (delayMs !== undefined) inRange("delayMs", delayMs, 0, Number.MAX_SAFE_INTEGER);
+  }
+}
+
 export class Completion {
   constructor(
     readonly result: unknown,
@@ -105,5 +118,7 @@ export function completionOf(returned: unknown): Completion {
 /** Encode what a handler threw. */
 export function failure(thrown: unknown): Verdict {
   if (thrown instanceof Snooze) return { verdict: "later", delay_ms: thrown.delayMs };
+  if (thrown instanceof Retry && thrown.delayMs !== undefined)
+    return { verdict: "nack", delay_ms: thrown.delayMs, error: describeFailure(thrown) };
   return { verdict: thrown instanceof GiveUp ? "dead" : "nack", error: describeFailure(thrown) };
 }

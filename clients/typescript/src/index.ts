@@ -4,7 +4,7 @@
 export { Client } from "./client.js";
 export { Effect, del, publish, put, submit } from "./effects.js";
 export { DefiniteError, OutcomeUnknown, TremulaError } from "./errors.js";
-export { GiveUp, Snooze, complete } from "./handlers.js";
+export { GiveUp, Retry, Snooze, complete } from "./handlers.js";
 export { parseJson, stringifyJson } from "./json.js";
 
 export type * as api from "./api.generated.js";

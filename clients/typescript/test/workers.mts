@@ -3,7 +3,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { describe, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { GiveUp, Snooze, complete, put } from "tremula-client";
+import { GiveUp, Retry, Snooze, complete, put } from "tremula-client";
 import { aborted, connect, definite, until, withGrants } from "./support.mjs";
 
 const client = connect();
@@ -29,6 +29,7 @@ describe("workers", { concurrency: true }, () => {
     const json = await client.submit("mixed", "json", { id: 2n ** 60n + 1n });
     const bytes = await client.submit("mixed", "bytes", Uint8Array.of(255));
     const large = await client.submit("mixed", "json", "x".repeat(70_000));
+    const huge = await client.submit("mixed", "huge");
     const nested = await client.submit("mixed", "nested", null, { maxAttempts: 1 });
     const unknown = await client.submit("mixed", "toString", null, { maxAttempts: 1 });
     void worker.work(
@@ -37,6 +38,7 @@ describe("workers", { concurrency: true }, () => {
         ...bad,
         nested: () => ({ effect: put("done/y", "") }),
         json: (job) => complete(job.json(), [put(`done/${job.id}`, job.id)]),
+        huge: () => "x".repeat(1 << 20),
         bytes: (job) => job.bytes,
       },
       { concurrency: 10 },
@@ -46,8 +48,9 @@ describe("workers", { concurrency: true }, () => {
     assert.deepEqual(await bytes.wait(), Buffer.of(255));
     await assert.rejects(unknown.wait(), /no handler for "toString"/);
     await assert.rejects(nested.wait(), /inside a value/);
-    assert.equal(await large.wait(), null);
-    assert.match((await large.info()).log, /not kept.*65536/);
+    assert.equal(await large.wait(), "x".repeat(70_000));
+    assert.equal(await huge.wait(), null);
+    assert.match((await huge.info()).log, /not kept.*1048576/);
     for (const job of failing) {
       const message = RegExp((await job.info()).name);
       await assert.rejects(job.wait(), { code: "job_failed", message });
@@ -63,6 +66,7 @@ describe("workers", { concurrency: true }, () => {
     const steps = [
       () => Promise.reject(new Snooze(1)),
       () => Promise.reject(null),
+      () => Promise.reject(new Retry(1, { cause: "busy" })),
       () => new Promise(() => {}),
     ];
     void worker.work("retried", (job) => steps.shift()?.() ?? job.attempt);
@@ -70,7 +74,7 @@ describe("workers", { concurrency: true }, () => {
       async () => (await client.request("GET /queues", { query: { search: "retried" } })).length,
     );
     const job = await client.submit("retried", "x", null, { backoffMs: [0], timeoutMs: 200 });
-    assert.equal(await job.wait(), 3);
+    assert.equal(await job.wait(), 4);
   });
 
   test("a job outlasts its lease and its session", async () => {

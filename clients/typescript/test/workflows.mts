@@ -10,7 +10,7 @@ test("a Python workflow is started, signalled and awaited, and its children run 
   await using worker = await withGrants(admin, "jobs.work:labels", "keys.write:printed");
   void worker.work("labels", (job) => {
     if (job.json() === "torn") throw new GiveUp("no label for a torn parcel");
-    if (job.json() === "huge") return "x".repeat(70_000);
+    if (job.json() === "huge") return "x".repeat(1 << 20);
     return complete({ label: job.json() }, [put("printed", "")]);
   });
   const [id, large] = ["../4 2?%", 2n ** 60n + 1n];

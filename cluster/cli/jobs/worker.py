@@ -92,10 +92,7 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         reason = (
             f"the command printed {running.printed_bytes} bytes, the limit is {RESULT_BYTES_MAX}"
         )
-        cli.out.note(f"{job.id} {job.name}: the result is not kept: {reason}", style="yellow")
-        job.report_nowait(job.output.take_all())  # ends the command's last line
-        job.output.add(f"the result is not kept: {reason}")
-        return None
+        return job.without_result(reason)
     return _parse_output(bytes(running.result))
 
 

@@ -20,12 +20,13 @@ from pubsub.group_state.queue import Queue
 from pubsub.jobs.changes import load_job
 from tremula.jobs.options import PARENT_HEADER
 from tremula.jobs.validation import REFUSE
-from tremula.limits.events import DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.limits.events import DELAY_MS_MAX
 from tremula.limits.workflows import (
     CHILDREN_MAX,
     CHILDREN_STARTED_MAX,
     RECEIPTS_MAX,
     RESTART_SOURCES_MAX,
+    STATUS_BYTES_MAX,
     WARNING_BYTES_MAX,
 )
 from tremula.values.arguments import is_count, malformed
@@ -77,10 +78,9 @@ def step(
     """Apply `workflow.step`. Hot path."""
     if not (_is_duration(took_ms) and (retry_ms is None or _is_duration(retry_ms))):
         return malformed(f"workflow.step: a duration is at most {DELAY_MS_MAX} ms")
-    if not (
-        isinstance(error, str | None) and (result is None or is_text(result, RESULT_BYTES_MAX))
-    ):
-        return malformed(f"workflow.step: expected an error, or {RESULT_BYTES_MAX} bytes of JSON")
+    bytes_max = job_tables.result_bytes_max(apply.version)
+    if not (isinstance(error, str | None) and (result is None or is_text(result, bytes_max))):
+        return malformed(f"workflow.step: expected an error, or {bytes_max} bytes of JSON")
     call = details.parse(call)
     if isinstance(call, Rejection):
         return call
@@ -211,8 +211,8 @@ def note(
         return malformed(f"receipts: expected at most {RECEIPTS_MAX} of [name, position]")
     if not details.is_list_by_name(warnings, lambda text: is_text(text, WARNING_BYTES_MAX)):
         return malformed(f"warnings: expected at most {RECEIPTS_MAX} of [name, a short string]")
-    if status is not None and not is_text(status, RESULT_BYTES_MAX):
-        return malformed(f"status: expected at most {RESULT_BYTES_MAX} bytes of JSON")
+    if status is not None and not is_text(status, STATUS_BYTES_MAX):
+        return malformed(f"status: expected at most {STATUS_BYTES_MAX} bytes of JSON")
     if deadline_ms is not None and not _is_duration(deadline_ms):
         return malformed(f"deadline_ms: expected at most {DELAY_MS_MAX}")
     for name, position in receipts:

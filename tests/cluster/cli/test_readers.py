@@ -73,13 +73,15 @@ def test_a_pause_on_a_non_blocking_pipe_is_not_end_of_file(
 
 def test_job_command_output_is_never_truncated(address: str) -> None:
     """A result that is too large is reported in the job's log with its real size."""
-    arguments = [*CLUSTER, "job", "work", "--endpoints", address, "echo", "--", "cat"]
+    arguments = [*CLUSTER, "job", "work", "--endpoints", address, "echo", "--", "sh", "-c"]
+    arguments.append('cat; [ "$TREMULA_JOB_NAME" != large ] || head -c 1048576 /dev/zero')
     worker = subprocess.Popen(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     with worker, open_client(address) as client:
         try:
-            large = client.submit("echo", "large", b"[1]" + b" " * 70_000 + b"[2]")
+            large = client.submit("echo", "large", b"[1]")
             assert large.wait(timeout="60s") is None
-            assert "printed 70006 bytes, the limit is 65536" in large.info()["log"]
+            assert "printed 1048579 bytes, the limit is 1048576" in large.info()["log"]
+            assert client.submit("echo", "long", b"x" * 70_000).wait() == "x" * 70_000
             assert client.submit("echo", "price", b'{"price": 10.50}').wait() == {"price": 10.5}
             binary = client.submit("echo", "binary", b"\xff\x00\xfe")
             wait = ["job", "wait", "echo", str(binary.id), "--endpoints", address]

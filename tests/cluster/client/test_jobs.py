@@ -64,7 +64,7 @@ def test_results_and_effects_are_stored_on_completion(client: blocking.BlockingC
         client.submit("results", "any")
         got = next(jobs)
         with pytest.raises(LimitExceeded, match="result_bytes_max"):
-            got.complete("x" * 70_000)
+            got.complete("x" * 2**20)
     assert [each["name"] for each in client.queue("results.next").list()] == ["more"] * 4
 
 

@@ -297,7 +297,7 @@ async def test_children_are_started_and_collected_in_pages(endpoint: str) -> Non
     @workflow("pages")
     async def parent(run: Run) -> list[int]:
         with pytest.raises(StepFailed, match="cannot be stored"):
-            await run.child("large", double, "x" * 40_000)
+            await run.child("large", double, "x" * 600_000)
         return await run.gather("none", []) + await run.map("all", double, range(1_100))
 
     async with working(endpoint, parent, double) as client:
@@ -442,7 +442,7 @@ async def _forget_await(run: Run) -> None:
 
 MISTAKES = {
     "object is not JSON": lambda run: run.step("s", object),
-    "put it under a key": lambda run: run.step("s", lambda: "x" * 70_000),
+    "put it under a key": lambda run: run.step("s", lambda: "x" * 2**20),
     "WithEffects": lambda run: run.step("s", lambda: (1, put("k", ""))),
     "effects refused": lambda run: run.step("s", tremula.publish, "hooks.x", "", max_attempts=1),
     "cannot use the run": lambda run: run.step("s", run.sleep, "t", "1s"),

@@ -32,6 +32,7 @@ from tremula.effects import Effect, items
 from tremula.errors import JobFailed, Malformed
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.jobs.functions import Submittable, shows_first_overload
+from tremula.jobs.states import dropped_result_note
 from tremula.lazy_imports import trio
 from tremula.protocol import LINEARIZABLE
 from tremula.values.units import Duration
@@ -114,7 +115,8 @@ class JobHandle(Generic[Result_co]):
     async def wait(self, **wait: Unpack[TimeoutOptions]) -> Result_co:
         """Wait for the job to finish and return its result. The default timeout is ten seconds.
 
-        Raises JobFailed if the job is dead or cancelled, and Timeout.
+        Raises JobFailed if the job is dead or cancelled, and Timeout. If its result could not be
+        stored, that raises JobFailed too for an annotated function, and otherwise logs a warning.
         """
         found = await wait_for(
             self._requesting,
@@ -125,6 +127,8 @@ class JobHandle(Generic[Result_co]):
         )
         if found["state"] != COMPLETED:
             raise JobFailed(self.queue, self.id, found["state"], found["error"])
+        if found["result"] is None and dropped_result_note(found["error"] or ""):
+            self._report_dropped_result(found["error"])
         result = self._value(found["result"])
         if self.result_type is not Any and result is not None:
             from tremula.values import typed_json
@@ -196,6 +200,13 @@ class JobHandle(Generic[Result_co]):
         This handle stays valid.
         """
         return bool(await self._requesting.request("job.move", [self.queue, [self.id], to], **wait))
+
+    def _report_dropped_result(self, note: str) -> None:
+        if self.result_type is not Any:  # None would break the promise of its annotation
+            raise JobFailed(self.queue, self.id, COMPLETED, note)
+        from tremula.runtime.logs import log  # slow to import
+
+        log.warning("%r is completed, but %s", self, note)
 
     def _value(self, result: object) -> Any:
         """Decode a result. JSON values are stored as strings."""

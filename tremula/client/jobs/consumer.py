@@ -22,6 +22,7 @@ from tremula.client.consumer import MEMBER_TTL_MS, Consumer
 from tremula.client.delivery import Delivery, Waiter
 from tremula.client.intake import Intake
 from tremula.client.jobs.handle import Job, log
+from tremula.client.jobs.large_results import LargeResults
 from tremula.client.jobs.lease_keeper import JobLeaseKeeper
 from tremula.client.requesting import Requesting
 from tremula.client.subscription import Subscription
@@ -37,11 +38,11 @@ from tremula.errors import (
     Unauthorized,
 )
 from tremula.groups.cursor import Verdict
-from tremula.groups.lease import EventsLease, LeasedJobs
+from tremula.groups.lease import EventsLease, LeasedJobs, QueuedVerdict
 from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
-from tremula.limits.events import SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
+from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
 
 CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"
@@ -131,6 +132,13 @@ class _JobIntake(CompetingIntake):
                 self._jobs.on_extended(token, sent_at)
 
     # --- other methods ---
+
+    async def _send(
+        self, batch: list[QueuedVerdict[Waiter]], sent_at: float, *, is_certain: bool
+    ) -> None:
+        if self._worker.large_results.unchecked:
+            batch = [await self._worker.large_results.fit(each) for each in batch]
+        await super()._send(batch, sent_at, is_certain=is_certain)
 
     def on_extension_refused(self, revision: int, code: str) -> None:
         """See `CompetingIntake`."""
@@ -242,6 +250,7 @@ class _Worker(Consumer):
         self.concurrency = concurrency
         self.isolates_suspects = isolates_suspects
         self.cluster_id = ""
+        self.large_results = LargeResults(requesting, self)
         self._cut_short: dict[Delivery, float] = {}  # the deadlines of cancelled jobs
 
     # --- JobHolder ---
@@ -268,6 +277,12 @@ class _Worker(Consumer):
             verdict = (verdict or Verdict())._replace(traceparent=job.traceparent)
         intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
         job.verdict_name = verdict_name
+        if argument and verdict and verdict.size_bytes > OLDER_RESULT_BYTES_MAX:
+            self.large_results.unchecked[job.id, job.delivery.token] = job
+
+    async def check_result(self, result: str | bytes, verdict: Verdict) -> None:
+        """See `JobHolder`."""
+        await self.large_results.check(result, verdict)
 
     def lease_deadline(self, job: Job) -> float:
         """See `JobHolder`."""

@@ -11,7 +11,7 @@ has committed the outcome.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final, Protocol
 
@@ -23,14 +23,16 @@ from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.groups.cursor import Verdict
 from tremula.handlers.context import Log
+from tremula.handlers.exceptions import GiveUp, Snooze, retry_delay_ms
 from tremula.jobs.options import JSON, as_json
 from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import JOB_OPTIONS
 from tremula.lazy_imports import trio
-from tremula.limits.events import REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
 from tremula.runtime.logs import CURRENT_JOB, WorkerLog
 from tremula.runtime.logs import log as log
 from tremula.runtime.outcomes import DONE, POLICY_PREFIX, Completed, Failed, Outcome, Postponed
+from tremula.runtime.results import without_result
 from tremula.runtime.tracebacks import error_text as error_text
 from tremula.tasks.tracing import Span
 from tremula.values.traceparent import normalized
@@ -56,6 +58,9 @@ class JobHolder(Protocol):
     ) -> None:
         """Settle a job. Raises Fenced."""
 
+    async def check_result(self, result: str | bytes, verdict: Verdict) -> None:
+        """Raise LimitExceeded unless the cluster takes this large result and its effects."""
+
     def expedite(self) -> None:
         """Send the pending outcomes now."""
 
@@ -76,8 +81,8 @@ class Job:
     """A job leased to this worker."""
 
     __slots__ = (
-        "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "output", "queue",
-        "started_at", "traceparent", "verdict_name",
+        "_delivery", "_holder", "_origin", "_payload", "_unstored", "cancelling", "key", "output",
+        "queue", "started_at", "traceparent", "verdict_name",
     )  # fmt: skip
 
     def __init__(
@@ -93,6 +98,7 @@ class Job:
         self._delivery = delivery
         self._holder = holder
         self._payload = delivery.event.payload
+        self._unstored: tuple[Exception, list[Any]] | None = None  # of a refused `complete`
         # The W3C trace context for the work that this attempt causes.
         self.traceparent = normalized(delivery.event.traceparent)
         self.verdict_name: str | None = None  # how it was settled, as in `group.settle`
@@ -200,22 +206,58 @@ class Job:
 
         `result` is a JSON value or bytes, for clients that wait for the job. Raises Fenced if
         another worker has the job. Raises Rejected if the effects were rejected: none is applied,
-        and the job is dead with the reason.
+        and the job is dead with the reason. Raises LimitExceeded or Malformed if the result cannot
+        be stored. If that ends the job's function or `with` block, it completes without a result.
         """
-        await self._settle("ack", *_encode_completion(_result(result), effects))
+        kept, verdict = self._encode(result, effects)
+        if kept and verdict and verdict.size_bytes > OLDER_RESULT_BYTES_MAX:
+            try:
+                await self._holder.check_result(kept, verdict)
+            except LimitExceeded as error:
+                self._unstored = error, verdict.operations or []
+                raise
+        await self._settle("ack", kept, verdict)
+
+    async def complete_encoded(self, outcome: Completed) -> None:
+        """Like `complete`, for what a function returned. A refused result is not an error."""
+        await self._settle("ack", *_encode_completion(outcome.result, verdict_of(outcome.effects)))
 
     def complete_nowait(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
         """Complete the job without waiting. A rejection shows up in its dead letter."""
-        self._holder.settle_job(self, "ack", *_encode_completion(_result(result), effects), None)
+        self._holder.settle_job(self, "ack", *self._encode(result, effects), None)
+
+    def _encode(
+        self, result: object, effects: Iterable[Effect]
+    ) -> tuple[str | bytes | None, Verdict | None]:
+        verdict = verdict_of(effects)
+        try:
+            return _encode_completion(_result(result), verdict)
+        except (LimitExceeded, Malformed) as error:
+            self._unstored = error, (verdict or Verdict()).operations or []
+            raise
+
+    def without_result(self, reason: object, effects: Sequence[Any] = ()) -> Completed | Failed:
+        """Log that the result cannot be stored, and return the outcome in its place."""
+        self.report_nowait(self.output.take_all())  # ends an incomplete line
+        return without_result(
+            self._delivery.event.headers, WorkerLog(self.id, _Output(self)), reason, effects
+        )
 
     def settle_nowait(self, outcome: Outcome) -> None:
         """Settle the job without waiting. Raises only for effects that cannot be sent."""
         settle = self._holder.settle_job
+        if self._unstored and isinstance(outcome, Failed) and outcome.cause is self._unstored[0]:
+            outcome = self.without_result(*self._unstored)
         try:
             if outcome is DONE:
                 return settle(self, "ack", None, None, None)
             if isinstance(outcome, Completed):
-                settle(self, "ack", *_encode_completion(outcome.result, outcome.effects), None)
+                settle(
+                    self,
+                    "ack",
+                    *_encode_completion(outcome.result, verdict_of(outcome.effects)),
+                    None,
+                )
             elif isinstance(outcome, Postponed):
                 settle(self, "later", outcome.delay_ms, None, None)
             elif outcome.is_final:
@@ -279,7 +321,7 @@ class Job:
         traceback: TracebackType | None,
     ) -> bool:
         is_own = self.end_nowait(error)
-        if is_own:
+        if is_own and not isinstance(error, Snooze):
             log.error("%r failed", self, exc_info=error)
         return is_own
 
@@ -293,8 +335,15 @@ class Job:
         if not self.is_settled:
             if error is None and is_done:
                 self.settle_nowait(DONE)
-            elif error is None or is_own:
-                self.settle_nowait(Failed(UNSETTLED_ERROR if error is None else error_text(error)))
+            elif error is None:
+                self.settle_nowait(Failed(UNSETTLED_ERROR))
+            elif isinstance(error, Snooze):
+                self.settle_nowait(Postponed(error.delay_ms))
+            elif is_own:
+                is_final = isinstance(error, GiveUp)
+                self.settle_nowait(
+                    Failed(error_text(error), is_final, retry_delay_ms(error), error)
+                )
             else:
                 self.settle_nowait(Postponed())
         return is_own
@@ -314,6 +363,18 @@ class Job:
         await waiter.wait()
 
 
+class _Output:
+    """The log of a job outside its function. Implements `JobChannel`."""
+
+    is_cancelled: Final = False
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+
+    def report(self, text: str, percent: int | None) -> None:
+        self._job.output.add(text, percent)
+
+
 def start_attempt_span(queue: str, job: Event, attempt: int) -> Span | None:
     """Start the span of an attempt, if its job has a traceparent."""
     traceparent = normalized(job.traceparent)
@@ -329,13 +390,9 @@ def start_attempt_span(queue: str, job: Event, attempt: int) -> Span | None:
 
 
 def _encode_completion(
-    kept: str | bytes | None, effects: Iterable[Effect]
+    kept: str | bytes | None, verdict: Verdict | None
 ) -> tuple[str | bytes | None, Verdict | None]:
-    """Check the size of an encoded result, and encode the effects.
-
-    Anything that cannot be sent raises before the job is settled.
-    """
-    verdict = verdict_of(effects)
+    """Check the size of an encoded result, and add it to the verdict with the effects."""
     size = 0 if kept is None else len(kept.encode() if isinstance(kept, str) else kept)
     if size > RESULT_BYTES_MAX:
         raise LimitExceeded("result_bytes_max", size, RESULT_BYTES_MAX)
