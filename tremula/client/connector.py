@@ -1,7 +1,9 @@
 """Decide which endpoint a client connects to, when, and with which greeting. This does no I/O.
 
 A *link* is a connection that has completed the protocol's handshake. An *attempt* lasts from
-dialling an endpoint until that fails or the link is lost. This module knows nothing about requests.
+dialling an endpoint until that fails or the link is lost. While that endpoint is silent, the
+attempt also dials the others, its *fallbacks*, and the first to greet gets the link. Giving up on
+it instead would never connect over a slow network. This module knows nothing about requests.
 """
 
 from __future__ import annotations
@@ -31,6 +33,8 @@ OUTAGE_WARNING_S: Final = 15.0
 RENEWAL_GRACE_S: Final = 3.0
 """For this long after a disconnect, the refusal of a renewable token is not reported to the owner,
 because the new token may arrive a little late."""
+FALLBACK_DELAY_S: Final = 0.25
+"""How long an endpoint may take to greet before the next one is dialled too."""
 ATTEMPT_ERRORS: Final = (OSError, ProtocolViolation, TremulaError)
 """The errors that end an attempt, and not the client."""
 
@@ -106,6 +110,30 @@ class Connector:
         if self.tokens.token is None and self.tokens.problem:
             raise Unauthorized(self.tokens.problem)
         return self.endpoint
+
+    @property
+    def fallbacks(self) -> list[Endpoint]:
+        """The other endpoints of the current attempt, in the order in which to dial them."""
+        if self.redirected_to is not None:
+            return []
+        position = self._position % len(self.endpoints)
+        return self.endpoints[position + 1 :] + self.endpoints[:position]
+
+    def fallback_at(self, number: int, deadline: float) -> float:
+        """Return when to dial a fallback, counted from 1, for a call with this deadline.
+
+        All are dialled in the first half of the call's time, which leaves the rest for its request.
+        """
+        is_following = self.endpoint == self.affinity.endpoint  # worth a longer wait
+        delay_s = self._options.ping_after_s if is_following else FALLBACK_DELAY_S
+        share_s = (deadline - self.attempt_started_at) / (2 * len(self.endpoints))
+        return self.attempt_started_at + number * min(delay_s, share_s)
+
+    def greeted_by(self, endpoint: Endpoint) -> None:
+        """Continue the attempt with the endpoint that was the first to greet."""
+        if endpoint != self.endpoint:
+            self.endpoint = endpoint
+            self._position = self.endpoints.index(endpoint)
 
     def greet(self) -> bytes:
         """Return the first bytes to send on a new connection."""

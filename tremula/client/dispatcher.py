@@ -281,6 +281,10 @@ class Dispatcher:
             if call.kind is OTHER:
                 self._finish(call, ConnectionLost(reason))
 
+    def fallback_at(self, number: int) -> float:
+        """See `Connector.fallback_at`. A new call may make it earlier."""
+        return self.connector.fallback_at(number, self._next_deadline)
+
     def end_attempt(self, problem: object) -> float:
         """Handle a failed or lost connection. Return the seconds to wait before the next one."""
         return self.connector.end_attempt(problem, self.now(), self._on_unauthorized)

@@ -71,6 +71,21 @@ with tremula.open_client(sys.argv[1]) as client, client.lease("1h") as lease:
         os._exit(connections())
     print(os.wait()[1], connections() > 0, client.count(prefix="forking"))
 """
+HANGING_DNS = """
+import sys, threading, tremula
+
+def hang(event, args):
+    if event == "socket.getaddrinfo" and args[0] == b"slow.invalid":
+        threading.Event().wait()
+
+sys.addaudithook(hang)
+for endpoints, timeout in ("slow.invalid:1", "20ms"), (f"slow.invalid:1,{sys.argv[1]}", "1h"):
+    with tremula.open_client(endpoints) as client:
+        try:
+            print(client.get("missing", timeout=timeout))
+        except tremula.Unreachable:
+            print("unreachable")
+"""
 OUT_OF_DESCRIPTORS = """
 import resource, sys, tremula, trio
 
@@ -285,6 +300,11 @@ def test_a_hanging_token_function_does_not_delay_a_timeout(endpoint: str) -> Non
     with open_client(endpoint, options=options) as client, pytest.raises(Unreachable):
         client.get("k")
     release.set()
+
+
+def test_a_hanging_name_lookup_delays_no_timeout_and_no_other_endpoint(endpoint: str) -> None:
+    """The lookup never returns."""
+    assert output_of(HANGING_DNS, endpoint) == "unreachable\nNone\n"
 
 
 def test_a_subscription_starts_between_the_surrounding_writes(client: Client) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -184,6 +185,51 @@ async def test_the_client_leaves_a_silent_node(driver: str) -> None:
         cluster.listeners.insert(0, silent)
         async with client_of(driver, cluster) as client:
             assert await client.put("k", b"v") == 1
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_the_first_call_passes_endpoints_that_never_greet(
+    driver: str, has_tls: bool, tmp_path: Path
+) -> None:
+    """They accept connections, as a stopped process does. Those connections are closed again."""
+    authority = CertificateAuthority(tmp_path, "ours")
+    server_tls = authority.server_context("a") if has_tls else None
+    tls = authority.client_context("x") if has_tls else None
+    with socket.create_server(("127.0.0.1", 0)) as silent, socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        async with trio.open_nursery() as nursery:
+            node = FakeNode()
+            nursery.start_soon(node.run)
+            healthy = await nursery.start(
+                Server(node).run, TcpNetwork(nursery), "127.0.0.1", 0, server_tls
+            )
+            endpoints = [each.getsockname() for each in (silent, refusing, silent)]
+            endpoints.append(("127.0.0.1", healthy.port))
+            async with open_driven_client(driver, endpoints, ClientOptions(), tls) as client:
+                await trio.sleep(0.005)  # the attempt may begin before the call
+                assert await client.put("k", b"v", timeout="150ms") == 1
+                assert client.dispatcher.connector.affinity.endpoint == endpoints[-1]
+                with silent.accept()[0] as abandoned:
+                    abandoned.settimeout(TIMEOUT_S)
+                    while abandoned.recv(4096):
+                        pass
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_slow_endpoint_is_not_given_up_for_a_silent_one(driver: str) -> None:
+    """It greets after the other one was dialled."""
+    async with cluster_of(1) as cluster, trio.open_nursery() as nursery:
+
+        async def serve_late(session: Session) -> None:
+            await trio.sleep(0.1)
+            await cluster.servers[0].serve_connection(session)
+
+        slow = await cluster.network.serve("127.0.0.1", 0, None, serve_late, nursery)
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            endpoints = [("127.0.0.1", slow.port), silent.getsockname()]
+            async with open_driven_client(driver, endpoints, ClientOptions()) as client:
+                assert await client.put("k", b"v", timeout="180ms") == 1
         nursery.cancel_scope.cancel()
 
 

@@ -11,14 +11,14 @@ import threading
 import time
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tremula import protocol
-from tremula.client.connector import ATTEMPT_ERRORS, Affinity, Connector
+from tremula.client.connector import ATTEMPT_ERRORS, Affinity, Connector, Endpoint
 from tremula.client.dispatcher import IDLE_S, Dispatcher
 from tremula.client.drivers.exchange import Exchange
 from tremula.client.environment import ConnectionSettings
@@ -61,6 +61,17 @@ class Wait(NamedTuple):
 Steps = Generator[Wait, None, T]
 
 
+class _Greeted(NamedTuple):
+    endpoint: Endpoint
+    tcp: TcpChannel
+    channel: Channel
+    node_info: dict[str, Any]
+
+
+class _NoThread(OSError):
+    """There are too many threads, or the interpreter is exiting."""
+
+
 class Engine:
     """One connection at a time, and one session. It is not thread-safe."""
 
@@ -85,6 +96,8 @@ class Engine:
         self._unwatch = unwatch
         self._tcp: TcpChannel | None = None
         self._channel: Channel | None = None  # `_tcp`, or TLS over it
+        self._dialled: list[TcpChannel] = []  # the candidates for `_tcp`
+        self._next_fallback: int | None = None  # the number of the one that waits for its turn
         self._connecting = self._stay_connected(0.0)
         self._connecting_wait = Wait(-inf)
         self._link_wait = Wait(inf)  # reused while it holds, so that drivers see no change
@@ -94,6 +107,8 @@ class Engine:
         """Return what the next step waits for. Any other method may change that. Hot path."""
         wake_at, tcp = self.dispatcher.wake_at, self._tcp
         if self.dispatcher.link is None or tcp is None:
+            if self._next_fallback is not None:
+                wake_at = min(wake_at, self.dispatcher.fallback_at(self._next_fallback))
             return self._connecting_wait._replace(until=min(wake_at, self._connecting_wait.until))
         if tcp.closed or tcp.buffered_bytes:
             return _wait_for(tcp, wake_at)
@@ -159,8 +174,15 @@ class Engine:
         self._unwatch()
         self._connecting.close()
         self._connecting_wait = Wait(inf)
+        self._end_race()
         if channel is not None:
             channel.close()
+
+    def _end_race(self) -> None:
+        self._next_fallback = None
+        for tcp in self._dialled:
+            tcp.close()
+        self._dialled.clear()
 
     def _transfer(self) -> bool:
         """Send and receive once on the link. Return whether anything was received."""
@@ -183,6 +205,7 @@ class Engine:
                 problem: object = yield from self._run_attempt()
             except ATTEMPT_ERRORS as error:
                 problem = error
+            self._end_race()
             if self._channel is not None:
                 self._channel.close()
             backoff_s = self.dispatcher.end_attempt(problem)
@@ -193,22 +216,14 @@ class Engine:
             yield from _in_thread(self._connector.tokens.renew, inf)
         else:
             self._connector.tokens.renew()
-        host, port = self._connector.begin_attempt(now())
-        addresses = yield from self._resolve(host, port)
-        deadline = now() + CONNECT_TIMEOUT_S
-        tcp = yield from _connect(addresses, deadline)
-        tcp.on_close = self._unwatch
-        self._tcp = self._channel = tcp
-        if self._tls is not None and self._connector.redirected_to is None:
-            from tremula.net.tls_channel import TlsChannel  # slow to import
-
-            tls = TlsChannel(tcp, self._tls, False, self._server_name or host)
-            while not tls.continue_handshake(tcp.receive_nowait()):
-                yield _before(deadline, _wait_for(tcp, inf))
-                tcp.send_buffered()
-            self._channel = tls
-        node_info = yield from self._greet(tcp, self._channel)
-        link = Link(self._channel, node_info, self.dispatcher, now())
+        first = self._connector.begin_attempt(now())
+        endpoint, tcp, channel, node_info = yield from self._race(first)
+        self._tcp = tcp
+        self._channel = channel
+        self._dialled.remove(tcp)
+        self._end_race()
+        self._connector.greeted_by(endpoint)
+        link = Link(channel, node_info, self.dispatcher, now())
         link.flush_soon = self._flush_soon
         self.dispatcher.link_up(link)
         while not tcp.closed:
@@ -216,11 +231,61 @@ class Engine:
         self.dispatcher.link_lost(link)
         return tcp.close_reason
 
+    def _race(self, first: Endpoint) -> Steps[_Greeted]:
+        """Return the first connection to be greeted, or raise the error of the endpoint `first`."""
+        fallbacks = self._connector.fallbacks
+        dials = [self._dial(first)]
+        try:
+            while True:
+                try:
+                    waits = [next(dial) for dial in dials]
+                except StopIteration as stop:
+                    greeted: _Greeted = stop.value
+                    return greeted
+                number = len(dials)
+                self._next_fallback = number if number <= len(fallbacks) else None
+                if self._next_fallback and now() >= self.dispatcher.fallback_at(number):
+                    dials.append(self._dial_fallback(fallbacks[number - 1]))
+                else:
+                    yield _any_of(waits)
+        finally:
+            for dial in dials:
+                dial.close()
+
+    def _dial_fallback(self, endpoint: Endpoint) -> Steps[_Greeted]:
+        with suppress(*ATTEMPT_ERRORS):  # its own attempt will report that
+            return (yield from self._dial(endpoint))
+        while True:
+            yield Wait(inf)
+
+    def _dial(self, endpoint: Endpoint) -> Steps[_Greeted]:
+        host, port = endpoint
+        addresses = yield from self._resolve(host, port)
+        deadline = now() + CONNECT_TIMEOUT_S
+        tcp = yield from _connect(addresses, deadline)
+        tcp.on_close = self._unwatch
+        self._dialled.append(tcp)
+        channel: Channel = tcp
+        if self._tls is not None and self._connector.redirected_to is None:
+            from tremula.net.tls_channel import TlsChannel  # slow to import
+
+            tls = TlsChannel(tcp, self._tls, False, self._server_name or host)
+            while not tls.continue_handshake(tcp.receive_nowait()):
+                yield _before(deadline, _wait_for(tcp, inf))
+                tcp.send_buffered()
+            channel = tls
+        node_info = yield from self._greet(tcp, channel)
+        return _Greeted(endpoint, tcp, channel, node_info)
+
     def _resolve(self, host: str, port: int) -> Steps[list[connecting.Address]]:
         resolve = partial(connecting.resolve_blocking, host, port)
+        may_hang = connecting.needs_name_server(host)
         if self._may_block:
+            if may_hang:
+                with suppress(_NoThread):
+                    return (yield from _in_thread(resolve, inf))
             return (yield from _in_driver(resolve))
-        if connecting.needs_name_server(host):
+        if may_hang:
             return (yield from _in_thread(resolve, now() + CONNECT_TIMEOUT_S))
         return resolve()
 
@@ -244,6 +309,15 @@ def _wait_for(tcp: TcpChannel, until: float) -> Wait:
     if tcp.closed:
         return Wait(-inf)
     return Wait(until, (tcp,), (tcp,) if tcp.buffered_bytes else ())
+
+
+def _any_of(waits: list[Wait]) -> Wait:
+    return Wait(
+        until=min(wait.until for wait in waits),
+        readable=tuple(each for wait in waits for each in wait.readable),
+        writable=tuple(each for wait in waits for each in wait.writable),
+        work=next((wait.work for wait in waits if wait.work is not None), None),
+    )
 
 
 def _before(deadline: float, wait: Wait) -> Wait:
@@ -292,8 +366,8 @@ def _in_thread(function: Callable[[], T], deadline: float) -> Steps[T]:
 
     try:
         threading.Thread(target=run, name="tremula-connect", daemon=True).start()
-    except RuntimeError as error:  # too many threads, or the interpreter is exiting
-        raise OSError(str(error)) from None
+    except RuntimeError as error:
+        raise _NoThread(str(error)) from None
     while not future.done():
         yield _before(deadline, Wait(now() + THREAD_POLL_S))
     return future.result()

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 import outcome
 import trio
 
 from tremula import protocol
-from tremula.client.connector import ATTEMPT_ERRORS, Connector
+from tremula.client.connector import ATTEMPT_ERRORS, Connector, Endpoint
 from tremula.client.dispatcher import Dispatcher
 from tremula.client.drivers.exchange import Request
 from tremula.client.link import Link
@@ -21,6 +22,8 @@ from tremula.client.options import ClientOptions
 from tremula.errors import explain
 from tremula.net.dialer import Dialer, Session
 from tremula.tasks.callback_result import CallbackResult
+
+FALLBACK_POLL_S: Final = 0.02  # a new call may need the fallbacks earlier
 
 
 class TrioDriver:
@@ -121,21 +124,63 @@ class TrioDriver:
 
     async def _run_attempt(self) -> str | None:
         """Connect, and run the link until it closes. Return the reason."""
-        host, port = self._connector.begin_attempt(self._now())
-        tls = self._tls if self._connector.redirected_to is None else None
-        with trio.CancelScope() as self._attempt:
-            session = await self._network.connect(host, port, tls)
-        if self._attempt.cancelled_caught:
-            return "no response"
+        session, node_info = await self._race(self._connector.begin_attempt(self._now()))
         try:
-            node_info = await self._greet(session)
             await self._run_link(session, Link(session, node_info, self.dispatcher, self._now()))
         finally:
             session.close()
         return session.close_reason
 
+    async def _race(self, first: Endpoint) -> tuple[Session, dict[str, Any]]:
+        """Return the first session to be greeted, or raise the error of the endpoint `first`."""
+        greeted: list[tuple[Session, dict[str, Any]]] = []
+        problem: Exception = TimeoutError("no response")
+
+        async def dial(endpoint: Endpoint) -> None:
+            session, node_info = await self._dial(endpoint)
+            if greeted:
+                session.close()
+                return
+            greeted.append((session, node_info))
+            self._connector.greeted_by(endpoint)
+            self._attempt.cancel()
+
+        async def dial_fallback(number: int, endpoint: Endpoint) -> None:
+            while self._now() < (due_at := self.dispatcher.fallback_at(number)):  # noqa: ASYNC110
+                await trio.sleep_until(min(due_at, self._now() + FALLBACK_POLL_S))
+            with suppress(*ATTEMPT_ERRORS):  # its own attempt will report that
+                await dial(endpoint)
+
+        try:
+            async with trio.open_nursery() as nursery:
+                self._attempt = nursery.cancel_scope
+                for number, endpoint in enumerate(self._connector.fallbacks, 1):
+                    nursery.start_soon(dial_fallback, number, endpoint)
+                try:
+                    await dial(first)
+                except ATTEMPT_ERRORS as error:
+                    problem = error
+                    self._attempt.cancel()
+        except BaseException:  # the client may close just after a greeting
+            for session, _ in greeted:
+                session.close()
+            raise
+        if not greeted:
+            raise problem
+        return greeted[0]
+
+    async def _dial(self, endpoint: Endpoint) -> tuple[Session, dict[str, Any]]:
+        tls = self._tls if self._connector.redirected_to is None else None
+        session = await self._network.connect(*endpoint, tls)
+        try:
+            return session, await self._greet(session)
+        except BaseException:
+            session.close()
+            raise
+
     async def _greet(self, session: Session) -> dict[str, Any]:
-        with trio.move_on_after(self.dispatcher.options.silence_s_max) as self._attempt:
+        timeout_s = self.dispatcher.options.silence_s_max
+        with trio.move_on_after(timeout_s):
             session.send_nowait(self._connector.greet())
             reader = protocol.greeting_reader()
             while chunk := await session.receive():
@@ -143,8 +188,7 @@ class TrioDriver:
                 for greeting in reader.take(1):
                     return protocol.accepted_greeting(greeting)
             raise ConnectionError(session.close_reason)
-        waited_s = self._now() - self._connector.attempt_started_at
-        raise TimeoutError(f"no greeting within {waited_s:.1f} s")
+        raise TimeoutError(f"no greeting within {timeout_s:.1f} s")
 
     async def _run_link(self, session: Session, link: Link) -> None:
         sender = trio.lowlevel.ParkingLot()
