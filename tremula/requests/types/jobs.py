@@ -142,7 +142,7 @@ class JobOutcome(TypedDict):
 
     state: State
     result: Result
-    error: Annotated[str | None, Doc("The last error.")]
+    error: Annotated[str | None, Doc("The last error, or why its result was not stored.")]
 
 
 class QueueLimits(TypedDict, total=False):
