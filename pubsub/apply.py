@@ -9,6 +9,7 @@ of that context and its own arguments. Time enters only here, as the entry's two
 Durations are measured on one of them. `wall_ms` is the time of day, and may jump forwards.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import Any, Final
@@ -31,6 +32,7 @@ JobEnded = Callable[["Apply", int, str | None], None]
 Terms = tuple[int | str, str | None, Meta | None]
 """The searchable fields of an event: its topic, key and meta."""
 
+_WARNINGS_MAX: Final = 10_000  # that wait for the node to log them
 _MIXED: Final = ()
 _topic_and_key: Final = itemgetter(0, 1)
 
@@ -67,6 +69,7 @@ class Apply:
         "trimmed_to",
         "version",
         "wall_ms",
+        "warnings",
         "withdrawn_patterns",
     )
 
@@ -80,6 +83,7 @@ class Apply:
         self.job_ended: JobEnded = _ignore_job_end
         self.jobs = JobExtension()
         self.job_statistics = JobStatistics()
+        self.warnings: deque[tuple[str, dict[str, object]]] = deque(maxlen=_WARNINGS_MAX)
         # Wakes this node's tasks that wait for the end of a job, by id. It is not state.
         self.job_waiters: dict[int, list[Callable[[], None]]] = {}
         # The state machine's callback that measures the stored values that operations would free.
@@ -143,6 +147,10 @@ class Apply:
         header = len(array_header(len(events)))
         self.packed_events.append(self._pack(events)[header:])
         self.revision += len(events)
+
+    def warn(self, message: str, /, **fields: object) -> None:
+        """Have the node log an outcome that no caller sees. Warnings are not state."""
+        self.warnings.append((message, fields))
 
     def _track_terms(self, terms: Terms | tuple[()]) -> None:
         if terms != self._shared_terms:

@@ -1,11 +1,13 @@
 """Compute the leader's proposal for due schedules: which slot fires, and which is next.
 
 A slot is missed if it was due while the cluster had no leader or was suspended. The `missed` option
-decides whether a schedule catches up on the latest missed slot, all of them, or none.
+decides whether a schedule catches up on the latest missed slot, all of them, or none. A long
+backlog takes several proposals, between which the schedule stays due.
 """
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any, Final
 
 import apsw
@@ -14,14 +16,25 @@ import msgpack
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
 from hooks.schedules.state import Schedule
-from hooks.schedules.timing import Timing, due_ms, from_stored, local_time_ms, moved_slot, next_slot
+from hooks.schedules.timing import (
+    Timing,
+    due_ms,
+    from_stored,
+    local_time_ms,
+    moved_slot,
+    next_slot,
+    skip_intervals,
+    upcoming,
+)
 
 LATEST, ALL, NONE = "latest", "all", "none"
 MISSED: Final = (LATEST, ALL, NONE)
 LATE_MS: Final = 60_000
 """A slot that is later than this counts as missed."""
 MISSED_MAX: Final = 1_000
-"""If more slots were missed, none is caught up: the next one is near, or the clock was wrong."""
+"""One plan computes at most this many missed slots of a schedule. The next plan continues."""
+OUTAGE_MS_MAX: Final = 10 * 365 * 86_400_000
+"""A longer gap means that the clock was wrong, as on machines that start in 1970."""
 PLANNED_SLOTS_MAX: Final = 200
 PLANNED_MS_MAX: Final = 50 * 365 * 86_400_000
 """One plan takes no further schedule once it has computed this many slots, or searched this much
@@ -33,7 +46,8 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
     found: list[list[Any]] = []
     slots = searched_ms = 0
     bytes_left = FIRED_DEFINITIONS_BYTES_MAX
-    for schedule in schedule_state.due(connection, wall_ms):
+    schedules = schedule_state.due(connection, wall_ms)
+    for schedule in schedules:
         try:
             timing = from_stored(schedule.definition)
         except ValueError:
@@ -41,7 +55,9 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
         size = len(msgpack.packb(schedule.definition))
         if found and size > bytes_left:
             break
-        own = _firings(schedule, timing, wall_ms)[: max(1, bytes_left // size)]
+        # Equal shares keep one schedule's backlog from delaying the others.
+        share = min(FIRINGS_MAX, bytes_left // size) // len(schedules)
+        own = _firings(schedule, timing, wall_ms, max(1, share))
         bytes_left -= size * len(own)
         found += own
         slots += sum(1 + skipped for _, _, _, skipped, *_ in own)
@@ -86,20 +102,44 @@ def _times(name: str, timing: Timing, slot_ms: int | None) -> list[int | None]:
     return [slot_ms, due_ms(name, timing, slot_ms), local_time_ms(timing, slot_ms)]
 
 
-def _firings(schedule: Schedule, timing: Timing, wall_ms: int) -> list[list[Any]]:
+def _firings(schedule: Schedule, timing: Timing, wall_ms: int, limit: int) -> list[list[Any]]:
+    """Return up to `limit` firings of a due schedule."""
     name, missed = schedule.name, schedule.definition.get("missed", LATEST)
-    times = [[schedule.slot_ms, schedule.due_ms, schedule.shown_ms]]
-    while len(times) <= MISSED_MAX and _is_due(times[-1], wall_ms):
-        times.append(next_times(name, timing, times[-1][0] or 0, times[-1][2]))
-    *due, upcoming_times = times
-    slots = [slot_ms for slot_ms, *_ in due]
-    if _is_due(upcoming_times, wall_ms):
-        return [[name, slots[0], None, len(slots), *next_times(name, timing, wall_ms)]]
+    first_ms = schedule.slot_ms
+    assert first_ms is not None, "it is due"
+    if _is_clock_jump(timing, first_ms, wall_ms):
+        return [[name, first_ms, None, MISSED_MAX, *next_times(name, timing, wall_ms)]]
+    start = [first_ms, schedule.due_ms, schedule.shown_ms]
     if missed == ALL:
-        return [[name, slot, slot, 0, *after] for slot, after in zip(slots, times[1:], strict=True)]
-    is_skipped = missed == NONE and wall_ms - (due[-1][1] or 0) > LATE_MS
+        times = _due_times(name, timing, start, wall_ms, limit)
+        return [[name, slot, slot, 0, *after] for (slot, *_), after in pairwise(times)]
+    skipped, slot_ms = skip_intervals(timing, first_ms, wall_ms - timing.jitter_ms)
+    if skipped:
+        start = _times(name, timing, slot_ms)
+    *due, following = _due_times(name, timing, start, wall_ms, MISSED_MAX)
+    slots = [each[0] for each in due]
+    is_late = missed == NONE and wall_ms - (due[-1][1] or 0) > LATE_MS
+    is_skipped = is_late or _is_due(following, wall_ms)
     fires_ms = None if is_skipped else slots[-1]
-    return [[name, slots[0], fires_ms, len(slots) - (not is_skipped), *upcoming_times]]
+    skipped += len(slots) - (not is_skipped)
+    return [[name, first_ms, fires_ms, skipped, *following]]
+
+
+def _is_clock_jump(timing: Timing, slot_ms: int, wall_ms: int) -> bool:
+    """Return whether the backlog is too old for an outage, and too long to catch up anyway."""
+    if wall_ms - slot_ms <= OUTAGE_MS_MAX:
+        return False
+    return len(upcoming(timing, slot_ms, MISSED_MAX, before_ms=wall_ms + 1)) == MISSED_MAX
+
+
+def _due_times(
+    name: str, timing: Timing, start: list[int | None], wall_ms: int, limit: int
+) -> list[list[int | None]]:
+    """Return the times of up to `limit` due slots from `start` on, and of the slot after them."""
+    times = [start]
+    while len(times) <= limit and _is_due(times[-1], wall_ms):
+        times.append(next_times(name, timing, times[-1][0] or 0, times[-1][2]))
+    return times
 
 
 def _is_due(times: list[int | None], wall_ms: int) -> bool:

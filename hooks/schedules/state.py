@@ -354,6 +354,14 @@ def _fire(
         " last_ms = coalesce(?, last_ms), fired = fired + ?, skipped = skipped + ? WHERE name = ?",
         (next_ms, due_ms, local_ms, fires_ms, fires_ms is not None, skipped, name),
     )
+    if skipped:
+        apply.warn(
+            "a schedule skipped missed runs",
+            schedule=name,
+            runs=skipped,
+            from_ms=slot_ms,
+            to_ms=fires_ms or next_ms or apply.wall_ms,
+        )
     if fires_ms is None:
         return True
     result = _apply_effects(apply, schedule, fires_ms)
@@ -380,6 +388,7 @@ def _record_outcome(apply: Apply, schedule: Schedule, error: str | None) -> None
     )
     if failures == schedule.definition.get("pause_after"):
         _pause(apply, schedule.name)
+        apply.warn("a schedule paused after failures", schedule=schedule.name, failures=failures)
 
 
 def _apply_effects(apply: Apply, schedule: Schedule, slot_ms: int) -> Any:
@@ -390,9 +399,24 @@ def _apply_effects(apply: Apply, schedule: Schedule, slot_ms: int) -> Any:
         _with_firing_headers(operation, schedule.name, slot_ms)
         for operation in schedule.definition["effects"]
     ]
+    revision = apply.revision
     result = run_atomically(apply, operations)
     apply.meta = meta
+    run = {"schedule": schedule.name, "slot_ms": slot_ms}
+    if isinstance(result, Rejection):
+        apply.warn("a schedule's run was rejected", **run, code=result.code)
+    elif _has_skipped_job(apply, operations, revision):
+        apply.warn("a schedule skipped a job, because an earlier one has its unique key", **run)
     return result
+
+
+def _has_skipped_job(apply: Apply, operations: Sequence[Sequence[Any]], revision: int) -> bool:
+    """Return whether a submission after `revision` created no job. A job's id is a revision."""
+    submissions = sum(kind == "job.submit" for kind, _ in operations)
+    if not submissions:
+        return False
+    created = apply.connection.execute("SELECT count(*) FROM jobs WHERE id > ?", (revision,)).get
+    return bool(created < submissions)
 
 
 def _with_firing_headers(operation: Sequence[Any], name: str, slot_ms: int) -> Sequence[Any]:

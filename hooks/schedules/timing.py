@@ -168,6 +168,23 @@ def upcoming(
     return slots
 
 
+def skip_intervals(timing: Timing, slot_ms: int, until_ms: int) -> tuple[int, int]:
+    """Advance from a slot by whole intervals, up to `until_ms` or the next excluded day.
+
+    Return the number of intervals, which is 0 for other kinds of timing, and the slot reached.
+    """
+    if timing.every_ms is None:
+        return 0, slot_ms
+    zone = _zone(timing.zone)
+    today = _local(slot_ms, zone).date().isoformat()
+    later_days = [day for day in timing.excluded if day > today]
+    if later_days:
+        midnight = datetime.combine(date.fromisoformat(min(later_days)), time(), zone)
+        until_ms = min(until_ms, _instant(midnight) - 1)
+    count = max(0, until_ms - slot_ms) // timing.every_ms
+    return count, slot_ms + count * timing.every_ms
+
+
 def local_time_ms(timing: Timing, slot_ms: int) -> int | None:
     """Return a slot's local time, encoded as if it were UTC; None if the zone is irrelevant.
 

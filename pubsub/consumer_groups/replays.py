@@ -173,6 +173,12 @@ def step(apply: Apply, replay_id: Any, events_max: Any) -> int | Rejection:
     key_bytes = sum(len(event.key or "") + len(group) for event in wanted)
     if wanted and not apply.charge(replay.actor, len(wanted), key_bytes):
         _store(apply.connection, replay._replace(state=CANCELLED))
+        apply.warn(
+            "a replay was cancelled, because its caller's quota is used up",
+            replay=replay.id,
+            group=group,
+            next_revision=replay.next_revision,
+        )
         return 0
     for event in wanted:
         meta = redelivery_meta(compress_meta(replay.actor, None, None, 0, None), event)

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof_schedules import Options, check, prove
+from tremula.effects import put
 from tremula.events.event import Event
 
 
@@ -18,6 +20,15 @@ async def test_killed_leaders_lose_and_repeat_no_slot(tmp_path: Path) -> None:
     options = Options(slots=400, schedules=40, lead_s=0.5)
     outcome = await prove(tmp_path, options, Bars(Console(), None))
     assert outcome.passed, outcome.checks
+
+
+async def test_a_node_logs_what_a_schedule_does_not_run(tmp_path: Path) -> None:
+    """The warnings of the state machine reach the log."""
+    async with RealCluster(tmp_path, "a") as cluster, cluster.client() as client:
+        await client.schedules.add("odd", "*/90 * * * *", put("k", "v"))
+        await cluster.until_logged("a", "misleading step")
+        await client.schedules.add("s", "1s", put("missing", "v", expected_revision=7))
+        await cluster.until_logged("a", "run was rejected")
 
 
 def test_the_check_detects_slot_errors() -> None:

@@ -22,12 +22,12 @@ SCHEDULE_MUTANTS = [
     ),
     Mutant(
         edit("a_missed_slot_is_lost", firing._firings,
-             "slot, slot, 0", "slot, slots[-1], 0"),
+             "slot, slot, 0", "slot, times[-2][0], 0"),
         "missed='all' fired", pinned=SCHEDULES,
     ),
     Mutant(
         edit("the_oldest_missed_slot_fires", firing._firings,
-             "else slots[-1]", "else slots[0]"),
+             "else slots[-1]", "else first_ms"),
         "missed='(latest|none)' fired", pinned=SCHEDULES,
     ),
     Mutant(
@@ -36,9 +36,9 @@ SCHEDULE_MUTANTS = [
         "missed='none' fired", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("one_missed_slot_too_many_is_caught_up", firing._firings,
-             "<= MISSED_MAX", "<= MISSED_MAX + 1"),
-        "fired .* of the slots|more than 1000", pinned=SCHEDULES,
+        edit("a_long_backlog_is_dropped", firing._is_clock_jump,
+             "<= OUTAGE_MS_MAX", "<= 0"),
+        "fired .* of the slots", pinned=SCHEDULES,
     ),
     Mutant(
         edit("jitter_is_too_long", timing.due_ms,

@@ -107,6 +107,7 @@ class Machine:
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = partial(replaced_bytes, connection)
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
+        self.warnings = self._apply.warnings
         self.job_statistics = self._apply.job_statistics
         self.job_statistics.since_ms = self.wall_ms
         self._registries = by_version(OPERATIONS)

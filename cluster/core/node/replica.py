@@ -200,6 +200,9 @@ class Replica:
         for callback in self.on_applied:
             callback()
         machine.changed_metadata = False
+        while machine.warnings:
+            message, fields = machine.warnings.popleft()
+            self._log.warning(message, **fields)
 
     def _after_step(self, core: Core, storage: Storage, transport: Transport) -> None:
         """Send the remaining responses, and write the state last. Hot path."""

@@ -17,6 +17,7 @@ from cluster.features.vetoes.gate import VetoGate
 from cluster.features.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
+from hooks.schedules.cron_syntax import step_warning
 from hooks.schedules.firing import MISSED, next_times
 from hooks.schedules.timing import Timing, from_stored, parse, upcoming
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
@@ -61,6 +62,8 @@ async def add(
     except (TypeError, ValueError, LookupError):
         raise Malformed("effects: expected a list of [name, arguments]") from None
     await node.components[VetoGate].evaluate_action(items, principal)
+    if warning := step_warning(parsed.cron):
+        node.log.warning("a schedule has a misleading step", schedule=name, reason=warning)
     arguments: list[object] = [name, definition, *times]
     if node.machine.entry_version >= schedule_state.IDEMPOTENT_SINCE:
         arguments.append(starts_now)

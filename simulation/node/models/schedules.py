@@ -18,7 +18,9 @@ from simulation.node.models import Step, expect, expect_timer
 from simulation.violation import Violation
 
 LATE_MS: Final = 60_000  # with missed = "none", a slot later than this is skipped
-MISSED_MAX: Final = 1_000  # if more were missed, none is caught up
+MISSED_MAX: Final = 1_000  # the fewest slots that a step of catching up may skip
+OUTAGE_MS_MAX: Final = 10 * 365 * 86_400_000  # after a longer gap, a larger backlog is dropped
+PASSED_MAX: Final = 5_000  # the model lists no more slots of one firing
 HANDOVER_MS: Final = 500  # a new leader's clock may lag that of the leader that planned
 JITTERS_MIN: Final = 6  # this many equal jitters in a row are not a coincidence
 
@@ -254,22 +256,21 @@ def _check_policy(
     missed, jitter_ms = definition.get("missed", "latest"), definition["timing"].get("jitter_ms", 0)
     end_ms = wall_ms + 1 if next_ms is None else next_ms
     pending = takewhile(lambda slot_ms: slot_ms < end_ms, schedule.slots(schedule.next_ms - 1))
-    passed = list(islice(pending, MISSED_MAX + 1))
+    passed = list(islice(pending, PASSED_MAX + 1))
     if not passed or passed[-1] > wall_ms:
         raise Violation(f"schedule {name} went from slot {schedule.next_ms} to {next_ms}")
+    may_continue = missed != "all" and next_ms is not None and next_ms <= wall_ms
+    is_clock_jump = wall_ms - passed[0] > OUTAGE_MS_MAX
+    if len(passed) >= MISSED_MAX and not fired and (may_continue or is_clock_jump):
+        return passed
     if missed != "all" and next_ms is not None and next_ms + jitter_ms <= schedule.next_since_ms:
         raise Violation(f"schedule {name} with {missed=} catches up slot by slot")
-    if len(passed) > MISSED_MAX and next_ms is not None:
-        allowed: list[list[int]] = [[]]
-    elif missed == "all":
-        one_too_many = next(islice(schedule.slots(passed[0] - 1), MISSED_MAX, None), wall_ms)
-        if fired and one_too_many + jitter_ms < schedule.next_since_ms:
-            raise Violation(f"schedule {name} catches up more than {MISSED_MAX} slots")
+    if missed == "all":
         new = [slot_ms for slot_ms in passed if slot_ms > schedule.last_ms]
         allowed = [new[: max(len(fired), not schedule.is_used_up)] if next_ms is None else new]
     else:
         # if this firing ended the schedule, the tables do not show which slot was the latest
-        latest = fired[0] if next_ms is None and fired[:1] and fired[0] in passed else passed[-1]
+        latest = _last_slot(schedule, fired[0] + 1 if next_ms is None and fired else end_ms)
         is_fresh = latest > schedule.last_ms and not schedule.is_used_up
         is_late = missed == "none" and schedule.next_since_ms - latest - jitter_ms > LATE_MS
         may_be_late = missed == "none" and wall_ms - latest > LATE_MS
@@ -279,16 +280,24 @@ def _check_policy(
     return passed
 
 
+def _last_slot(schedule: Schedule, end_ms: int) -> int:
+    """Return the last slot before `end_ms`, of which there is at least one."""
+    span_ms = 1_000
+    while next(schedule.slots(end_ms - span_ms), end_ms) >= end_ms:
+        span_ms *= 2
+    return max(takewhile(lambda slot_ms: slot_ms < end_ms, schedule.slots(end_ms - span_ms)))
+
+
 def _check_skipped(
     schedule: Schedule, passed: list[int], fired: int, row: schedule_state.Schedule
 ) -> None:
     """Check that `skipped` rose by the number of slots that a firing passed without firing.
 
     The number is undefined for the last firing, for slots that fired before, and above
-    `MISSED_MAX`.
+    `PASSED_MAX`.
     """
     is_new = passed[0] > schedule.last_ms and not schedule.is_used_up
-    if is_new and row.slot_ms is not None and len(passed) <= MISSED_MAX:
+    if is_new and row.slot_ms is not None and len(passed) <= PASSED_MAX:
         expect(
             f"the skipped slots of {row.name}", row.skipped - schedule.skipped, len(passed) - fired
         )

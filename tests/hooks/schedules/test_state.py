@@ -3,13 +3,14 @@ schedule's `missed` policy."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
 from hooks.schedules import state as schedule_state
-from hooks.schedules.firing import firings, moves
-from hooks.schedules.timing import local_time_ms, parse
+from hooks.schedules.firing import firings, moves, next_times
+from hooks.schedules.timing import local_time_ms, parse, upcoming
 from tests.cluster.entries import Driver
 from tremula.effects import submit
 from tremula.jobs.options import JobOptions
@@ -290,3 +291,56 @@ def test_one_entry_fires_few_schedules_with_many_effects() -> None:
     """An entry is also limited by definition size, as deletes of missing keys emit no events."""
     driver = driver_with_schedule([["batch", [[["delete", "missing"]] * 1_000]]], missed="all")
     assert [advance_and_fire(driver, seconds) for seconds in (5, 0, 0, 0)] == [2, 2, 1, 0]
+
+
+def warnings(driver: Driver, text: str) -> list[dict[str, Any]]:
+    return [fields for message, fields in driver.machine.warnings if text in message]
+
+
+@pytest.mark.parametrize("missed", ["latest", "all", "none"])
+@pytest.mark.parametrize("when", ["3m", "*/3 * * * *"])
+def test_a_long_backlog_follows_the_missed_policy(when: str, missed: str) -> None:
+    """Every slot either fires or is reported, also around an excluded day."""
+    driver = Driver()
+    excluded = datetime.fromtimestamp(driver.wall_ms // SECOND + 86_400, UTC).date().isoformat()
+    timing = parse({"when": when, "zone": "Europe/Riga", "excluded": [excluded], "jitter_ms": 900})
+    slots = upcoming(timing, driver.wall_ms, 2_500)
+    definition = {"timing": timing.to_wire(), "effects": [PUBLISH], "missed": missed}
+    driver.do("schedule.define", "s", definition, *next_times("s", timing, driver.wall_ms))
+    driver.wall_ms = slots[-1] + 90 * SECOND
+    fired: list[int] = []
+    while planned := firings(driver.connection, driver.wall_ms):
+        assert driver.do("schedule.fire", planned) == len(planned)
+        fired += [each[2] for each in planned if each[2]]
+    assert fired == {"latest": slots[-1:], "all": slots, "none": []}[missed]
+    assert (state(driver).fired, state(driver).skipped) == (len(fired), len(slots) - len(fired))
+    periods = [range(each["from_ms"], each["to_ms"]) for each in warnings(driver, "missed runs")]
+    assert [slot for period in periods for slot in slots if slot in period] + fired == slots
+
+
+def test_an_interval_skips_a_year_in_one_step() -> None:
+    """The skipped slots are counted without computing each."""
+    driver = driver_with_schedule()
+    assert advance_and_fire(driver, 365 * 86_400) == 1
+    assert state(driver).last_ms == driver.wall_ms
+    assert [each["runs"] for each in warnings(driver, "missed runs")] == [365 * 86_400 - 1]
+
+
+def test_a_backlog_does_not_delay_other_schedules() -> None:
+    """The schedule with the oldest slots gets only a share of each entry."""
+    driver = driver_with_schedule(missed="all")
+    driver.wall_ms += 5_000 * SECOND
+    driver.do("schedule.define", "t", state(driver).definition, driver.wall_ms, driver.wall_ms)
+    assert {name for name, *_ in firings(driver.connection, driver.wall_ms)} == {"s", "t"}
+
+
+def test_runs_without_their_effects_are_reported() -> None:
+    """That covers a job that a unique key skips, a rejection, and the pause that follows."""
+    driver = driver_with_schedule([PUBLISH, submit("q", "sync", unique_key="sync").to_wire()])
+    advance_and_fire(driver, 1)
+    advance_and_fire(driver, 1)
+    assert warnings(driver, "unique key") == [{"schedule": "s", "slot_ms": driver.wall_ms}]
+    driver = driver_with_schedule([["put", ["new", b"1", None, 7]]], pause_after=1)
+    advance_and_fire(driver, 1)
+    assert [each["code"] for each in warnings(driver, "rejected")] == ["revision_mismatch"]
+    assert warnings(driver, "paused") == [{"schedule": "s", "failures": 1}]
