@@ -95,7 +95,7 @@ def test_the_client_builds_from_its_sdist(tmp_path: Path) -> None:
 def test_pip_upgrades_the_last_release(tmp_path: Path) -> None:
     """Old import paths and the pytest plugin then work, and our own workloads can be added."""
     previous_release(release := tmp_path / "release")
-    rest = ["pyproject.toml", "README.md", "LICENSE", "simulation"]
+    rest = ["pyproject.toml", "README.md", "LICENSE", "simulation", "docs"]
     archive = subprocess.check_output(["git", "archive", COMMITS[ENTRY_VERSION], *rest], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=release, check=True)
     environment = Environment(tmp_path / "venv")

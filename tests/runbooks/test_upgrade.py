@@ -1,6 +1,5 @@
 """docs/runbooks/upgrade.md"""
 
-import re
 import sys
 from pathlib import Path
 
@@ -25,8 +24,6 @@ def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path
         pip.parent.mkdir(parents=True)
         pip.write_text('#!/bin/sh\n! kill -0 "$(cat pid)" 2>/dev/null && echo "$2" > installed\n')
         pip.chmod(0o755)
-        config = site.path(name, "/etc/tremula/node.toml")
-        config.write_text(re.sub(r"\nloop = .*", "", config.read_text()))  # unknown to release 0.4
     site.start("abc")
     site.wait_until_ready("abc")
     site.follow("upgrade", "Upgrade the nodes")

@@ -37,7 +37,7 @@ DAMAGED_CALLS = 40  # of each operation
 
 
 def assert_same_rows(driver: Driver, folder: Path) -> None:
-    """Apply the driver's entries with release 0.3 or 0.4, and compare every table."""
+    """Apply the driver's entries with the release of their version, and compare every table."""
     environment = previous_release(folder / "release", max(10, driver.version))
     package = "cluster.core.machine" if driver.version >= 11 else "cluster.machine"
     command = [sys.executable, "-c", APPLY.format(package=package), str(folder / "state.db")]
@@ -89,7 +89,7 @@ def test_a_full_session_is_trimmed_at_the_same_entry(version: int, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [9, 10, 11])
+@pytest.mark.parametrize("version", [9, 10, 11, 12])
 def test_every_operation_stores_what_its_release_does(version: int, tmp_path: Path) -> None:
     """Up to version 10, that includes the message of each rejection."""
     driver = Driver(version=version)
