@@ -46,7 +46,7 @@ def decide_topic(
     if not definition.matches(topic):
         return Decision(Verdict.PATTERN, definition.input_description)
     # A manual trigger bypasses `publish_topics`.
-    if not delivery.triggered and not is_published(topic, publish_topics):
+    if not (delivery.triggered or is_published(topic, publish_topics) or definition.copies_state):
         return Decision(Verdict.NOT_PUBLISHED, ", ".join(publish_topics))
     return _MATCH
 

@@ -4,6 +4,7 @@ import os
 import signal
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Annotated, Final
@@ -21,6 +22,7 @@ from cluster.core.config.validate import read_handlers
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.handlers import parse_handler
+from hooks.execution import file_watch
 from hooks.handlers.file_updater import (
     CommandError,
     FileUpdater,
@@ -105,7 +107,7 @@ async def _watch(
     """Keep a file up to date with the keys that its template reads, until Ctrl-C or SIGTERM.
 
     Unchanged content is not written and causes no reload. After a failure, the old file is kept and
-    the update is retried. SIGHUP renders again, for example after an edit of the template.
+    the update is retried. An edit of the template, or SIGHUP, renders again.
     """
     if os.path.realpath(template) == os.path.realpath(destination):  # noqa: ASYNC240 - at startup
         raise Failure("DESTINATION must not be the template itself", code=Exit.USAGE)
@@ -124,6 +126,8 @@ async def _watch(
         watcher = _Watcher(cli, _managed_file(handler, store, source), store)
         nursery.start_soon(watcher.handle_signals, nursery.cancel_scope, once)
         nursery.start_soon(_send_heartbeats, client, silence_s / 4)
+        if source is None and not once:
+            await nursery.start(watcher.follow_edits, str(template.absolute()))
         await watcher.run(debounce_ms / 1000, once)
         nursery.cancel_scope.cancel()
 
@@ -174,6 +178,20 @@ class _Watcher:
                     raise typer.Exit(128 + number)
                 else:
                     scope.cancel()
+
+    async def follow_edits(self, template: str, *, task_status: trio.TaskStatus[None]) -> None:
+        """Render again when the template files have changed, and then stayed the same for one
+        poll, so that a file is not read while it is being written."""
+        read_stamps = partial(file_watch.stamps, (), None, [template])
+        rendered = previous = await trio.to_thread.run_sync(read_stamps)
+        task_status.started()
+        while True:
+            await trio.sleep(DEFAULT_LIMITS.watch_poll_ms / 1000)
+            stamps = await trio.to_thread.run_sync(read_stamps)
+            if stamps == previous and stamps != rendered:
+                rendered = stamps
+                self._store.changed.set()
+            previous = stamps
 
     async def _update(self, is_quiet: bool) -> None:
         _, written, reloaded = await self._updater.update(self._file, lambda *command: None)

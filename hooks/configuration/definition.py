@@ -222,6 +222,12 @@ class HandlerDefinition:
         """Whether the handler reads the log, as opposed to serving a queue."""
         return self.queue is None or self.submits_jobs
 
+    @property
+    def copies_state(self) -> bool:
+        """Whether the handler keeps a file or a mirror current, and so ignores `publish_topics`."""
+        is_mirror = isinstance(self.settings, ForwardSettings) and self.settings.keys is not None
+        return is_mirror or self.type is HandlerType.FILE
+
     def matches(self, topic: str) -> bool:
         """Return whether the handler receives a topic, before its filter is applied. Job events
         never become jobs, because each would cause another."""

@@ -120,9 +120,9 @@ class HooksConfig:
         array(handler_parsers.pattern.checked(publish_problem).then(Pattern), strings),
         (),
         "The system topics that reach handlers and subscribers. Empty means all. The log, key"
-        " watches and consumer groups always have every event. This is only the initial value, "
-        "taken from the first node that starts with one; to change it, use `cluster hook "
-        "settings`.",
+        " watches, consumer groups, file handlers and key mirrors always have every event. This is"
+        " only the initial value, taken from the first node that starts with one; to change it, use"
+        " `cluster hook settings`.",
     )
     modules: tuple[str, ...] = setting(
         array(string.checked(_module_problem), strings),
@@ -200,7 +200,7 @@ class HooksConfig:
     def routing_problem(self, handler: HandlerDefinition) -> str | None:
         """Return a message if `publish_topics` excludes every topic of a handler."""
         pattern = handler.pattern
-        if not handler.gets_events or not is_reserved(pattern.text):
+        if not handler.gets_events or handler.copies_state or not is_reserved(pattern.text):
             return None
         if any(pattern.matches(topic) and self.routes(topic) for topic in SYSTEM_TOPICS.values()):
             return None

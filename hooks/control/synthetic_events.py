@@ -80,7 +80,8 @@ async def synthetic_row(
     is_unpublished = decision.kind is not Verdict.PATTERN and not routing.is_published(
         delivery.topic, topics
     )
-    if is_unpublished:  # its trigger form would otherwise bypass publish_topics
+    # Its trigger form would otherwise bypass publish_topics.
+    if is_unpublished and not handler.definition.copies_state:
         decision = Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
     clauses = await service.router.clauses(handler.definition, delivery, decision)
     row = routing_row(handler.definition, delivery, decision, clauses, service.port.node)

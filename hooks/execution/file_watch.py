@@ -5,6 +5,7 @@ These functions block on file I/O, so call them outside the event loop.
 
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -13,6 +14,7 @@ from hooks.templates.store import INCLUDE_SUFFIXES
 
 _SUFFIXES: Final = (".py", ".toml")
 _FILES_MAX: Final = 2_000  # per directory; one with nearly this many is not loaded at all
+_FOLDERS_MAX: Final = 100  # per template, which may be at the top of a large tree such as /etc
 
 
 class Stamp(NamedTuple):
@@ -27,18 +29,32 @@ def stamps(
     files: Iterable[str], directory: str | None, templates: Iterable[str] = ()
 ) -> dict[str, Stamp]:
     """Return the stamps of `files`, the hook files in `directory`, and `templates` with the
-    includable files next to them, by path."""
+    files that they can include, by path."""
     paths = dict.fromkeys(files)
     if directory is not None:
         paths |= dict.fromkeys(_listed(directory, _SUFFIXES))
     for template in templates:
-        paths |= dict.fromkeys([template, *_listed(os.path.dirname(template), INCLUDE_SUFFIXES)])
+        paths[template] = None
+        for folder in _folders(os.path.dirname(template)):
+            paths |= dict.fromkeys(_listed(folder, INCLUDE_SUFFIXES))
     return {path: _stamp(path) for path in sorted(paths)}
 
 
 def content_digests(paths: Iterable[str]) -> Mapping[str, bytes | None]:
     """Return a digest of each file's contents, or None for a file that cannot be read."""
     return {path: _digest(path) for path in paths}
+
+
+def _folders(top: str) -> list[str]:
+    """Return a directory and those below it that are not hidden, the nearest first."""
+    found = [top]
+    for folder in found:
+        with suppress(OSError), os.scandir(folder) as entries:
+            visible = (each for each in entries if not each.name.startswith("."))
+            found.extend(sorted(each.path for each in visible if each.is_dir()))
+        if len(found) >= _FOLDERS_MAX:
+            break
+    return found[:_FOLDERS_MAX]
 
 
 def _listed(directory: str, suffixes: tuple[str, ...]) -> list[str]:

@@ -216,9 +216,9 @@ class EventReader:
         route = self._routes.get((topic, triggered))
         if route is not None:
             return route
-        route = []
-        if triggered or is_published(topic, self._publish_topics):  # triggers bypass the setting
-            route = [work for work in self._index.matching(topic) if work.definition.matches(topic)]
+        route = [work for work in self._index.matching(topic) if work.definition.matches(topic)]
+        if not triggered and not is_published(topic, self._publish_topics):  # triggers bypass it
+            route = [work for work in route if work.definition.copies_state]
         if len(self._routes) >= self._limits.topics_cached_max:
             self._routes.clear()
         self._routes[topic, triggered] = route

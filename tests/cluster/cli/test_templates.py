@@ -80,6 +80,7 @@ def test_a_handler_follows_its_template(folder: Folder) -> None:
 
     with running_node(folder.path, settings) as endpoint, blocking.open_client(endpoint) as client:
         until_sync(lambda: folder.is_reloaded(""))
+        client.hooks.set_publish_topics(["hooks.job.*"])  # which must hide nothing from it
         unrelated = client.put("app/green/1", "g")
         client.wait_handled("made", unrelated)
         assert client.hooks.history("made")["attempts"] == []
@@ -122,6 +123,24 @@ def test_a_handler_renders_without_an_event(folder: Folder) -> None:
         until_sync(lambda: folder.is_reloaded("one"))
         (folder.path / "part.j2").write_text("two")
         until_sync(lambda: folder.is_reloaded("one", "two"))
+
+
+@pytest.mark.slow
+def test_watch_follows_an_edit_in_a_subdirectory(folder: Folder, endpoint: str) -> None:
+    """It needs neither a signal nor a change of the data."""
+    part = folder.path / "parts" / "part.j2"
+    part.parent.mkdir()
+    part.write_text("one")
+    folder.template.write_text('{% include "parts/part.j2" %}\n')
+    command = [sys.executable, "-m", "cluster.cli", "template", "watch", str(folder.template)]
+    command += [str(folder.made), "--reload", folder.reload, "-e", endpoint]
+    with subprocess.Popen(command) as watcher:
+        try:
+            until_sync(lambda: folder.is_reloaded("one"))
+            part.write_text("second")
+            until_sync(lambda: folder.is_reloaded("one", "second"))
+        finally:
+            watcher.terminate()
 
 
 @pytest.mark.slow
