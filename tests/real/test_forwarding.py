@@ -11,6 +11,7 @@ import pytest
 
 from cluster.core.access.operator_token import read_token
 from tests.real.processes import RealCluster
+from tests.real.test_restore import back_up, restore
 from tests.waiting import until
 from tremula.client import Client, ClientOptions, Entry, open_client
 
@@ -82,6 +83,7 @@ async def test_three_clusters_that_all_forward_to_each_other(tmp_path: Path) -> 
             await until(is_idle, "nothing is in flight")
         for client in clients:
             assert sorted(map(int, await payloads(client))) == list(range(60))
+        await sites["east"].until_logged("east", "give each change one route")
 
 
 @pytest.mark.slow
@@ -268,3 +270,35 @@ async def test_a_trigger_during_an_interrupted_copy_compares_all_keys(tmp_path: 
         await there.put(position.key, b"%s shop/m" % (position.value or b"").split()[0])
         await source.cli("hook", "trigger", "hooks.kv.write_committed", "--key", "shop/")
         await same(here, there, 1)
+
+
+@pytest.mark.slow
+async def test_a_restored_target_gets_what_it_has_lost(tmp_path: Path) -> None:
+    """Events, writes and deletes arrive again, once and in order. A backup without a position
+    does not say where to start, which is reported."""
+    target, source = RealCluster(tmp_path / "target", "a"), RealCluster(tmp_path / "source", "b")
+    source.nodes["b"].settings = HANDLER.format(there="target", target=target.endpoint("a"))
+    source.nodes["b"].settings += MIRROR.format(name="mirror", target=target.endpoint("a"))
+    async with target, source, target.client() as there, source.client() as here:
+
+        async def send(name: str, keys: int) -> None:
+            async def has_arrived() -> bool:
+                return name in await payloads(there)
+
+            await here.publish("orders.created", name)
+            await here.put(f"shop/{name}", "1")
+            await until(has_arrived, name)
+            await same(here, there, keys)
+
+        await here.hooks.set_publish_topics(["hooks.job.*"])  # which a mirror ignores
+        await back_up(target, tmp_path / "empty")
+        await send("kept", keys=1)
+        await back_up(target, tmp_path / "backup")
+        await here.delete("shop/kept")
+        await send("lost", keys=1)
+        await restore(target, tmp_path / "backup")
+        await send("new", keys=2)
+        assert await payloads(there) == ["kept", "lost", "new"]
+        await restore(target, tmp_path / "empty")
+        await send("last", keys=3)
+        await source.until_logged("b", "has lost anything forwarded")

@@ -9,22 +9,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from ssl import SSLContext
 from typing import Any, Final, NamedTuple
 
 import trio
 
+from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.core.net.network import TcpNetwork
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
+from hooks.configuration.definition import group_name
 from tremula.client import Client, ClientOptions
 from tremula.client.client import make_client
 from tremula.client.connector import parse_endpoints
 from tremula.effects import compare, put
-from tremula.errors import TremulaError
-from tremula.events.ancestry import ancestors_of
+from tremula.errors import Compacted, Rejected, TremulaError
+from tremula.events.ancestry import ancestors_of, origin_of
 from tremula.handlers.context import HookContext
 from tremula.handlers.exceptions import TryAgain
 from tremula.net.identity import CertificateError
@@ -54,6 +56,7 @@ class Forwarder:
         self._client_of = client_of
         self._wall_ms = wall_ms
         self._page_keys = page_keys
+        self._relayed: dict[str, RateLimitedCounters[str]] = {}  # earlier clusters, by handler
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the attempt's deliveries that the target does not have yet."""
@@ -67,6 +70,11 @@ class Forwarder:
         if (target_id := client.cluster_id) is None:
             raise ConnectionError("the connection to the other cluster broke")
         prefix: str | None = settings["keys"]
+        # A mirror without a position copies all keys anyway.
+        copies_all = prefix is not None and not position.revision
+        if origin_of(target_id, position.revision) != target_id and not copies_all:
+            await _follow_restore(context, target)
+        await self._report_second_routes(context, client, target_id)
         if prefix is not None:
             await _mirror(context, prefix, target, target_id, self._wall_ms, self._page_keys)
             return
@@ -74,6 +82,58 @@ class Forwarder:
             plan.publish_item(each, context.cluster_id, target_id, settings["target_topic"])
             for each in plan.unforwarded(context.deliveries, target.position)
         )
+
+    async def _report_second_routes(
+        self, context: HookContext, client: Client, target_id: str
+    ) -> None:
+        """Warn once a minute about relaying for a cluster that also forwards to the target."""
+        relayed = self._relayed.setdefault(context.handler, RateLimitedCounters())
+        for cluster_id in plan.relayed_clusters(context.deliveries, target_id):
+            relayed.record(cluster_id)
+        for source, _ in relayed.due(trio.current_time()):
+            # Forwarding must not depend on this: the token may cover only our own positions.
+            with suppress(TremulaError):
+                found = await client.range(prefix=f"{POSITION_PREFIX}{source}/", limit=1)
+                if found.entries:
+                    context.log.warning(
+                        "relayed changes may reach the other cluster twice, because their source"
+                        " also forwards to it: give each change one route",
+                        other_route=found.entries[0].key,
+                    )
+
+
+async def _follow_restore(context: HookContext, target: _Target) -> None:
+    """Return to the position that the target was restored with, to send what it has lost.
+
+    Writing the position again records that this is done, so it must follow the seek.
+    """
+    position = target.position
+    if position.done + 1 >= context.deliveries[0].revision:
+        return
+    # After an operator has replayed the lost events, a seek would send them twice.
+    can_rewind = position.revision > 0 and not any(each.replayed for each in context.deliveries)
+    with trio.CancelScope(shield=True):  # the seek cancels this attempt
+        is_rewound = can_rewind and await _rewind(context, position.done + 1)
+        if not is_rewound:
+            context.log.warning(
+                "the other cluster was restored, and has lost anything forwarded since its backup:"
+                " replay that, unless you already have",
+                from_revision=position.done + 1,
+            )
+        await target.commit_step(Step([], "", position.done), position)
+    if is_rewound:
+        raise TryAgain("the other cluster was restored: earlier events come first")
+
+
+async def _rewind(context: HookContext, revision: int) -> bool:
+    """Move the handler back to a revision. Return False if that is refused, as after retention."""
+    try:
+        await context.client.group(group_name(context.handler)).seek(revision)
+    except (Compacted, Rejected) as error:
+        context.log.error("cannot return to the other cluster's position", reason=str(error))
+        return False
+    context.log.warning("the other cluster was restored: forwarding again", from_revision=revision)
+    return True
 
 
 def _position_key(cluster_id: str, handler: str) -> str:

@@ -175,6 +175,17 @@ def path_of_change(delivery: Delivery) -> list[str]:
     return []
 
 
+def relayed_clusters(deliveries: Iterable[Delivery], target: str) -> list[str]:
+    """Return the clusters that the deliveries for the target have passed through."""
+    found: set[str] = set()
+    for each in deliveries:
+        headers = {} if each.event.is_system else each.event.headers or {}
+        path = headers.get(PATH, "").split() or path_of_change(each)
+        if path and not has_passed(path, target):
+            found.update(path)
+    return sorted(found)
+
+
 def has_new_state(delivery: Delivery) -> bool:
     """Return whether the event alone determines the key's new state.
 
