@@ -12,8 +12,10 @@ from typing import Any, Protocol
 from tremula.handlers.context import ClientUnavailable, HookContext
 from tremula.handlers.decorators import MARK, Mark, hook, job, validate_function
 from tremula.handlers.exceptions import GiveUp, Snooze, Veto
-from tremula.jobs.definition import definition_of
+from tremula.jobs.definition import definition_of, is_job
+from tremula.jobs.parameters import is_decorated
 from tremula.runtime.routes import policy_of
+from tremula.values.signatures import signature_of
 
 __all__ = [
     "BuiltIn", "ClientUnavailable", "Function", "GiveUp", "HookContext", "RegisteredFunction",
@@ -49,7 +51,7 @@ def is_marked(value: object) -> bool:
 def marked(module: ModuleType) -> Iterator[tuple[str, Callable[..., Any]]]:
     """Yield the name and function of each marked function, in source order."""
     for name, value in vars(module).items():
-        if is_marked(value):
+        if is_marked(value) or is_job(value):
             yield name, value
 
 
@@ -57,8 +59,10 @@ def _takes_a_context(function: Callable[..., Any]) -> bool:
     definition = definition_of(function)
     if definition is not None and definition.arguments:
         return True
+    if definition is not None and is_decorated(function):  # which may supply other parameters
+        return True
     try:
-        inspect.signature(function).bind(None)
+        signature_of(function).bind(None)
     except TypeError:
         return False
     except ValueError:

@@ -185,7 +185,7 @@ def submit(*args: Any, **kwargs: Any) -> Effect:
     if definition is not None:
         if hasattr(definition.function, WORKFLOW) and (args[1:] or kwargs):
             raise TypeError(f"submit: {definition.name} is a workflow: use start_workflow")
-        payload = definition.arguments.encode(args[1:], kwargs)
+        payload = definition.called_through(args[0]).arguments.encode(args[1:], kwargs)
         return _submit_by_name(definition.queue, definition.name, payload, **definition.options)
     if args and callable(args[0]):
         raise TypeError(f"submit: {args[0]!r} needs the decorator @job(QUEUE)")

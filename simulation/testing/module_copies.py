@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 from hooks.registry import is_marked
 from tremula.handlers.references import instructions, module_of
+from tremula.values.signatures import annotations_of
 
 _GENERATED: Final = re.compile(
     r"__\w+__|_abc_impl|model_config|_fields|_field_defaults|_make|_replace|_asdict"
@@ -85,8 +86,10 @@ def _needed_globals(cls: type, body: CodeType) -> set[str] | None:
         return in_methods
     if not _is_stateless_record(cls, body):
         return None
-    quoted = " ".join(each for each in cls.__annotations__.values() if isinstance(each, str))
-    in_fields = {*_names_in(body, "LOAD_NAME"), *re.findall(r"\w+", quoted)}
+    # Since Python 3.14, annotations that are not quoted are nested code, like methods.
+    quoted = " ".join(each for each in annotations_of(cls).values() if isinstance(each, str))
+    loaded = _names_in(body, "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
+    in_fields = {*loaded, *re.findall(r"\w+", quoted)}
     return in_methods | (in_fields - {"__name__", "__annotations__"})
 
 

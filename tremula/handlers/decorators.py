@@ -10,6 +10,7 @@ nodes. The code that loads a module collects its marked functions.
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from types import MethodType
 from typing import (
     Any,
     Concatenate,
@@ -201,8 +202,10 @@ def job(
     defaults, for_handler = _split_options(options)
 
     def define(function: Any) -> Any:
-        if isinstance(function, staticmethod):  # its class hands out the function inside
-            return staticmethod(define(function.__func__))
+        if isinstance(function, staticmethod | classmethod):  # they hand out the function inside
+            return type(function)(define(function.__func__))
+        if isinstance(function, MethodType):
+            function = _with_attributes(function)
         hook(queue=queue, job=names, **for_handler)(function)
         own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
         definition = JobDefinition(
@@ -220,6 +223,13 @@ def job(
         return function
 
     return cast(JobDecorator, define)
+
+
+def _with_attributes(method: MethodType) -> Callable[..., Any]:
+    """Return an equivalent of a bound method that can be marked."""
+    function = partial(method)
+    vars(function).update(__name__=method.__name__, __module__=method.__module__)
+    return function
 
 
 def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

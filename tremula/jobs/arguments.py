@@ -7,14 +7,30 @@ it, and a later version of the function can add a parameter with a default.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from inspect import Parameter
 from types import GenericAlias
-from typing import Any, Final, Optional
+from typing import Any, Final, NamedTuple, Optional
 
+from tremula.jobs.parameters import (
+    is_decorated,
+    is_job_context,
+    is_required,
+    split_parameters,
+    wrapper_signatures,
+)
 from tremula.values import typed_json
 
-_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_NAMED: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
+
+
+class Call(NamedTuple):
+    """The arguments that follow the context."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
 
 class UnknownArgument(LookupError):
@@ -24,16 +40,24 @@ class UnknownArgument(LookupError):
 class Arguments:
     """The parameters of a job function after its context. It is false if there are none."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], *, wraps_typed_job: bool = False) -> None:
         self._function = function
         self._hints: dict[str, Any] = {}
-        # An untyped function may have been written for a release that ignored annotations.
-        self.is_typed, parameters = _inspect(function)
+        # A decorator may supply any parameter, so only the call shows whether one is missing.
+        self._is_decorated = is_decorated(function)
+        self._wrapper = next(wrapper_signatures(function), None)
+        context, others = split_parameters(function)
+        self._is_annotated = context is not None and is_job_context(context)
+        # An untyped function may have been written for a release that ignored annotations. A
+        # submitter must not set its optional parameters, or those that its decorator fills in.
+        may_be_typed = wraps_typed_job or not self._is_decorated
+        self.is_typed = self._is_annotated or (may_be_typed and any(map(is_required, others)))
+        parameters = others if self.is_typed else []
         for each in parameters:
             if type(each.default).__module__ == "pydantic.fields":
                 raise TypeError(f'parameter "{each.name}": use Field only inside a pydantic model')
         self._signature = inspect.Signature(parameters)
-        self._required = [each.name for each in parameters if _is_required(each)]
+        self._required = [each.name for each in parameters if is_required(each)]
 
     def __bool__(self) -> bool:
         return bool(self._signature.parameters)
@@ -63,20 +87,55 @@ class Arguments:
                 "the function takes no arguments; if they are all optional, or it has another"
                 " decorator, annotate its first parameter as JobContext"
             )
+        if not self:
+            return None
+        if not self._is_decorated:
+            return self._encode(self._signature.bind(*args, **kwargs).arguments)
+        given = self._signature.bind_partial(*args, **kwargs).arguments
+        shifted = self._skip_supplied(args, kwargs)
+        if shifted and not self._fits(given) and self._fits(shifted):
+            return self._encode(shifted)
+        return self._encode(given)
+
+    def _encode(self, given: Mapping[str, object]) -> dict[str, Any]:
         payload = {}
-        for name, value in self._signature.bind(*args, **kwargs).arguments.items():
+        for name, value in given.items():
             try:
                 payload[name] = typed_json.encode_as(value, self._hint(name))
             except (TypeError, ValueError) as error:
                 raise TypeError(f'argument "{name}": {error}') from None
-        return payload if self else None
+        return payload
 
-    def decode(self, payload: object) -> inspect.BoundArguments:
+    def _skip_supplied(
+        self, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> dict[str, object] | None:
+        """Bind arguments as if a decorator put its own in front: `function(job, db, *args)`."""
+        parameters = self._signature.parameters.values()
+        unfilled = [
+            each for each in parameters if each.kind in _POSITIONAL and each.name not in kwargs
+        ]
+        supplied = sum(map(is_required, unfilled)) - len(args)
+        if not args or supplied <= 0:
+            return None
+        names = [each.name for each in unfilled[supplied:]]
+        return {**dict(zip(names, args, strict=False)), **kwargs}
+
+    def _fits(self, given: Mapping[str, object]) -> bool:
+        """Return whether a worker would restore these arguments with their types."""
+        try:
+            self._encode(given)
+        except TypeError:
+            return False
+        return all(self._hint(name) is not Any or typed_json.is_json(given[name]) for name in given)
+
+    def decode(self, payload: object) -> Call:
         """Return the arguments in a payload. Raises TypeError or UnknownArgument."""
         given = payload if isinstance(payload, dict) else {}
-        for name in self._required:
-            if name not in given:
-                raise TypeError(f'expected a JSON object with the argument "{name}"')
+        missing = [name for name in self._required if name not in given]
+        if missing and not self._is_decorated:
+            raise TypeError(f'expected a JSON object with the argument "{missing[0]}"')
+        if missing == self._required and not self._is_annotated:
+            return Call((), {})  # the decorator supplies them all, and the job reads its payload
         if given is not payload and payload not in (None, b"", ""):
             raise TypeError(f"expected a JSON object of arguments, got {type(payload).__name__}")
         bound = self._signature.bind_partial()
@@ -88,8 +147,32 @@ class Arguments:
                     raise TypeError(f'argument "{name}": {error}') from None
             else:
                 raise UnknownArgument(f'the function has no parameter "{name}"')
-        bound.apply_defaults()
-        return bound
+        if self._wrapper is None:
+            bound.apply_defaults()
+            return Call(bound.args, bound.kwargs)
+        for call in self._forms_of(bound):
+            with suppress(TypeError):
+                self._wrapper.bind(None, *call.args, **call.kwargs)
+                return call
+        return Call(bound.args, bound.kwargs)  # Python's own error says what the wrapper lacks
+
+    def _forms_of(self, bound: inspect.BoundArguments) -> Iterator[Call]:
+        """Yield the ways to pass arguments to a wrapper, first those that add no defaults."""
+        parameters = self._signature.parameters
+        keywords = bound.kwargs
+        if all(parameters[name].kind in _NAMED for name in keywords if name in parameters):
+            yield Call(bound.args, keywords)
+            yield Call((), dict(zip(parameters, bound.args, strict=False)) | keywords)
+        args = []
+        for name, each in parameters.items():
+            if each.kind is Parameter.VAR_POSITIONAL:
+                args += bound.arguments.get(name, ())
+            elif each.kind not in _POSITIONAL:
+                break
+            elif name in bound.arguments or not is_required(each):
+                args.append(bound.arguments.get(name, each.default))
+            keywords.pop(name, None)
+        yield Call(tuple(args), keywords)
 
     def _hint(self, name: str) -> Any:
         """Resolved on first use, because it may name a class that is defined later, or never."""
@@ -104,22 +187,3 @@ class Arguments:
                 hint = Optional[hint]  # noqa: UP045  # not every annotation supports `|`
             self._hints[name] = hint
         return self._hints[name]
-
-
-def _inspect(function: Callable[..., Any]) -> tuple[bool, list[Parameter]]:
-    """Return whether a function is a typed job, and the parameters that a submitter can set."""
-    try:
-        context, *others = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # it has no parameters, or no signature
-        return False, []
-    if "JobContext" in str(context.annotation):
-        return True, others
-    # Earlier releases allowed optional parameters, and ones that a decorator fills in. A submitter
-    # must not be able to set those.
-    is_decorated = hasattr(function, "__wrapped__")
-    is_typed = any(map(_is_required, others)) and not is_decorated
-    return is_typed, others if is_typed else []
-
-
-def _is_required(parameter: Parameter) -> bool:
-    return parameter.default is Parameter.empty and parameter.kind not in _VARIADIC

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from types import MethodType
 from typing import Any, Final, NamedTuple
 
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.backoff import own_backoff
 from tremula.jobs.functions import DEFINITION
 from tremula.jobs.options import merge_job_options, parse_job_options
+from tremula.jobs.parameters import is_decorated
 
 _POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
 
@@ -56,6 +59,22 @@ class JobDefinition:
         merged = merge_job_options(self.options, options)
         return replace(self, queue=queue or self.queue, options=merged)
 
+    def called_through(self, outer: Any) -> JobDefinition:
+        """Return the definition for a bound method, or for a decorator above `@job`. Hot path."""
+        if outer is self.function or not self.arguments:
+            return self
+        if type(outer) not in (MethodType, self.function) and not is_decorated(outer):
+            return self
+        shape = (type(outer), getattr(outer, "__code__", None))  # the same for all instances
+        if shape not in self._by_shape:
+            arguments = Arguments(outer, wraps_typed_job=self.arguments.is_typed)
+            self._by_shape[shape] = replace(self, arguments=arguments)
+        return self._by_shape[shape]
+
+    @cached_property
+    def _by_shape(self) -> dict[object, JobDefinition]:
+        return {}
+
     @cached_property
     def policy(self) -> Policy:
         """Raises TypeError or ValueError for an invalid option."""
@@ -69,4 +88,10 @@ class JobDefinition:
 def definition_of(function: object) -> JobDefinition | None:
     """Return the definition of a function with `@job` or `@workflow`. Hot path."""
     found = getattr(function, DEFINITION, None)
-    return found if isinstance(found, JobDefinition) else None
+    return found.called_through(function) if isinstance(found, JobDefinition) else None
+
+
+def is_job(value: object) -> bool:
+    """Return whether a module's global has `@job`. A lazy proxy claims to have any attribute."""
+    function = value.__func__ if type(value) is MethodType else value
+    return isinstance(inspect.getattr_static(function, DEFINITION, None), JobDefinition)

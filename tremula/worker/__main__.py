@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 import os
 import sys
@@ -15,9 +14,8 @@ from types import ModuleType
 
 from tremula.client.environment import ConnectionSettings, load_endpoints, resolve_settings
 from tremula.errors import TremulaError
-from tremula.handlers.decorators import MARK
 from tremula.handlers.loop_choice import project_loop
-from tremula.jobs.functions import DEFINITION
+from tremula.jobs.definition import is_job
 from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.net.identity import CertificateError
 from tremula.runtime.logs import worker_log_handler
@@ -122,8 +120,7 @@ def _load(names: Sequence[str], queues: Sequence[str]) -> list[Handler]:
         id(value): value
         for module in map(_import, names)
         for value in vars(module).values()
-        # A lazy proxy would claim to have any attribute.
-        if all(inspect.getattr_static(value, each, None) for each in (MARK, DEFINITION))
+        if is_job(value)
     }
     handlers = []
     try:

@@ -15,6 +15,7 @@ from tremula.handlers.decorators import hook, job
 from tremula.handlers.exceptions import GiveUp
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
+from tremula.jobs.parameters import is_decorated, split_parameters
 from tremula.lazy_imports import trio
 from tremula.runtime.context import JobContext
 from tremula.tasks.callables import is_async, validate_callable
@@ -95,7 +96,9 @@ def workflow(
         raise TypeError("@workflow needs its parentheses: @workflow() or @workflow(QUEUE)")
     deadline_ms = (parse_job_options({"deadline": deadline}, "", b"") or {}).get("deadline_ms")
 
-    def decorate(function: Callable[..., Any]) -> Any:
+    def decorate(function: Any) -> Any:
+        if isinstance(function, staticmethod | classmethod):
+            return type(function)(decorate(function.__func__))
         parameter = _input_parameter(function)
         definition = Definition(function, queue, parameter, deadline_ms, strict_replay)
         handler = _job_function(definition)
@@ -113,20 +116,32 @@ def workflow(
 
 def _input_parameter(function: Callable[..., Any]) -> inspect.Parameter | None:
     """Validate a workflow function, and return the parameter that takes its input."""
-    parameters = list(inspect.signature(function).parameters.values())
-    if not parameters or any(each.default is each.empty for each in parameters[2:]):
+    run, others = split_parameters(function)
+    has_more_inputs = any(each.default is each.empty for each in others[1:])
+    if run is None or (has_more_inputs and not is_decorated(function)):  # which may supply them
         raise TypeError(f"the workflow {function!r} must take a run and at most one input")
     if problem := validate_callable(function):
         raise TypeError(f"the workflow {function!r} {problem}")
-    return parameters[1] if len(parameters) > 1 else None
+    if not others or (is_decorated(function) and others[0].kind is others[0].KEYWORD_ONLY):
+        return None
+    return others[0]
 
 
-def _job_function(definition: Definition) -> Any:
-    async def run_async(context: Any) -> Any:
+def _job_function(declared: Definition) -> Any:
+    def bind(args: tuple[Any, ...]) -> tuple[Definition, Any]:
+        """Separate the context from the instance or class that a method gets before it."""
+        *owner, context = args
+        if owner:
+            return declared._replace(function=partial(declared.function, *owner)), context
+        return declared, context
+
+    async def run_async(*args: Any) -> Any:
+        definition, context = bind(args)
         leased = _leased_run(definition, context)
         return await run_attempt(definition, leased, _loop_runtime(_request_of(context)))
 
-    def run_sync(context: Any) -> Any:
+    def run_sync(*args: Any) -> Any:
+        definition, context = bind(args)
         main = partial(run_attempt, definition, _leased_run(definition, context))
         try:
             runtime = BlockingRuntime(_request_of(context))
@@ -134,9 +149,9 @@ def _job_function(definition: Definition) -> Any:
             return take_turns(main, lambda name, args: _request_of(context)(name, args))
         return finish(main(runtime))
 
-    handler: Any = run_async if is_async(definition.function) else run_sync
+    handler: Any = run_async if is_async(declared.function) else run_sync
     handler.__signature__ = inspect.signature(handler)
-    return wraps(definition.function)(handler)
+    return wraps(declared.function)(handler)
 
 
 def _loop_runtime(request: Request) -> LoopRuntime:

@@ -47,8 +47,12 @@ def decode(data: Any, hint: Any) -> Any:
     kind, arguments = hints.resolve(hint)
     if kind in hints.UNIONS:
         for member in sorted(arguments, key=partial(_distance, data)):
-            with suppress(*_MISMATCH):
+            try:
                 return decode(data, member)
+            except hints.UnknownName:  # this member may be the right one
+                raise
+            except _MISMATCH:
+                continue
     elif kind is Literal:
         matches = [each for each in arguments if encode(each) == data]
         if matches:

@@ -15,8 +15,13 @@ from typing import (
     get_type_hints,
 )
 
+from tremula.values.signatures import annotations_of
+
 UNIONS: Final = (Union, UnionType)
-_class_hints: Final = lru_cache(256)(get_type_hints)
+
+
+class UnknownName(TypeError, NameError):
+    """An annotation names a class that does not exist at run time."""
 
 
 def annotation(function: Any, name: str) -> Any:
@@ -29,16 +34,27 @@ def annotation(function: Any, name: str) -> Any:
         function = inspect.unwrap(function)
     if not (inspect.isfunction(function) or inspect.isroutine(function)):  # the first is faster
         function = function.__call__
-    hint = getattr(function, "__annotations__", {}).get(name, Any)
+    hint = annotations_of(function).get(name, Any)
     if isinstance(hint, type):
         return hint
     # Only this one is resolved, because the others may name classes that are not imported.
     holder = SimpleNamespace(__annotations__={name: hint})
+    return _evaluate(holder, function.__name__, getattr(function, "__globals__", {}))[name]
+
+
+@lru_cache(256)
+def _class_hints(kind: type) -> dict[str, Any]:
+    return _evaluate(kind, kind.__name__, None)
+
+
+def _evaluate(owner: Any, name: str, scope: dict[str, Any] | None) -> dict[str, Any]:
     try:
-        return get_type_hints(holder, getattr(function, "__globals__", {}))[name]
+        return get_type_hints(owner, scope)
     except NameError as error:
-        where = f"the annotations of {function.__name__}"
-        raise TypeError(f"{error} in {where}: import or define it at module level") from None
+        raise UnknownName(
+            f"{error} in the annotations of {name}: import or define it at module level, and not"
+            " under TYPE_CHECKING"
+        ) from None
 
 
 def resolve(hint: Any) -> tuple[Any, tuple[Any, ...]]:
