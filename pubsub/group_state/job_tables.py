@@ -179,7 +179,7 @@ class Job(NamedTuple):
     order_key: str | None
     limit_key: str | None
     limit_jobs: int
-    held_by: str | None  # =ORDER_KEY, #LIMIT_KEY, ~BUCKET of a rate, or "expired"
+    held_by: str | None  # =ORDER_KEY, #LIMIT_KEY, ~BUCKET of a rate, >JOB_ID, or "expired"
     unique_key: str | None
     submitted_ms: int
     started_ms: int | None

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import backoff, deadlines, fairness, group_tables, rates
+from pubsub.group_state import backoff, deadlines, debounce_order, fairness, group_tables, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.group_state.effect_unit import TRACED_SINCE
@@ -37,7 +37,7 @@ LOSS_EXPLAINED_SINCE: Final = 10
 """From this entry version, the error of a lost attempt names its likely causes."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
-_RATE_HOLD_COST: Final = 3  # in scanned jobs
+_HOLD_COST: Final = 3  # for a rate or a debounced version, in scanned jobs
 _KEYED: Final = ""
 """Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
 _TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
@@ -123,7 +123,8 @@ class Queue(CompetingGroup):
                     " coalesce(ready_ms, submitted_ms),"
                     " CASE WHEN (SELECT cancel_ms FROM job_deadlines AS d"
                     f"  WHERE d.id = jobs.id AND kind = {deadlines.EXPIRY}) <= ? THEN 'expired'"
-                    "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END"
+                    "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END,"
+                    f" order_key IS NULL AND {debounce_order.IS_DEBOUNCED}"
                     " FROM jobs LEFT JOIN job_ready_times USING(id)"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
                     (self._apply.steady_ms, self.id, priority, claims.jobs_left - leave),
@@ -139,13 +140,17 @@ class Queue(CompetingGroup):
         plain: list[tuple[int, int]] = []
         now_ms = self._apply.wall_ms
         queue = self.queue
-        for row in rows:
+        for *row, is_version in rows:
             job_id, attempt, size_bytes, order_key, limit_key, limit, name, ready_ms, check = row
             if size_bytes > claims.bytes_left and claims.events:
                 claims.jobs_left = 0
                 break
             if check == "expired":
                 self._hold_expired(job_id, order_key, limit_key)
+                continue
+            if is_version and debounce_order.hold_if_behind(self._apply, job_id):
+                self.release_keys(None, limit_key)
+                self._examined += _HOLD_COST
                 continue
             keyed = None
             if order_key is not None or limit_key is not None:
@@ -156,7 +161,7 @@ class Queue(CompetingGroup):
                 keyed = _KEYED
             if check == "rate" and not rates.charge_or_hold(self._apply, job_id):
                 self.release_keys(None, limit_key)
-                self._examined += _RATE_HOLD_COST
+                self._examined += _HOLD_COST
                 continue
             if keyed is None:
                 plain.append((now_ms, job_id))
@@ -419,6 +424,8 @@ class Queue(CompetingGroup):
         if delay_ms == 0:
             self.make_ready(job)
         self.release_keys(None, job.limit_key)
+        if job.unique_key is not None:
+            debounce_order.release_behind(self._apply, self.id, job.id)
 
     def _dead_letter_job(self, job: Job, error: str) -> None:
         dead_letter = DeadLetter(job.id, job.attempt, error)
@@ -435,7 +442,7 @@ class Queue(CompetingGroup):
         connection, now_ms = self._apply.connection, self._apply.wall_ms
         rows: list[Any] = connection.executemany(
             "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops,"
-            " started_ms FROM jobs WHERE id = ?",
+            f" started_ms, {debounce_order.IS_DEBOUNCED} FROM jobs WHERE id = ?",
             [(job_id,) for job_id in job_ids],
         ).fetchall()
         due_ms = None
@@ -454,7 +461,7 @@ class Queue(CompetingGroup):
         actor, queue, topic = expand_meta(self._apply.meta)[0], self.queue, _TOPICS[state]
         is_traced = self._apply.version >= TRACED_SINCE
         traceparent = expand_meta(self._apply.meta)[4] if is_traced else None
-        for *row, started_ms in rows:
+        for *row, started_ms, is_debounced in rows:
             job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops = row
             if state == COMPLETED:
                 self._apply.job_statistics.record_completion(queue, name, started_ms, now_ms)
@@ -465,6 +472,8 @@ class Queue(CompetingGroup):
                 wake()
             if order_key is not None or limit_key is not None:
                 self.release_keys(order_key, limit_key)
+            if is_debounced:
+                debounce_order.release_behind(self._apply, self.id, job_id)
             if unique_key is not None and state != DEAD and self._ended <= JOBS_FINISHED_MAX:
                 self._keep_while_unique(job_id)
             if hops == 1 and correlation.__class__ is str and state != CANCELLED:

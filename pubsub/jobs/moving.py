@@ -6,7 +6,7 @@ They keep their ids and related rows, and a lookup through the old queue still f
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import fairness, rates
+from pubsub.group_state import debounce_order, fairness, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
@@ -88,3 +88,4 @@ def _move(apply: Apply, source: Queue, target: Queue, job: Job) -> None:
     meta = tables.job_event_meta(expand_meta(apply.meta)[0], job.id, correlation, hops)
     apply.emit(JOB_MOVED, str(job.id), (target.queue, job.id, job.name, source.queue), meta)
     source.release_keys(job.order_key, job.limit_key)
+    debounce_order.release_behind(apply, source.id, job.id)

@@ -229,6 +229,8 @@ def _rate(text: object) -> dict[str, int | None]:
     if text is None:
         return {"rate_jobs": None, "rate_ms": None}
     jobs, _, time = str(text).partition("/")
+    if time.startswith("."):
+        time = f"0{time}"
     try:
         rate_ms = parse_duration(f"1{time}" if time[:1].isalpha() else time)
         return {"rate_jobs": int(jobs), "rate_ms": rate_ms}

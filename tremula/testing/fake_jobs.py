@@ -123,6 +123,14 @@ class FakeJobs:
             self.cancel(known.queue, [known.id])
         return if_exists == RETURN
 
+    def has_older_version(self, job: SubmittedJob) -> bool:
+        """Return whether a debounced job must wait for an unfinished one with its unique key."""
+        return "debounce_ms" in job.options and any(
+            other.options["unique_key"] == job.options["unique_key"]
+            for other in self._in(job.queue)
+            if other.id < job.id and other.ended_ms is None and "debounce_ms" in other.options
+        )
+
     def cancel(self, queue: str, job_ids: list[int], grace_ms: int | None = None) -> int:
         jobs = [job for job in self._in(queue) if job.id in job_ids and job.ended_ms is None]
         if any(job.state == "running" for job in jobs):

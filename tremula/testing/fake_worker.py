@@ -174,6 +174,8 @@ def claim_jobs(
             with state.lock:
                 if jobs.by_id[job.id].state not in states:  # an earlier job has cancelled it
                     continue
+                if jobs.has_older_version(job):
+                    continue
                 started = jobs.update(
                     job.id, state="running", attempt=job.attempt + 1, started_ms=now_ms(), log=""
                 )

@@ -172,6 +172,17 @@ class Queue:
             for count, start_ms in enumerate(reversed(self._starts.get(job.bucket, [])), 1)
         )
 
+    def version_ahead(self, job: Job) -> Job | None:
+        """Return a debounced job for which one without a key must wait."""
+        if job.latest_ms is None or "key" in job.options:
+            return None
+        for other in self.jobs.values():
+            if other.latest_ms is None or other.is_finished or not job.shares(other, "unique_key"):
+                continue
+            if other.id < job.id or (job.has_started and other.state == "running"):
+                return other
+        return None
+
     def _blocker(self, job: Job) -> str | None:
         """Return why a job may not start."""
         if job.state != "ready":
@@ -186,6 +197,8 @@ class Queue:
             ]
             if len(running) >= job.options.get("concurrency", 1):
                 return f"jobs {running} of its concurrency key are running"
+        if ahead := self.version_ahead(job):
+            return f"job {ahead.id} is another version of it"
         if "key" not in job.options or job.owns_key:
             return None
         for other in self.jobs.values():

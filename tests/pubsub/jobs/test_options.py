@@ -118,7 +118,77 @@ def test_duplicates_delay_a_debounced_job_up_to_the_maximum(if_exists: str) -> N
     queue.settle(job_id, "nack")
     following = queue.submit(**options)
     queue.later(100)
-    assert queue.claim(9) == [following] != [job_id]
+    assert queue.claim(9) == []
+    queue.later(1_000)
+    assert [queue.run(9), queue.run(9)] == [[job_id], [following]]
+
+
+def submit_version(queue: Queue, **options: Any) -> int:
+    """Submit a debounced job, and wait until no duplicate can replace it."""
+    job_id = queue.submit(unique_key="k", debounce_ms=10, **options)
+    queue.later(100)
+    return job_id
+
+
+@pytest.mark.parametrize("limit", [{}, {"concurrency_key": "c"}, {"rate_jobs": 1, "rate_ms": 10}])
+def test_debounced_versions_run_in_order_whatever_their_priority(limit: dict[str, Any]) -> None:
+    """One that waits keeps no slot or token from the others, also during their retries."""
+    queue = Queue()
+    versions = [submit_version(queue, priority=number, **limit) for number in range(3)]
+    started: list[int] = []
+    for _ in range(20):
+        for job_id in queue.claim(9):
+            queue.later(10)
+            assert queue.claim(9) == []
+            queue.settle(job_id, *(["ack"] if job_id in started else ["nack", [15, "again"]]))
+            started.append(job_id)
+        queue.later(10)
+    assert started == sorted(versions * 2)
+
+
+def test_a_version_starts_when_the_older_ones_are_gone() -> None:
+    """They may be cancelled, moved or dead. A retried dead one waits for the running one."""
+    queue = Queue()
+    dead, moved, cancelled, last = (submit_version(queue) for _ in range(4))
+    assert queue.claim(9) == [dead]
+    queue.driver.do("job.cancel", "mail", [cancelled])
+    assert queue.claim(9) == []
+    queue.driver.do("queue.define", "other")
+    queue.driver.do("job.move", "mail", [moved], "other")
+    assert queue.claim(9) == []
+    queue.settle(dead, "dead", "no")
+    assert queue.claim(9) == [last]
+    queue.driver.do("job.retry", "mail", [dead])
+    assert queue.claim(9) == []
+    queue.settle(last, "later", 0)
+    assert [queue.run(9), queue.run(9)] == [[dead], [last]]
+
+
+def test_entry_version_12_applies_as_before() -> None:
+    """Versions overlap, and a result has 64 KiB. Its waiting jobs are ordered after the upgrade."""
+    queue = Queue(12)
+    versions = [submit_version(queue) for _ in range(3)]
+    assert queue.claim(2) == versions[:2]
+    assert queue.settle(versions[0], "ack", bytes(70_000)).code == "malformed"
+    queue.driver.version = 13
+    assert queue.settle(versions[0], "ack", bytes(70_000)) == []
+    assert queue.claim() == []
+
+
+def test_large_results_are_deleted_in_slices() -> None:
+    """They count like payloads."""
+    queue = Queue(keep_ms=1)
+    for _ in range(20):
+        queue.submit()
+    for job_id in queue.claim(20):
+        queue.settle(job_id, "ack", bytes(2**20))
+    queue.driver.wall_ms += 1
+    assert queue.driver.do("job.due", queue.driver.wall_ms) == 16
+
+
+def test_the_period_of_a_rate_may_start_with_a_point() -> None:
+    """It is not 1.5 s."""
+    assert parse_job_options({"rate": "10/.5s"}, "", b"") == {"rate_jobs": 10, "rate_ms": 500}
 
 
 def test_a_full_queue_keeps_the_job_that_it_cannot_replace(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,7 +227,6 @@ def test_earlier_entries_refuse_new_options_as_before(name: str) -> None:
         ({"backoff": 5}, "expected a duration"),
         ({"rate_key": "k"}, "requires a rate"),
         ({"rate": "fast"}, "expected a rate"),
-        ({"rate": "10/.5s"}, "expected a rate"),  # not 10 in 1.5 s
         ({"debounce_max": "1s"}, "requires debounce"),
         ({"debounce": "1s", "delay": "1s"}, "cannot be combined"),
         ({"debounce": "2s", "debounce_max": "1s"}, "at least debounce"),

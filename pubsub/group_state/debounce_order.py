@@ -1,0 +1,50 @@
+"""Run the versions of a debounced job one at a time, from the oldest (docs/adr/0075).
+
+Versions are the debounced jobs of a queue with the same unique key. A claim holds one that has no
+order key behind another, and checks it again when that one stops running, ends or moves.
+"""
+
+from typing import Final
+
+from pubsub.apply import Apply
+from pubsub.group_state import rates
+from tremula.jobs.states import HELD, READY, RUNNING
+
+SINCE: Final = 13  # entry version
+IS_DEBOUNCED: Final = "id IN (SELECT id FROM job_debounces)"
+_UNFINISHED_VERSIONS: Final = (
+    "SELECT id FROM jobs INDEXED BY jobs_by_unique CROSS JOIN job_debounces USING(id)"
+    " WHERE group_id = ? AND unique_key = ? AND ended_ms IS NULL"
+)
+
+
+def hold_if_behind(apply: Apply, job_id: int) -> bool:
+    """Hold a job that must wait for another version, and return whether it must."""
+    ahead = _version_ahead(apply, job_id) if apply.version >= SINCE else None
+    if ahead is None:
+        return False
+    rates.withdraw(apply, job_id)  # the other version may need its token
+    apply.connection.execute(
+        "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?", (HELD, f">{ahead}", job_id)
+    )
+    return True
+
+
+def release_behind(apply: Apply, group_id: int, job_id: int) -> None:
+    """Make the versions ready that are held behind a job."""
+    apply.connection.execute(
+        "UPDATE jobs SET state = ?, held_by = NULL WHERE group_id = ? AND held_by = ?",
+        (READY, group_id, f">{job_id}"),
+    )
+
+
+def _version_ahead(apply: Apply, job_id: int) -> int | None:
+    execute = apply.connection.execute
+    query = "SELECT group_id, unique_key, started_ms FROM jobs WHERE id = ?"
+    group_id, unique_key, started_ms = execute(query, (job_id,)).get
+    query = f"{_UNFINISHED_VERSIONS} AND id < ? ORDER BY id DESC LIMIT 1"
+    ahead: int | None = execute(query, (group_id, unique_key, job_id)).get
+    if ahead is None and started_ms is not None:  # a newer one may have started while it was dead
+        query = f"{_UNFINISHED_VERSIONS} AND state = ? ORDER BY id LIMIT 1"
+        ahead = execute(query, (group_id, unique_key, RUNNING)).get
+    return ahead
