@@ -141,10 +141,13 @@ class NodeReporter:
             self._commands.record(handler, failed=failed, hops=hops)
 
     async def node_stopped(self, reason: str) -> None:
-        """Report the stop now if there is a leader. This takes at most STOP_S."""
+        """Send the remaining reports and the stop, within STOP_TIMEOUT_S, if there is a leader."""
         if not self._can_propose():
             return
+        self._enqueue_counts(now=float("inf"))
         with trio.move_on_after(STOP_TIMEOUT_S):
+            with trio.move_on_after(STOP_TIMEOUT_S / 2):
+                await self._send_waiting()
             async with self._sending:
                 await self._send(Report(SYSTEM_NODE_STOPPED, (_short(reason),)))
 
@@ -171,11 +174,15 @@ class NodeReporter:
                 self._reachability.forget()
                 continue
             self._enqueue_snapshot()
-            self._enqueue_counts()
-            while self._waiting:
-                async with self._sending:
-                    await self._send(self._waiting.pop(0))
+            self._enqueue_counts(trio.current_time())
+            await self._send_waiting()
             await self._report_reachability()
+
+    async def _send_waiting(self) -> None:
+        while self._waiting:
+            async with self._sending:
+                if self._waiting:  # at a stop, two tasks send
+                    await self._send(self._waiting.pop(0))
 
     def _can_propose(self) -> bool:
         return self.core.leader is not None and self.core.role != "outsider"
@@ -186,8 +193,7 @@ class NodeReporter:
             self._enqueue(SYSTEM_SNAPSHOT_CREATED, self._snapshot)
             self._snapshot, self._snapshot_at = None, now + SNAPSHOT_EVERY_S
 
-    def _enqueue_counts(self) -> None:
-        now = trio.current_time()
+    def _enqueue_counts(self, now: float) -> None:
         if self.machine().entry_version < reports.AUDITED_SINCE:
             return  # a member of an older release does not know these events
         for who, count in self._refusals.due(now):

@@ -173,6 +173,17 @@ async def test_a_stop_is_reported_before_shutdown(autojump_clock: trio.testing.M
     assert node.reports() == [("node_stopped", {"node": "a", "reason": "asked to stop"})]
 
 
+async def test_a_stop_reports_pending_counts(autojump_clock: trio.testing.MockClock) -> None:
+    """Refusals that wait for the end of their minute still reach the audit log."""
+    node = Node()
+    for _ in range(2):
+        node.reporting.report_refusal("ann", "admin")
+        await node.run(2.0)
+    assert node.proposed == 1
+    await node.reporting.node_stopped("asked to stop")
+    assert node.proposed == 3
+
+
 async def test_a_stop_does_not_wait_for_a_cluster_that_is_gone(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
