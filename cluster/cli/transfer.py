@@ -194,11 +194,12 @@ async def _export(
 ) -> None:
     """Export keys as NDJSON for `kv import`.
 
-    Each page is consistent, but the export is not a snapshot.
+    The keys are read in pages. A warning says if they changed in the meantime.
     """
     number = 0
     with open_output(file) as stream:
         async with cli.client() as client, aclosing(entries(client, prefix)) as every:
+            began = await _current_revision(client, prefix)
             async for entry in every:
                 assert entry.value is not None
                 fields: dict[str, object] = {"key": entry.key, **value_fields(entry.value)}
@@ -208,7 +209,31 @@ async def _export(
                     fields["lease"] = format_lease_id(entry.lease)
                 stream.write(json.dumps(fields, ensure_ascii=False) + "\n")
                 number += 1
+            if not await _is_unchanged(client, prefix, began, number):
+                cli.out.note(
+                    "warning: keys changed during the export, so it may mix older and newer data;"
+                    " stop the writers, or use `cluster backup create`",
+                    style="yellow",
+                )
     cli.out.note(count_of(number, "key"))
+
+
+async def _is_unchanged(client: Client, prefix: str, revision: int, count: int) -> bool:
+    """Return whether a prefix still has `count` keys, and none was written after `revision`."""
+    if await _current_revision(client, prefix) == revision:
+        return True
+    async with aclosing(entries(client, prefix, keys_only=True)) as every:
+        async for entry in every:
+            if entry.mod_revision > revision:
+                return False
+            count -= 1
+    return count == 0
+
+
+async def _current_revision(client: Client, prefix: str) -> int:
+    """Return the cluster's revision, with a request that needs only access to the prefix."""
+    page = await client.range(prefix=prefix, keys_only=True, limit=1)
+    return page.revision
 
 
 def _reader(

@@ -220,6 +220,15 @@ def delete(apply: Apply, webhook_id: Any) -> bool | Rejection:
     return True
 
 
+def find_identical(connection: apsw.Connection, webhook: StoredWebhook) -> str | None:
+    """Return the id of another webhook with the same definition, or None."""
+    found: str | None = connection.execute(
+        "SELECT id FROM endpoints WHERE definition = ? AND id != ? LIMIT 1",
+        (msgpack.packb(webhook.definition), webhook.id),
+    ).get
+    return found
+
+
 def find(connection: apsw.Connection, webhook_id: Any) -> StoredWebhook | None:
     """Return a webhook, or None."""
     if not isinstance(webhook_id, str):

@@ -241,3 +241,12 @@ async def test_rules_that_rewrite_and_rules_that_ask_a_subscriber(tmp_path: Path
         await until(partial(is_allowed, client, "asked/2", "good"), "the subscriber answers")
         assert await refuses(client, "asked/3", "evil") == "not good"
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.slow
+async def test_a_forgotten_transform_is_reported(tmp_path: Path) -> None:
+    """The write succeeds unchanged, and the log names the missing setting."""
+    settings = REWRITTEN.replace("transform = true", "")
+    async with RealCluster(tmp_path, "a", settings=settings) as cluster, cluster.client() as client:
+        await until(lambda: is_allowed(client, "small/1", "TEXT"), "the code of the rules")
+        await cluster.until_logged("a", "set transform = true")

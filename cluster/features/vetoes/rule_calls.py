@@ -7,13 +7,14 @@ caller gets a response whatever the code is doing, so a hung process blocks no r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 import trio
 
 from cluster.core.machine.machine import Machine
+from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.features.vetoes.evaluation import Rules, Verdict
 from cluster.features.vetoes.proposed_changes import Item, value_of
 from hooks.attempts.attempt import Attempt, Failed, Outcome, Succeeded
@@ -48,6 +49,7 @@ class RuleCaller:
     nursery: trio.Nursery
     log: Log
     subscribers: Callable[[str], Runner]
+    _ignored: RateLimitedCounters[str] = field(default_factory=RateLimitedCounters, init=False)
 
     async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """Call the rules in order until one rejects, and record the results in `verdict`."""
@@ -87,6 +89,8 @@ class RuleCaller:
         times.append(f"{rule.name} {(trio.current_time() - started) * 1000:.0f} ms")
         for item, outcome in zip(items, outcomes, strict=True):
             if isinstance(outcome, Succeeded):
+                if outcome.effects and not rule.transform:
+                    self._report_ignored_effects(rule)
                 problem = _apply_rewrite(item, outcome.effects) if rule.transform else None
                 if problem is not None and verdict.record_failure(rule, item, problem):
                     return True
@@ -101,6 +105,16 @@ class RuleCaller:
             if verdict.record_failure(rule, item, _failure(outcome, rule, deadline >= end, times)):
                 return True
         return False
+
+    def _report_ignored_effects(self, rule: Rule) -> None:
+        self._ignored.record(rule.name)
+        for name, count in self._ignored.due(trio.current_time()):
+            self.log.warning(
+                "ignored the effects of a veto rule: set transform = true to rewrite a value, or"
+                " use a handler",
+                rule=name,
+                times=count.times,
+            )
 
     async def _outcomes(
         self, runner: Runner, attempts: Iterable[Attempt], count: int, deadline: float

@@ -83,7 +83,19 @@ async def create(
     new = StoredWebhook(webhook_id, 1, given, contents, is_verified, 0, None)
     is_by_owner = _check_owner_settings(node, caller, {}, new)
     await _define(node, principal, "webhook.add", new, *([True] if is_by_owner else []))
+    if options.get("name") is None:
+        _report_duplicate(node, new)
     return {**await _verify_receiver(node, principal, new), **await _reveal_secret(node, contents)}
+
+
+def _report_duplicate(node: Node, new: StoredWebhook) -> None:
+    """Warn about a program that creates the same unnamed webhook at every start."""
+    if other := webhook_state.find_identical(node.machine.connection, new):
+        node.log.warning(
+            "a new webhook duplicates another, so both send each event: name it to create it once",
+            webhook=new.id,
+            other=other,
+        )
 
 
 async def update(

@@ -1,6 +1,8 @@
 """The text output, JSON output and exit codes of commands against a real node."""
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -169,6 +171,25 @@ def test_an_export_of_consul_or_etcd_is_imported_whole_or_not_at_all(
     assert '"etcd"' in skipped.err
     kept = _run_at(endpoint, "kv", "import", str(file), "--keep-leased", "--restart", "--json")
     assert (kept.json["written"], kept.json["skipped"], len(kept.json["warnings"])) == (1, 0, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "warns"),
+    [("put moving/1 new", True), ("delete moving/1", True), ("put elsewhere new", False)],
+)
+def test_an_export_warns_if_its_keys_change(endpoint: str, change: str, warns: bool) -> None:
+    """A full pipe holds the export while the change happens."""
+    with open_client(endpoint) as client:
+        client.put("moving/1", "x" * 1_200_000)
+    command = [sys.executable, "-m", "cluster.cli", "kv", "export", "moving/", "-e", endpoint]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as export:
+        assert export.stdout is not None
+        export.stdout.read(1)
+        assert _run_at(endpoint, "kv", *change.split()).code == 0
+        _, errors = export.communicate()
+    _run_at(endpoint, "kv", "delete", "moving/1")
+    assert (export.returncode, b"keys changed" in errors) == (0, warns)
 
 
 def test_a_leased_key_is_exported_but_not_restored(endpoint: str, tmp_path: Path) -> None:
