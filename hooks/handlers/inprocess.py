@@ -316,7 +316,9 @@ def outcome_of_result(returned: object, limits: HookLimits, loop_advice: str = "
             )
         return Succeeded(check_effects(returned, limits))
     except (TypeError, ValueError) as error:
-        return Failed(FailureKind.ERROR, keep_tail(str(error), limits.error_bytes_max))
+        is_done = isinstance(returned, outcomes.Completed)  # a retry would repeat the job's work
+        text = keep_tail(str(error), limits.error_bytes_max)
+        return Failed(FailureKind.ERROR, text, final=is_done)
 
 
 def check_effects(returned: object, limits: HookLimits) -> tuple[Effect, ...]:

@@ -9,7 +9,6 @@ is stopped, or is missing   is returned to the queue; the attempt does not count
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -56,8 +55,11 @@ class JobAttempts:
         timeout_s = self._limits.settle_ms_max / 1000
         if report := job.output.take_all():  # awaited, or the outcome could overtake it
             percent, text = report
-            with trio.move_on_after(timeout_s, shield=True), suppress(TremulaError):
-                await job.progress(percent, text.removesuffix("\n"))
+            try:
+                with trio.fail_after(timeout_s, shield=True):
+                    await job.progress(percent, text.removesuffix("\n"))
+            except (TremulaError, trio.TooSlowError) as error:
+                self._port.log.warning("job log not recorded", job=job.id, reason=repr(error))
         try:
             # The outcome is sent immediately. The wait only shows whether it was accepted.
             with trio.move_on_after(timeout_s, shield=True):

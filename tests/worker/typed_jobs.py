@@ -71,6 +71,10 @@ async def one_at_a_time(job: JobContext) -> None:
 def fails(job: JobContext, how: str) -> Any:
     if how == "retried":
         raise ConnectionError("try again")
+    if how == "nested":
+        return {"effect": put("a", "")}
+    if how == "many":
+        return [put("a", "")] * 1_001
     if how == "incomplete":
         return Order.__new__(Order)
     return {"object": object(), "large": "x" * 2**20}[how]

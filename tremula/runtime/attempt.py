@@ -20,7 +20,7 @@ from tremula.runtime.middleware import MIDDLEWARE
 from tremula.runtime.outcomes import DONE, Completed, Failed, Outcome, Postponed
 from tremula.runtime.results import encode_job_result, without_result
 from tremula.runtime.tracebacks import error_text, user_traceback
-from tremula.tasks.callables import NotRun, call_blocking, errors_in, leaves, resolve
+from tremula.tasks.callables import call_blocking, errors_in, leaves, resolve
 
 Function = Callable[..., Any]
 
@@ -136,7 +136,7 @@ class _Attempt:
     def _keep_decision(self) -> None:
         """An exception after `job.complete` or the like cannot undo it, as in `client.work`."""
         raised = self.outcome
-        with suppress(Refused, NotRun):
+        with suppress(Refused):
             self.accept(None)
             log_failure(self._job, raised)
 
@@ -166,7 +166,7 @@ class _Attempt:
             return Completed(encode_job_result(self._function, returned), effects)
         except Exception as error:  # properties and serializers may raise anything
             if any(isinstance(value, Effect) for value in leaves(returned)):
-                raise NotRun(
+                raise Refused(
                     "effects inside a result are not applied: return only effects, or"
                     " WithEffects(result, effects)"
                 ) from None

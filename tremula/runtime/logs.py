@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partialmethod
 from typing import Final
@@ -35,12 +34,19 @@ def capture_logging() -> None:
         record.__dict__.setdefault("job_id", job.id)
         call_handlers(logger, record)  # first, because the handlers' filters may redact it
         if job.job is not None and not f"{record.name}.".startswith(_NOT_CAPTURED):
-            with suppress(Exception):  # like any handler, never fail the caller
+            try:
                 job.job.report(_format_record(record) + "\n", None)
+            except Exception as error:  # like any handler, never fail the caller
+                warn_of_lost_output(job, error)
 
     logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign,assignment]
     if not logging.root.handlers and logging.root.level == logging.WARNING:
         logging.root.setLevel(logging.INFO)
+
+
+def warn_of_lost_output(job: object, error: Exception) -> None:
+    """Report in the worker's log that the job's own log is incomplete."""
+    log.warning("the log or progress of %r was not recorded: %s", job, error)
 
 
 def _format_record(record: logging.LogRecord) -> str:

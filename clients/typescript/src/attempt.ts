@@ -87,7 +87,7 @@ export class Attempt {
       const encoded = encodeResult(result);
       return this.#isJob ? { ...verdict, ...encoded } : verdict;
     } catch (error) {
-      if (hasCode(error, "nested_effect")) throw error;
+      if (hasCode(error, "nested_effect")) throw new GiveUp(messageOf(error));
       return this.#withoutResult(verdict, error);
     }
   }

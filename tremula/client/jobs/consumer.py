@@ -43,6 +43,7 @@ from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
+from tremula.runtime.logs import warn_of_lost_output
 
 CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"
@@ -300,7 +301,12 @@ class _Worker(Consumer):
     def report_nowait(self, job: Job, progress: int | None, text: str) -> None:
         """See `JobHolder`."""
         args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
-        self._requesting.request_nowait("job.note", args, lambda response: None)
+
+        def check(response: object) -> None:
+            if isinstance(response, TremulaError):
+                warn_of_lost_output(job, response)
+
+        self._requesting.request_nowait("job.note", args, check)
 
     async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
         """See `JobHolder`."""
@@ -312,7 +318,7 @@ class _Worker(Consumer):
                 raise Fenced(self.group, job.id) from None
             raise
         except (DiskFull, QuotaExceeded) as error:  # no reason to fail the job
-            log.warning("the progress of %r was not recorded: %s", job, error)
+            warn_of_lost_output(job, error)
             return not job.cancelling.is_set()
 
     async def request(self, name: str, args: list[Any]) -> Any:

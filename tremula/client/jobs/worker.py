@@ -181,7 +181,7 @@ class Work:
         except TremulaError as error:
             assert isinstance(outcome, Completed), "only effects can be unfit to send"
             log.error("%r: %s", job, error, extra={"job_id": job.id})
-            self._settle(attempt, Failed(error_text(error)))
+            self._settle(attempt, Failed(error_text(error), is_final=True))
 
     # --- limits ---
 
