@@ -7,6 +7,7 @@ await users.put(1, {"email": "ann@example.com"})
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final
 
@@ -23,6 +24,8 @@ from tremula.protocol import prefix_range
 
 PAGE_RECORDS: Final = 100
 
+log: Final = logging.getLogger("tremula.client")
+
 
 class Collection:
     """The records in a subspace. A write changes a record and its index entries atomically."""
@@ -30,6 +33,7 @@ class Collection:
     def __init__(self, client: Requesting, layout: Layout) -> None:
         self._client = client
         self._layout = layout
+        self._reported: set[str] = set()  # the unique indexes that were found not to be enforced
 
     @property
     def records(self) -> Subspace:
@@ -117,6 +121,7 @@ class Collection:
 
         async def prepare(txn: Transaction) -> tuple[bytes | None, list[Violation]]:
             schema = await layout.read_schema(txn)
+            self._report_unenforced(schema)
             old = (await txn.get(key)).get(key)
             if expected is not None and expected != txn.reads[key]:
                 detail = f'key "{key}" is at revision {txn.reads[key]}, expected {expected}'
@@ -132,6 +137,19 @@ class Collection:
         if violations:
             raise UniqueViolation.listing(violations)
         return data, revisions[-1]
+
+    def _report_unenforced(self, schema: Schema) -> None:
+        """Warn only, because writers must be able to declare an index before its backfill."""
+        for name, index in self._layout.indexes.items():
+            is_ready = name in schema and schema[name]["state"] == READY
+            if index.unique and not is_ready and name not in self._reported:
+                self._reported.add(name)
+                log.warning(
+                    'the unique index "%s" of %s allows duplicates until backfill("%s") is done',
+                    name,
+                    self._layout.space.prefix,
+                    name,
+                )
 
     async def _prepare_entries(
         self, txn: Transaction, schema: Schema, key: str, old: Entry | None, data: bytes | None

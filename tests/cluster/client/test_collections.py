@@ -287,3 +287,15 @@ async def test_indexes_stay_consistent_in_any_interleaving(
         for _ in range(50):
             await act(interrupted)
     assert failures <= {"crash", "unique_violation", "index_mismatch"}
+
+
+async def test_a_write_reports_a_unique_index_without_a_backfill(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Its program may never read the index, and so never get `index_not_ready`."""
+    async with _client() as client:
+        await client.collection("u", []).put(0, {"email": "a"})
+        users = client.collection("u", [EMAIL, TAGS])
+        for number in (1, 2):
+            await users.put(number, {"email": "a"})
+    assert caplog.text.count("allows duplicates") == 1
