@@ -14,7 +14,7 @@ from typing import Any, Final
 from tremula.events import cloudevents
 from tremula.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
-from tremula.values import exact_json
+from tremula.values import exact_json, zoned_json
 from tremula.values.exact_json import refuse_constant
 from tremula.values.lease_ids import format_lease_id
 
@@ -72,7 +72,7 @@ def decode_content(body: bytes, content_type: str | None) -> Any:
     """
     media_type = (content_type or "").partition(";")[0].strip().lower()
     if cloudevents.is_json(media_type):
-        return json.loads(body)
+        return zoned_json.loads(body)
     if media_type not in _UNTYPED and not media_type.startswith("text/"):
         return body
     try:

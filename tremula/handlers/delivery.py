@@ -18,7 +18,7 @@ from tremula.events.addressing import resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
 from tremula.events.topics import is_reserved
-from tremula.values import exact_json
+from tremula.values import exact_json, zoned_json
 
 TRIGGER_TOPIC: Final = TRIGGERED
 TRIGGER_HEADER: Final = TRIGGERED_TOPIC_HEADER
@@ -68,7 +68,7 @@ class Delivery(NamedTuple):
         """Return the payload for handlers. For a job, that is the submitted value or bytes."""
         if self.is_job:
             is_json = self.event.content_type == JSON_TYPE
-            return json.loads(self.event.payload) if is_json else self.event.payload
+            return zoned_json.loads(self.event.payload) if is_json else self.event.payload
         return (
             self._synthetic_payload(json.loads)
             if self.is_made_up

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, TypedDict
 
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, Option, validate_options
-from tremula.values import exact_json
+from tremula.values import zoned_json
 from tremula.values.units import (
     Duration,
     backoff_in_ms,
@@ -188,7 +188,7 @@ def encode_payload(payload: object, content_type: str | None = None) -> tuple[by
 
 def as_json(value: object) -> str:
     """Encode a value as JSON. Raises TypeError or ValueError."""
-    return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    return zoned_json.dumps(value)
 
 
 def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, Any]:

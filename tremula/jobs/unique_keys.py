@@ -5,7 +5,7 @@ from decimal import Decimal
 from hashlib import sha256
 from typing import Any, Final
 
-from tremula.values import exact_json
+from tremula.values import exact_json, zoned_json
 
 _DIGEST_CHARACTERS: Final = 32
 _DIGITS_MAX: Final = 100  # longer numbers are compared as they are written
@@ -22,7 +22,7 @@ def derive_key(name: str, payload: bytes) -> str:
             payload = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
         except (ValueError, RecursionError):
             pass  # It is not valid JSON.
-    return key_of_bytes(name, payload)
+    return key_of_bytes(name, zoned_json.without_escapes(payload))
 
 
 def has_derived_form(key: str, name: str) -> bool:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from tremula.effects import Effect, WithEffects, as_list
 from tremula.handlers.context import HookContext
 from tremula.handlers.exceptions import Snooze
-from tremula.jobs.options import as_json
+from tremula.jobs.options import JSON, as_json
 from tremula.lazy_imports import trio
 from tremula.runtime.current_step import CURRENT_STEP
 from tremula.runtime.outcomes import POLICY_PREFIX, Failed, Postponed
 from tremula.runtime.tracebacks import error_text
 from tremula.tasks.callables import ON_ASYNCIO
-from tremula.values import typed_json
+from tremula.values import typed_json, zoned_json
 from tremula.values.units import Duration
 
 
@@ -63,8 +63,9 @@ class JobContext(HookContext):
 
     @property
     def data(self) -> bytes:
-        """The payload as it was sent."""
-        return bytes(self.event.payload)
+        """The payload as it was sent, but with typed times as plain ISO 8601."""
+        data = bytes(self.event.payload)
+        return zoned_json.without_suffixes(data) if self.content_type == JSON else data
 
     @property
     def content_type(self) -> str | None:

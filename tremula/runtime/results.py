@@ -18,6 +18,7 @@ from tremula.runtime.tracebacks import error_text
 from tremula.values import typed_json
 
 _SCALARS: Final = (int, str, bool, float)
+_TOLERATED: Final = typed_json.Severity.LOST  # the work is done, and a refusal would lose all of it
 
 
 def result_type(function: object) -> Any:
@@ -61,7 +62,7 @@ def split(returned: Any, hint: Any) -> tuple[str | None, list[Effect]]:
 def encode_result(returned: Any, hint: Any) -> str:
     """Return the result of a step or a child as JSON. Raises GiveUp if it cannot be stored."""
     try:
-        return limited_json(typed_json.encode_as(returned, hint))
+        return limited_json(typed_json.encode_as(returned, hint, _TOLERATED))
     except (TypeError, ValueError) as error:
         raise GiveUp(f"the result cannot be stored: {error}") from None
 
@@ -79,7 +80,7 @@ def encode_job_result(function: Callable[..., Any], returned: object) -> str | b
     if definition is None or not definition.arguments.is_typed:  # it may be annotated loosely
         with suppress(TypeError):
             return limited_json(returned)
-    return limited_json(typed_json.encode_as(returned, _known_result_type(function)))
+    return limited_json(typed_json.encode_as(returned, _known_result_type(function), _TOLERATED))
 
 
 def _known_result_type(function: Callable[..., Any]) -> Any:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any, Final
 
 from tremula.effects import Effect
 from tremula.events.event import ERASED_TEXT
 from tremula.jobs.validation import JOB_OPTIONS_SINCE_12
 from tremula.limits.workflows import CHILDREN_STARTED_MAX
+from tremula.values import zoned_json
 from tremula.workflows import fingerprints
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, WAITING, Entry
@@ -94,7 +94,9 @@ class ChildrenCall(Call):
             raise self.attempt.give_up(reason)
         if not isinstance(child["result"], str):
             return child["result"]
-        return self.decode(f"the result of {label}", json.loads(child["result"]), self._result_type)
+        return self.decode(
+            f"the result of {label}", zoned_json.loads(child["result"]), self._result_type
+        )
 
 
 class ChildCall(ChildrenCall):

@@ -21,6 +21,7 @@ from uuid import UUID
 from zlib import crc32
 
 from tremula.effects import Effect
+from tremula.values import zoned_json
 
 _AS_TEXT: Final = (date, time, timedelta, Decimal, UUID, PurePath, Enum)
 _IMMUTABLE: Final = (str, int, float, bytes, *_AS_TEXT)
@@ -43,7 +44,7 @@ def of_children(jobs: Iterable[Effect]) -> int:
     for job in jobs:
         for argument in job.arguments:
             if isinstance(argument, bytes):
-                checksum = crc32(argument + b"\n", checksum)
+                checksum = crc32(zoned_json.without_escapes(argument) + b"\n", checksum)
     return checksum
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import json
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,7 +12,7 @@ import outcome
 from tremula.handlers.exceptions import GiveUp, Snooze
 from tremula.runtime import results
 from tremula.tasks.callables import errors_in
-from tremula.values import typed_json
+from tremula.values import typed_json, zoned_json
 from tremula.workflows import dry_run, failures
 from tremula.workflows.attempt import Attempt
 from tremula.workflows.blocking_run import BlockingRun
@@ -86,7 +85,7 @@ async def _complete(definition: Definition, job: LeasedRun, execution: Execution
     if effects:
         run = Run(execution, definition, job.name, job.context)
         await run.step("run.effects", lambda: effects, max_attempts=1)
-    return json.loads(result)
+    return zoned_json.loads_exact(result)
 
 
 async def _call_function(definition: Definition, job: LeasedRun, execution: Execution) -> Any:

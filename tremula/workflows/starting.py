@@ -162,7 +162,7 @@ def encode_input(definition: Definition | None, input: object) -> object:
     if definition is None or definition.parameter is None:
         return typed_json.encode_as_own_type(input)
     hint = typed_json.annotation(definition.function, definition.parameter.name)
-    return typed_json.encode_as(input, hint)
+    return typed_json.encode_as(input, hint, typed_json.Severity.CONVERTED)
 
 
 def signal_workflow(target: Target, id: str, name: str, value: object = None) -> Effect:

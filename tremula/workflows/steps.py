@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -16,6 +15,7 @@ from tremula.runtime import results
 from tremula.runtime.current_step import CURRENT_STEP
 from tremula.tasks.callables import NotRun
 from tremula.tasks.tracing import Span
+from tremula.values import zoned_json
 from tremula.values.encoding import shorten
 from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
@@ -176,7 +176,7 @@ class StepCall(Call):
             raise StepFailed(self.name, entry.error or "")
         if entry.result is None:
             return None
-        data = json.loads(entry.result)
+        data = zoned_json.loads(entry.result)
         return self.decode(f'the result of "{self.name}"', data, self._result_type)
 
 

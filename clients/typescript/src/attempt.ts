@@ -84,8 +84,11 @@ export class Attempt {
     const verdict: Verdict = { verdict: "ack", effects: operationsOf(effects) };
     if (result === undefined) return verdict;
     try {
-      const encoded = encodeResult(result);
-      return this.#isJob ? { ...verdict, ...encoded } : verdict;
+      const losses: TypeError[] = [];
+      const encoded = encodeResult(result, (loss) => losses.push(loss));
+      if (!this.#isJob) return verdict;
+      if (losses.length) this.#warn("is done, but a part of its result is lost", losses[0]);
+      return { ...verdict, ...encoded };
     } catch (error) {
       if (hasCode(error, "nested_effect")) throw new GiveUp(messageOf(error));
       return this.#withoutResult(verdict, error);

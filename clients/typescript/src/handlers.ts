@@ -6,7 +6,7 @@ import { describeFailure } from "./causes.js";
 import { Effect } from "./effects.js";
 import { inRange, malformed } from "./errors.js";
 import { Event } from "./events.js";
-import { parseJson, stringifyJson } from "./json.js";
+import { parseJson, stringify } from "./json.js";
 import type { Member } from "./member.js";
 import { isBinary, toBase64, toBytes } from "./values.js";
 
@@ -94,8 +94,8 @@ export function complete(result: unknown, effects: readonly Effect[]): Completio
 }
 
 /** Encode a job's result, or throw why the cluster cannot store it. */
-export function encodeResult(result: unknown): Verdict {
-  const encoded = isBinary(result) ? toBytes(result) : stringifyJson(result);
+export function encodeResult(result: unknown, onLoss: (loss: TypeError) => void): Verdict {
+  const encoded = isBinary(result) ? toBytes(result) : stringify(result, onLoss);
   const size = Buffer.byteLength(encoded);
   if (size > RESULT_BYTES_MAX)
     throw malformed(`it has ${size} bytes, and the limit is ${RESULT_BYTES_MAX}`);

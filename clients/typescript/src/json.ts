@@ -6,14 +6,19 @@
 import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 import { DefiniteError, malformed, messageOf } from "./errors.js";
-import { lossIn } from "./losses.js";
+import { isEssential, lossIn } from "./losses.js";
 
 const MARK = randomUUID();
 const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+// Python's typed times have a zone suffix, which `new Date` rejects. Its bracket is escaped.
+const ZONED_TIME = /("\d[\dT:.+-]{7,})\\u005b[^"\\]*\]"/g;
+
+type OnLoss = (loss: TypeError) => void;
 
 /** Like `JSON.parse`, but an integer that a number cannot hold exactly becomes a bigint. */
 export function parseJson<T = unknown>(text: string): T {
+  if (text.includes("\\u005b")) text = text.replace(ZONED_TIME, '$1"');
   const rounded = JSON.parse(text); // Also keeps invalid text away from the pattern.
   if (!/\d{16}/.test(text)) return rounded;
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
@@ -26,8 +31,15 @@ export function parseJson<T = unknown>(text: string): T {
 
 /** Like `JSON.stringify`, but it writes bigints, and refuses values that JSON would lose. */
 export function stringifyJson(value: unknown): string {
+  return stringify(value);
+}
+
+/** With `onLoss`, a field that JSON would lose is reported instead of refused. */
+export function stringify(value: unknown, onLoss?: OnLoss): string {
   try {
-    const text = JSON.stringify(value, mark);
+    const text = JSON.stringify(value, function (name, item) {
+      return mark(this, name, item, onLoss);
+    });
     if (text === undefined) throw new TypeError(`its type is ${typeof value}`);
     return text.replace(MARKED, "$1");
   } catch (error) {
@@ -36,14 +48,23 @@ export function stringifyJson(value: unknown): string {
   }
 }
 
-function mark(this: Record<string, unknown>, name: string, value: unknown): unknown {
-  const original = this[name]; // `value` is the result of its `toJSON`
+function mark(
+  holder: Record<string, unknown>,
+  name: string,
+  value: unknown,
+  onLoss?: OnLoss,
+): unknown {
+  const original = holder[name]; // `value` is the result of its `toJSON`
   // Some programs define `BigInt.prototype.toJSON`.
   if (typeof original === "bigint") return MARK + original;
   if (typeof value === "object" && types.isBoxedPrimitive(value)) value = value!.valueOf();
   if (typeof value === "bigint") return MARK + value;
-  const loss = value === null && types.isDate(original) ? "an invalid Date" : lossIn(value, this);
-  if (loss) throw new TypeError(`${name ? `"${name}"` : "it"} is ${loss}`);
+  const loss = value === null && types.isDate(original) ? "an invalid Date" : lossIn(value, holder);
+  if (loss) {
+    const error = new TypeError(`${name ? `"${name}"` : "it"} is ${loss}`);
+    if (!onLoss || !name || isEssential(value)) throw error;
+    onLoss(error);
+  }
   if (typeof value !== "number" || Math.abs(value) <= Number.MAX_SAFE_INTEGER) return value;
   // It may have been rounded. In this notation it is read back as a number, and refused as an id.
   return MARK + value.toExponential();

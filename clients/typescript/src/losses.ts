@@ -14,6 +14,12 @@ export function lossIn(value: unknown, holder: object): string | undefined {
   return advice && `an instance of ${value.constructor?.name || tagOf(value)}; ${advice}`;
 }
 
+/** Whether a result would be wrong without this value, and not merely less detailed. */
+export function isEssential(value: unknown): boolean {
+  const isCollection = types.isMap(value) || types.isSet(value);
+  return typeof value === "number" || isCollection || types.isPromise(value);
+}
+
 function adviceFor(value: object): string | undefined {
   if (isError(value)) return "pass its message, or the fields that you need";
   if (hasMethod(value, "then")) return "await it";

@@ -130,3 +130,9 @@ test("bad input and credentials fail definitely", async () => {
   await assert.rejects(client.submit("idle", "x", 1, { priority: "top" }), definite("malformed"));
   assert.throws(() => new Client({ endpoints: "localhost" }), definite("malformed"));
 });
+
+test("a typed time loses its suffix, and a string that looks like one keeps it", () => {
+  const at = "2027-01-15T09:00:00+01:00";
+  const text = `["${at}\\u005bEurope/Paris]","${at}[Europe/Paris]"]`;
+  assert.deepEqual(parseJson(text), [at, `${at}[Europe/Paris]`]);
+});

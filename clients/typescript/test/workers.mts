@@ -30,6 +30,7 @@ describe("workers", { concurrency: true }, () => {
     const bytes = await client.submit("mixed", "bytes", Uint8Array.of(255));
     const large = await client.submit("mixed", "json", "x".repeat(70_000));
     const huge = await client.submit("mixed", "huge");
+    const partly = await client.submit("mixed", "partly");
     const nested = await client.submit("mixed", "nested", null, { maxAttempts: 1 });
     const unknown = await client.submit("mixed", "toString", null, { maxAttempts: 1 });
     void worker.work(
@@ -40,12 +41,14 @@ describe("workers", { concurrency: true }, () => {
         json: (job) => complete(job.json(), [put(`done/${job.id}`, job.id)]),
         huge: () => "x".repeat(1 << 20),
         bytes: (job) => job.bytes,
+        partly: () => ({ sent: 2, error: new Error("x") }),
       },
       { concurrency: 10 },
     );
     assert.deepEqual(await json.wait(), { id: 2n ** 60n + 1n });
     assert.equal((await client.get(`done/${json.id}`))?.json(), json.id);
     assert.deepEqual(await bytes.wait(), Buffer.of(255));
+    assert.deepEqual(await partly.wait(), { sent: 2, error: {} });
     await assert.rejects(unknown.wait(), /no handler for "toString"/);
     await assert.rejects(nested.wait(), /inside a value/);
     assert.equal(await large.wait(), "x".repeat(70_000));

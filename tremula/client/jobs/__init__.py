@@ -9,7 +9,6 @@ runs functions for them.
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from typing import (
     TYPE_CHECKING,
@@ -35,6 +34,7 @@ from tremula.jobs.functions import Submittable, shows_first_overload
 from tremula.jobs.states import dropped_result_note
 from tremula.lazy_imports import trio
 from tremula.protocol import LINEARIZABLE
+from tremula.values import zoned_json
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
@@ -210,7 +210,7 @@ class JobHandle(Generic[Result_co]):
 
     def _value(self, result: object) -> Any:
         """Decode a result. JSON values are stored as strings."""
-        return json.loads(result) if isinstance(result, str) else result
+        return zoned_json.loads(result) if isinstance(result, str) else result
 
 
 class Queue:

@@ -10,7 +10,6 @@ has committed the outcome.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final, Protocol
@@ -35,6 +34,7 @@ from tremula.runtime.outcomes import DONE, POLICY_PREFIX, Completed, Failed, Out
 from tremula.runtime.results import without_result
 from tremula.runtime.tracebacks import error_text as error_text
 from tremula.tasks.tracing import Span
+from tremula.values import zoned_json
 from tremula.values.traceparent import normalized
 from tremula.values.units import Duration
 
@@ -168,8 +168,9 @@ class Job:
 
     @property
     def data(self) -> bytes:
-        """The payload as it was sent."""
-        return bytes(self._payload)
+        """The payload as it was sent, but with typed times as plain ISO 8601."""
+        data = bytes(self._payload)
+        return zoned_json.without_suffixes(data) if self.content_type == JSON else data
 
     @property
     def delivery(self) -> Delivery:
@@ -195,11 +196,11 @@ class Job:
         """Return the submitted data, decoded as by `HookContext.content`."""
         from tremula.events import publisher  # slow to load
 
-        return publisher.job_content(self.data, self.content_type)
+        return publisher.job_content(bytes(self._payload), self.content_type)
 
     def payload(self) -> Any:
         """Return the payload, decoded if it is JSON and as bytes if not."""
-        return json.loads(self._payload) if self.content_type == JSON else self.data
+        return zoned_json.loads(self._payload) if self.content_type == JSON else self.data
 
     async def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
         """Complete the job, and apply `effects` (writes, events, jobs) atomically, exactly once.

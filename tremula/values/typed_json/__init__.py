@@ -1,21 +1,23 @@
 """Convert typed values to JSON data and back; see docs/reference/values.md.
 
 The data never names a class. The reader's annotation alone decides what is constructed, so the
-writer reads its own data back, and refuses a value that would arrive changed.
+writer reads its own data back, and refuses or reports a value that would arrive changed.
 """
 
 from contextlib import suppress
 from typing import Any
 
-from tremula.values.typed_json.comparison import ValueChanged, check_restored
+from tremula.values import zoned_json
+from tremula.values.typed_json.changes import Severity, ValueChanged, report
+from tremula.values.typed_json.comparison import find_changes
 from tremula.values.typed_json.decoding import decode
 from tremula.values.typed_json.encoding import encode, is_json
 from tremula.values.typed_json.hints import annotation
 from tremula.values.typed_json.records import is_record
 
 __all__ = [
+    "Severity",
     "annotation",
-    "check_restored",
     "decode",
     "encode",
     "encode_as",
@@ -24,17 +26,15 @@ __all__ = [
 ]
 
 
-def encode_as(value: Any, hint: Any) -> Any:
+def encode_as(value: Any, hint: Any, tolerated: Severity = Severity.NONE) -> Any:
     """Return JSON data from which `decode` restores the value. Raises TypeError or ValueError."""
-    data = encode(value)
-    if hint is Any or (data is value and type(value) is hint):
-        return data
-    # Not every JSON reader parses the exact notation for times, so it is the second choice.
-    with suppress(TypeError, ValueError):
-        _read_back(value, data, hint)
-        return data
-    data = encode(value, exact_times=True)
-    _read_back(value, data, hint)
+    changes: list[ValueChanged] = []
+    data = encode(value, changes=changes)
+    if hint is not Any and not (data is value and type(value) is hint):
+        data, found = _choose_notation(value, data, hint)
+        changes += found
+    if changes:
+        report(changes, tolerated, hint)
     return data
 
 
@@ -43,7 +43,7 @@ def encode_as_own_type(value: Any) -> Any:
     if not is_record(value):
         return encode(value)
     try:
-        return encode_as(value, type(value))
+        return encode_as(value, type(value), Severity.CONVERTED)
     except ValueChanged:
         raise
     except (TypeError, ValueError):
@@ -51,11 +51,27 @@ def encode_as_own_type(value: Any) -> Any:
         return encode(value)
 
 
-def _read_back(value: Any, data: Any, hint: Any) -> None:
+def _choose_notation(value: Any, plain: Any, hint: Any) -> tuple[Any, list[ValueChanged]]:
+    """Use the exact notation for times only if it helps, since not every JSON reader parses it."""
     try:
-        # Decode a copy, because constructors may change the lists and dicts that they get.
-        check_restored(value, decode(encode(data), hint), hint)
+        changes = _read_back(value, plain, hint)
+    except (TypeError, ValueError):
+        exact = encode(value, exact_times=True, changes=[])
+        return exact, _read_back(value, exact, hint)
+    if changes:
+        with suppress(TypeError, ValueError):
+            exact = encode(value, exact_times=True, changes=[])
+            remaining = changes if exact == plain else _read_back(value, exact, hint)
+            if len(remaining) < len(changes):
+                return exact, remaining
+    return plain, changes
+
+
+def _read_back(value: Any, data: Any, hint: Any) -> list[ValueChanged]:
+    try:
+        restored = decode(zoned_json.loads(zoned_json.dumps(data)), hint)
     except (TypeError, ValueError):
         raise
     except Exception as error:  # validators and constructors may raise anything
         raise ValueError(f"reading the value back raised {error!r}") from error
+    return find_changes(value, restored, hint)

@@ -12,36 +12,43 @@ from enum import Enum
 from typing import Any, Final
 
 from tremula.values.typed_json import hints, records, times
+from tremula.values.typed_json.changes import Severity, ValueChanged
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS
 from tremula.values.typed_json.places import KEYS, Part, Place, Root
+from tremula.values.zoned_json import PlainTime
 
-_JSON_TYPES: Final = SCALARS | {list, dict}
+_JSON_TYPES: Final = SCALARS | {list, dict, PlainTime}
 _ADVICE: Final = (
     "store it in a field that is not private or excluded, and that serializers and validators"
     " leave as it is"
 )
 
 
-class ValueChanged(TypeError):
-    """A reader would get another value, without an error."""
-
-    def __init__(self, place: Place, problem: str) -> None:
-        super().__init__(problem if isinstance(place, Root) else f"{place.path()}: {problem}")
-
-
-def check_restored(value: Any, restored: Any, hint: Any = Any) -> None:
-    """Raise TypeError if decoding with `hint` has not restored a value.
+def find_changes(value: Any, restored: Any, hint: Any) -> list[ValueChanged]:
+    """Return the parts that decoding with `hint` has not restored.
 
     Parts without an annotation may become JSON data.
     """
-    _compare(value, restored, Root(hint))
+    root = Root(hint, [])
+    try:
+        _note_changes(value, restored, root)
+    except Exception as error:  # `==` may raise anything, and private attributes may form a cycle
+        root.changes.append(_change(root, f"reading the value back raised {error!r}"))
+    return root.changes
+
+
+def _note_changes(value: Any, restored: Any, place: Place) -> None:
+    try:
+        _compare(value, restored, place)
+    except ValueChanged as change:
+        place.changes.append(change)
 
 
 def _compare(value: Any, restored: Any, place: Place) -> None:
     records.refuse_effect(value)
     if hasattr(type(value), "get_secret_value") and value != restored:
         problem = f"pydantic masks a {_name(type(value))}: read the secret in the step that uses it"
-        raise ValueChanged(place, problem)
+        raise _change(place, problem, Severity.CORRUPTED)
     if type(value) is type(restored):
         _compare_content(value, restored, place)
     else:
@@ -52,7 +59,7 @@ def _compare_part(value: Any, restored: Any, parent: Place, container: Any, step
     kind = type(value)
     if kind in SCALARS and kind is type(restored) and value == restored:
         return  # by far the most common case
-    _compare(value, restored, Part(parent, container, step))
+    _note_changes(value, restored, Part(parent, container, step))
 
 
 def _compare_converted(value: Any, restored: Any, place: Place) -> None:
@@ -61,7 +68,7 @@ def _compare_converted(value: Any, restored: Any, place: Place) -> None:
     was_json = type(value) in _JSON_TYPES
     is_json = type(restored) in _JSON_TYPES
     if type(value) in allowed and type(restored) in allowed:  # the wrong member of a union
-        raise _other_class(value, restored, place)
+        place.changes.append(_other_class(value, restored, place))
     if _can_stand_for(value, restored):
         _compare_content(value, restored, place)
     elif Any in allowed and is_json:
@@ -69,6 +76,7 @@ def _compare_converted(value: Any, restored: Any, place: Place) -> None:
     elif was_json and not is_json and {Any, type(value)}.isdisjoint(allowed):
         return  # the writer gave JSON data for the annotation to parse
     else:
+        _check_secrets(value, restored, place)
         raise _other_class(value, restored, place)
 
 
@@ -89,6 +97,10 @@ def _check_json_form(value: Any, data: Any, place: Place) -> None:
     is_key = isinstance(place, Part) and place.step is KEYS
     if isinstance(value, bytes) or (type(value) in _JSON_TYPES and not is_key):
         raise _other_class(value, data, place)
+    _check_secrets(value, data, place)
+
+
+def _check_secrets(value: Any, data: Any, place: Place) -> None:
     if records.is_record(value) and isinstance(data, dict):
         for name, item in records.fields_of(value).items():
             may_be_secret = records.is_record(item) or hasattr(type(item), "get_secret_value")
@@ -110,7 +122,7 @@ def _compare_content(value: Any, restored: Any, place: Place) -> None:
     elif not records.has_equality(value):  # a custom type in a model
         _compare(object.__getstate__(value), object.__getstate__(restored), place)
     elif not _is_equal(value, restored):
-        raise ValueChanged(place, f"it would be read with another value: {_ADVICE}")
+        raise _change(place, f"it would be read with another value: {_ADVICE}")
 
 
 def _compare_records(value: Any, restored: Any, place: Place) -> None:
@@ -118,8 +130,10 @@ def _compare_records(value: Any, restored: Any, place: Place) -> None:
     found = records.fields_of(restored) | records.private_data_of(restored)
     for name, item in fields.items():
         if item is not None and found.get(name) is None:
-            raise ValueChanged(Part(place, restored, name), f"it would be lost: {_ADVICE}")
-        _compare_part(item, found.get(name), place, restored, name)
+            part = Part(place, restored, name)
+            place.changes.append(_change(part, f"it would be lost: {_ADVICE}"))
+        else:
+            _compare_part(item, found.get(name), place, restored, name)
 
 
 def _compare_collections(value: Any, restored: Any, place: Place) -> None:
@@ -128,7 +142,7 @@ def _compare_collections(value: Any, restored: Any, place: Place) -> None:
         None,
         restored.maxlen,
     ):
-        raise ValueChanged(place, "a deque would lose its maxlen: use a list")
+        raise _change(place, "a deque would lose its maxlen: use a list")
     if isinstance(restored, Set):
         _compare_sets(value, restored, place)
         return
@@ -143,15 +157,18 @@ def _compare_sets(value: Any, restored: Set[Any], place: Place) -> None:
         if item.__hash__ is not None and item in members:
             _compare(item, members[item], part)
         elif not any(_matches(item, each, part) for each in restored):
-            raise ValueChanged(part, "it would be missing from its set: annotate its exact type")
+            problem = "it would be missing from its set: annotate its exact type"
+            raise _change(
+                part, problem, Severity.LOST if records.is_record(item) else Severity.CONVERTED
+            )
 
 
 def _matches(value: Any, restored: Any, place: Place) -> bool:
-    try:
-        _compare(value, restored, place)
-    except ValueChanged:
-        return False
-    return True
+    known = len(place.changes)
+    _note_changes(value, restored, place)
+    is_unchanged = len(place.changes) == known
+    del place.changes[known:]
+    return is_unchanged
 
 
 def _compare_mappings(value: Any, restored: Any, place: Place) -> None:
@@ -161,7 +178,8 @@ def _compare_mappings(value: Any, restored: Any, place: Place) -> None:
         and _has_default(restored)
         and value.default_factory() != restored.default_factory()
     ):
-        raise ValueChanged(place, "a defaultdict would get another default: annotate it as a dict")
+        problem = "a defaultdict would get another default: annotate it as a dict"
+        place.changes.append(_change(place, problem))
     keys = {key: key for key in restored}
     for (key, item), key_at_position in zip(value.items(), restored, strict=True):
         found = keys.get(key, key_at_position)  # pydantic may reorder keys, and JSON converts them
@@ -175,14 +193,19 @@ def _has_default(mapping: Any) -> bool:
 
 def _compare_lengths(value: Any, restored: Any, place: Place) -> None:
     if len(value) != len(restored):
-        raise ValueChanged(place, f"{len(value)} items would be read as {len(restored)}: {_ADVICE}")
+        problem = f"{len(value)} items would be read as {len(restored)}: {_ADVICE}"
+        raise _change(
+            place, problem, Severity.CONVERTED if isinstance(restored, Set) else Severity.LOST
+        )
 
 
 def _compare_times(value: datetime | time, restored: datetime | time, place: Place) -> None:
     if times.zone_rules(value) != times.zone_rules(restored) or value.fold != restored.fold:
-        raise ValueChanged(place, "it would lose its time zone or fold: convert it to UTC")
+        raise _change(
+            place, "it would lose its time zone or fold: convert it to UTC", Severity.CONVERTED
+        )
     if value.isoformat() != restored.isoformat():
-        raise ValueChanged(place, f"it would be read as another time or offset: {_ADVICE}")
+        raise _change(place, f"it would be read as another time or offset: {_ADVICE}")
 
 
 def _is_equal(value: Any, restored: Any) -> bool:
@@ -202,8 +225,16 @@ def _name(kind: type) -> str:
 
 
 def _other_class(value: Any, restored: Any, place: Place) -> ValueChanged:
-    return ValueChanged(
+    is_corrupted = isinstance(value, bytes) or (_is_named(value) and _is_named(restored))
+    is_key = isinstance(place, Part) and place.step is KEYS
+    return _change(
         place,
         f"{_name(type(value))} would be read as {_name(type(restored))}: annotate its exact type,"
         " and give similar classes of a union a Literal field",
+        Severity.CORRUPTED if is_corrupted and not is_key else Severity.CONVERTED,
     )
+
+
+def _change(place: Place, problem: str, severity: Severity = Severity.LOST) -> ValueChanged:
+    where = "" if isinstance(place, Root) else f"{place.path()}: "
+    return ValueChanged(where + problem, severity)

@@ -6,7 +6,7 @@ import json
 from collections import abc, defaultdict
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
@@ -16,6 +16,7 @@ from uuid import UUID
 from tremula.values.typed_json import hints, models, times
 from tremula.values.typed_json.encoding import COLLECTIONS, encode
 from tremula.values.typed_json.records import is_model
+from tremula.values.zoned_json import PlainTime
 
 _MISMATCH: Final = (TypeError, ValueError, ArithmeticError)
 _PARSERS: Final[dict[type, abc.Callable[[Any], Any]]] = {
@@ -38,6 +39,10 @@ _CONCRETE: Final[dict[Any, type]] = {
     abc.MutableMapping: dict,
 }
 _DEFAULT_FACTORIES: Final = (*COLLECTIONS, dict, bool, int, float, str, Decimal)
+
+
+class _InvalidNumber(ValueError, InvalidOperation, OverflowError):
+    """Programs catch it as ValueError, or as the error of Decimal or timedelta."""
 
 
 def decode(data: Any, hint: Any) -> Any:
@@ -69,7 +74,7 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         try:
             return _PARSERS[kind](data)
         except ArithmeticError:  # that of Decimal has no message
-            raise ValueError(f"not a valid {kind.__name__}") from None
+            raise _InvalidNumber(f"not a valid {kind.__name__}") from None
     if is_model(kind):
         return models.validate(data, kind)
     if issubclass(kind, Enum):
@@ -82,6 +87,8 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         return _decode_collection(data, kind, arguments)
     if isinstance(data, str) and issubclass(kind, PurePath):
         return kind(data)
+    if type(data) is PlainTime:
+        data = str(data)
     is_subclass = kind is not bool and issubclass(kind, type(data))
     if is_subclass or (kind is float and type(data) is int):
         return kind(data)

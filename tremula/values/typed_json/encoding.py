@@ -15,7 +15,9 @@ from typing import Any, Final
 from uuid import UUID
 
 from tremula.values.typed_json import models, times
+from tremula.values.typed_json.changes import ValueChanged
 from tremula.values.typed_json.records import fields_of, is_model, refuse_effect
+from tremula.values.zoned_json import ExactTime, PlainTime
 
 SCALARS: Final = frozenset((NoneType, bool, int, float, str))
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
@@ -30,35 +32,47 @@ def is_json(value: Any) -> bool:
     return type(value) in SCALARS
 
 
-def encode(value: Any, *, exact_times: bool = False) -> Any:
-    """Return a value as JSON data. Raises TypeError or ValueError."""
+def encode(
+    value: Any, *, exact_times: bool = False, changes: list[ValueChanged] | None = None
+) -> Any:
+    """Return a value as JSON data. Raises TypeError or ValueError.
+
+    With `changes`, keys that collide are noted there, and the last one is kept.
+    """
     try:
-        return _encode(value, exact_times)
+        return _encode(value, exact_times, changes)
     except RecursionError:
         raise ValueError("the value contains itself, or is nested too deeply") from None
 
 
-def _encode(value: Any, exact_times: bool) -> Any:
+def _encode(value: Any, exact_times: bool, changes: list[ValueChanged] | None) -> Any:
     kind = type(value)
     if kind in SCALARS:
         if kind is float and not isfinite(value):
             raise ValueError(f"JSON has no {value}: use None or a Decimal")
         return value
     if kind is not dict and kind is not list:
-        return _encode(_simplify(value, exact_times), exact_times)
+        if kind is ExactTime:
+            return value
+        return _encode(_simplify(value, exact_times), exact_times, changes)
     if kind is list:
-        return [_encode(item, exact_times) for item in value]
+        return [_encode(item, exact_times, changes) for item in value]
     members = {}
     for key, item in value.items():
         name = key if type(key) is str else _encode_key(key, exact_times)
         if name in members:
-            raise TypeError("two keys of a dict are the same string in JSON: use keys of one type")
-        members[name] = _encode(item, exact_times)
+            change = ValueChanged(
+                "two keys of a dict are the same string in JSON: use keys of one type"
+            )
+            if changes is None:
+                raise change
+            changes.append(change)
+        members[name] = _encode(item, exact_times, changes)
     return members
 
 
 def _encode_key(key: Any, exact_times: bool) -> str:
-    data = _encode(key, exact_times)
+    data = _encode(key, exact_times, None)
     if isinstance(data, list | dict):
         raise TypeError(f"a {type(key).__name__} cannot be a key in JSON: use a list of pairs")
     return data if isinstance(data, str) else json.dumps(data)
@@ -101,7 +115,9 @@ def _to_scalar(value: Any, exact_times: bool) -> Any:
     if isinstance(value, Decimal | UUID | PurePath):
         return str(value)
     if exact_times and isinstance(value, datetime | time):
-        return value.isoformat() + times.suffixes(value)
+        return times.with_suffixes(value) or value.isoformat()
+    if isinstance(value, PlainTime):  # an untyped reader passes it on
+        return value.exact
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, timedelta):

@@ -1,6 +1,7 @@
 """Read and resolve type annotations."""
 
 import inspect
+from collections.abc import Iterator
 from functools import lru_cache, partial
 from types import SimpleNamespace, UnionType
 from typing import (
@@ -16,8 +17,10 @@ from typing import (
 )
 
 from tremula.values.signatures import annotations_of
+from tremula.values.typed_json.changes import warn_once
 
 UNIONS: Final = (Union, UnionType)
+_CONSTRAINTS: Final = ("annotated_types", "pydantic.")  # the modules that define them
 
 
 class UnknownName(TypeError, NameError):
@@ -49,12 +52,27 @@ def _class_hints(kind: type) -> dict[str, Any]:
 
 def _evaluate(owner: Any, name: str, scope: dict[str, Any] | None) -> dict[str, Any]:
     try:
-        return get_type_hints(owner, scope)
+        hints = get_type_hints(owner, scope, include_extras=True)
     except NameError as error:
         raise UnknownName(
             f"{error} in the annotations of {name}: import or define it at module level, and not"
             " under TYPE_CHECKING"
         ) from None
+    metadata = [each for hint in hints.values() for each in _metadata_in(hint)]
+    is_constrained = any(type(each).__module__.startswith(_CONSTRAINTS) for each in metadata)
+    if is_constrained and not hasattr(owner, "__pydantic_core_schema__"):
+        warn_once(
+            f"the constraints in the annotations of {name} are not checked: use a pydantic model"
+        )
+    # A class may have other extras, such as NotRequired.
+    return get_type_hints(owner, scope) if metadata or isinstance(owner, type) else hints
+
+
+def _metadata_in(hint: Any) -> Iterator[object]:
+    if get_origin(hint) is Annotated:
+        yield from hint.__metadata__
+    for each in get_args(hint):
+        yield from _metadata_in(each)
 
 
 def resolve(hint: Any) -> tuple[Any, tuple[Any, ...]]:

@@ -13,6 +13,7 @@ from math import inf
 from typing import Any, Final, NamedTuple, cast
 
 from tremula.values.typed_json import times
+from tremula.values.zoned_json import PlainTime
 
 Schema = Mapping[str, Any]
 Path = tuple[str | int, ...]
@@ -31,8 +32,7 @@ def dump(model: Any, exact_times: bool) -> Any:
 def _add_suffixes(data: Any, original: Any) -> Any:
     """Write times in the exact notation. `original` is `data` before its conversion to JSON."""
     if isinstance(data, str) and isinstance(original, datetime | time):
-        suffixes = times.suffixes(original)
-        return original.isoformat() + suffixes if suffixes else data
+        return times.with_suffixes(original) or data
     if isinstance(data, list) and isinstance(original, list | tuple | deque):
         return list(map(_add_suffixes, data, original))
     if isinstance(data, dict) and isinstance(original, dict) and len(data) == len(original):
@@ -87,7 +87,7 @@ class _Translator:
         return schema, config
 
     def translate(self, data: Any, schema: Schema, config: Schema) -> Any:
-        has_suffix = isinstance(data, str) and data.endswith("]")
+        has_suffix = isinstance(data, str) and (type(data) is PlainTime or data.endswith("]"))
         if not (has_suffix or isinstance(data, list | dict)):
             return data
         schema, config = self.unwrap(schema, config)

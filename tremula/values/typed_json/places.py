@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from tremula.values.typed_json import hints
+from tremula.values.typed_json.changes import ValueChanged
 from tremula.values.typed_json.records import is_model, is_record
 
 KEYS: Final = object()
@@ -18,6 +19,7 @@ class Root:
     """The whole value."""
 
     hint: Any
+    changes: list[ValueChanged]  # those found so far
 
     def path(self) -> str:
         return "value"
@@ -33,6 +35,10 @@ class Part:
     parent: Root | Part
     container: Any  # as it was restored
     step: Any  # a field name, an index, a key or KEYS
+
+    @property
+    def changes(self) -> list[ValueChanged]:
+        return self.parent.changes
 
     def path(self) -> str:
         if self.step is KEYS:

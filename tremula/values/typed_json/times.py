@@ -9,6 +9,8 @@ from datetime import datetime, time, timedelta
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
+from tremula.values.zoned_json import ExactTime, PlainTime
+
 _FOLD: Final = "[_fold=1]"
 _SECONDS: Final = re.compile(r"(-?)PT([0-9]+)\.([0-9]{6})S")
 _EXACT_AS_FLOAT: Final = timedelta(seconds=2**32)  # 136 years
@@ -24,14 +26,18 @@ def zone_rules(moment: datetime | time) -> object:
     return getattr(zone, "key", None) or zone
 
 
-def suffixes(moment: datetime | time) -> str:
+def with_suffixes(moment: datetime | time) -> ExactTime | None:
+    """Return the exact notation, or None if ISO 8601 says it all."""
     rules = zone_rules(moment)
     zone = f"[{rules}]" if isinstance(rules, str) else ""
-    return zone + _FOLD if moment.fold else zone
+    suffixes = zone + _FOLD if moment.fold else zone
+    return ExactTime(moment.isoformat() + suffixes) if suffixes else None
 
 
 def parse_moment(kind: type[datetime] | type[time], text: Any) -> datetime | time:
     """Parse ISO 8601 with optional suffixes. Raises TypeError or ValueError."""
+    if isinstance(text, PlainTime):
+        text = text.exact
     if not (isinstance(text, str) and text.endswith("]")):
         return kind.fromisoformat(text)
     iso, _, name = text.removesuffix(_FOLD).removesuffix("]").partition("[")

@@ -1,0 +1,99 @@
+r"""JSON in which a time keeps its zone for typed readers, and is plain ISO 8601 for the others.
+
+A writer rarely knows its reader, so the reader removes the suffix. To tell it from a user's string
+that looks alike, its first bracket is escaped, which changes nothing for other JSON parsers:
+
+    "2027-01-15T09:00:00+01:00\u005bEurope/Paris]"
+"""
+
+import json
+import re
+from collections.abc import Callable
+from typing import Any, Final
+
+from tremula.values import exact_json
+
+_BRACKET: Final = r"\u005b"
+_BRACKET_BYTES: Final = _BRACKET.encode()
+_SUFFIXED: Final = rb'("[0-9][0-9T:.+-]{7,})\\u005b([^"\\]*\])"'
+
+
+class ExactTime(str):
+    """A time with its suffix, as it is written."""
+
+
+class PlainTime(str):
+    """A time without its suffix, as it is read."""
+
+    exact: ExactTime
+
+
+def dumps(value: object) -> str:
+    """Return compact JSON. Raises TypeError or ValueError. Hot path."""
+    text = _dump(value)
+    return _dump_parts(value) if ']"' in text and _has_exact_time(value) else text
+
+
+def loads(text: str | bytes) -> Any:
+    """Parse JSON for a reader. Hot path."""
+    return _load(text, _plain_time)
+
+
+def loads_exact(text: str) -> Any:
+    """Parse JSON that will be written again."""
+    return _load(text, lambda plain, exact: ExactTime(exact))
+
+
+def without_suffixes(body: bytes) -> bytes:
+    """Return JSON for a reader with its own parser."""
+    return re.sub(_SUFFIXED, rb'\1"', body) if _BRACKET_BYTES in body else body
+
+
+def without_escapes(body: bytes) -> bytes:
+    """Return JSON as version 0.5 wrote it, whose checksums are in journals and unique keys."""
+    return re.sub(_SUFFIXED, rb'\1[\2"', body) if _BRACKET_BYTES in body else body
+
+
+def _dump(value: object) -> str:
+    return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+
+def _has_exact_time(value: object) -> bool:
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    if isinstance(value, list):
+        return any(map(_has_exact_time, value))
+    return type(value) is ExactTime
+
+
+def _dump_parts(value: object) -> str:
+    if isinstance(value, dict) and all(isinstance(name, str) for name in value):
+        members = (f"{_dump_parts(name)}:{_dump_parts(item)}" for name, item in value.items())
+        return f"{{{','.join(members)}}}"
+    if isinstance(value, list):
+        return f"[{','.join(map(_dump_parts, value))}]"
+    text = _dump(value)
+    return text.replace("[", _BRACKET, 1) if type(value) is ExactTime else text
+
+
+def _load(text: str | bytes, as_time: Callable[[str, str], str]) -> Any:
+    exact = json.loads(text)
+    body = text.encode(errors="surrogatepass") if isinstance(text, str) else text
+    if _BRACKET_BYTES not in body:
+        return exact
+    return _merge(json.loads(without_suffixes(body)), exact, as_time)
+
+
+def _merge(plain: Any, exact: Any, as_time: Callable[[str, str], str]) -> Any:
+    """Convert the strings in which the two forms of a document differ."""
+    if isinstance(exact, list | tuple):
+        return [_merge(short, full, as_time) for short, full in zip(plain, exact, strict=True)]
+    if isinstance(exact, dict) and len(plain) == len(exact):
+        return dict(_merge(list(plain.items()), list(exact.items()), as_time))
+    return as_time(plain, exact) if isinstance(exact, str) and plain != exact else exact
+
+
+def _plain_time(plain: str, exact: str) -> PlainTime:
+    time = PlainTime(plain)
+    time.exact = ExactTime(exact)
+    return time
