@@ -24,7 +24,7 @@ from typing import (
 )
 
 from tremula.client.drivers import CallerDriver
-from tremula.client.drivers.blocking import BlockingDriver, complete
+from tremula.client.drivers.blocking import BlockingDriver, complete, release_if_held
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -79,6 +79,7 @@ def wait_for_result(future: Future[T], poll_interval_s: float | None = _POLL_S) 
             pass
         return future.result()
     except BaseException:
+        release_if_held(future._condition)
         future.cancel()  # Interrupted, so the result is no longer needed.
         raise
 

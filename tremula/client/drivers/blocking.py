@@ -17,7 +17,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from math import inf
 from typing import Any, TypeVar
 
@@ -39,6 +39,15 @@ def complete(awaitable: Awaitable[T]) -> T:
         result: T = stop.value
         return result
     raise AssertionError("this method needs an event loop, so it must use the portal")
+
+
+def release_if_held(lock: threading.RLock | threading.Condition) -> None:
+    """Release a lock after an exception, if this thread has it.
+
+    `with` is not enough: Python 3.14 may run a signal handler between `__enter__` and the block.
+    """
+    with suppress(RuntimeError):
+        lock.release()
 
 
 class _Exchange(Exchange):
@@ -70,7 +79,7 @@ class BlockingDriver:
         self._depth = forks.depth()
         self._threads: set[int] = set()  # those that are inside this driver
         self._is_closing = False
-        self._lock = threading.Lock()  # for the engine and for all below
+        self._lock = threading.RLock()  # for the engine and for all below
         self._needs_recovery = False
         self._exchanges: dict[_Exchange, None] = {}
         self._runnable: set[_Exchange] = set()  # woken, and about to take the lock
@@ -144,7 +153,8 @@ class BlockingDriver:
 
     def _locked(self, action: Callable[..., None], *args: object) -> None:
         """Call a function that uses the engine, and ensure that the other threads make progress."""
-        with self._lock:
+        try:
+            self._lock.acquire()
             if self._needs_recovery:
                 self._engine.recover(self._exchanges)
                 self._runnable.clear()
@@ -155,6 +165,10 @@ class BlockingDriver:
             if not self._runnable or self._reader in self._runnable:
                 self._direct_reader()
             self._needs_recovery = False
+            self._lock.release()
+        except BaseException:
+            release_if_held(self._lock)
+            raise
 
     def _direct_reader(self) -> None:
         """Make sure that a thread waits for what the engine needs now."""
