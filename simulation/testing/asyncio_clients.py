@@ -58,6 +58,10 @@ class _BorrowedLifetime(Lifetime):
     def link(self) -> Link | None:
         return self._portal.client.dispatcher.link
 
+    @property
+    def link_nowait(self) -> Link | None:
+        return self.link
+
     def close(self, error: BaseException | None = None) -> None:
         pass
 

@@ -41,6 +41,7 @@ from tremula.client.client import Client
 from tremula.client.collection import Collection
 from tremula.client.consumer import Consumer
 from tremula.client.deferred_facades import CollectionFacade, JobsFacade
+from tremula.client.drivers.asyncio import AsyncioDriver
 from tremula.client.facade import (
     ClientFacade,
     ClientPart,
@@ -57,12 +58,14 @@ from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.facade import JobFacade
 from tremula.client.jobs.handle import Job
 from tremula.client.jobs.options import Functions, Working
+from tremula.client.link import Link
 from tremula.client.locks.facade import LockingFacade
 from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
 from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.client.tuples import Key, Subspace
 from tremula.effects import Effect
+from tremula.errors import Closed
 from tremula.lazy_imports import trio
 from tremula.values.units import Duration
 
@@ -371,6 +374,26 @@ class AsyncioClient(
         """Submit many jobs; see `tremula.client.Client.submit_many`."""
         submitted = await async_method(Client.submit_many)(self, jobs, **wait)
         return [self._submitted(each) for each in submitted]
+
+    def _link(self) -> Link | None:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self._lifetime.link
+        return self._lifetime.link_nowait
+
+    async def __aenter__(self) -> Self:
+        """Connect, so that `node` and `cluster_id` are known although they cannot wait."""
+        try:
+            client = self._lifetime.direct(AsyncioDriver)
+            if client is not None and isinstance(client.driver, AsyncioDriver):
+                await client.driver.open()
+        except Closed:
+            pass  # The first call reports it.
+        except BaseException as error:
+            await self._close(error)
+            raise
+        return self
 
     async def __aexit__(
         self,

@@ -87,6 +87,11 @@ class Connector:
         return self.affinity.endpoint != self._followed
 
     @property
+    def has_tried_all(self) -> bool:
+        """Whether the latest attempts have failed on every endpoint."""
+        return self._failures >= len(self.endpoints)
+
+    @property
     def names(self) -> list[str]:
         """The endpoints as HOST:PORT strings."""
         return [f"{host}:{port}" for host, port in self.endpoints]
@@ -181,7 +186,7 @@ class Connector:
             self._refusal = problem
         elif was_long_lived:
             self._refusal = None
-        if self._failures < len(self.endpoints):
+        if not self.has_tried_all:
             return 0.0
         awaits_renewal = self.tokens.is_renewable and now < self._link_lost_at + RENEWAL_GRACE_S
         if self._refusal is not None and not awaits_renewal:

@@ -22,6 +22,7 @@ from tremula.client.group import Group
 from tremula.client.jobs import JobHandle, Queue
 from tremula.client.leases.lease import Lease
 from tremula.client.lifetime import Lifetime
+from tremula.client.link import Link
 from tremula.client.options import ClientOptions
 from tremula.client.portal import CrossThreadBuffer, Portal
 from tremula.client.proxy import Proxy, SharedAttribute, SharedIterator, SharedMethod
@@ -333,14 +334,17 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     @property
     def node(self) -> str | None:
         """The name of the connected node, if any."""
-        link = self._lifetime.link
+        link = self._link()
         return None if link is None else link.node_info.get("node")
 
     @property
     def cluster_id(self) -> str | None:
         """The cluster ID of the connected node, if any."""
-        link = self._lifetime.link
+        link = self._link()
         return None if link is None else link.cluster_id
+
+    def _link(self) -> Link | None:
+        return self._lifetime.link
 
     @classmethod
     def open(

@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from random import Random
 from typing import NoReturn
 
@@ -22,7 +23,7 @@ from tremula.client.drivers import CallerDriver
 from tremula.client.drivers.engine import Engine
 from tremula.client.environment import ConnectionSettings
 from tremula.client.link import Link
-from tremula.client.portal import Portal
+from tremula.client.portal import Portal, require_threads
 from tremula.client.proxy import wait_for_result
 from tremula.errors import Closed, TremulaError
 
@@ -40,6 +41,7 @@ class _Connections:
         self.affinity = Affinity()
         self.lock = threading.RLock()  # a signal handler may use the client too
         self.is_closed = False
+        self.is_starting_portal = False
         self._depth = forks.depth()
         atexit.register(self.close)  # end the session even if the client is never closed
 
@@ -120,6 +122,23 @@ class Lifetime:
                 ping = partial(self.portal.client.request, "ping", timeout_ms=FIRST_LINK_WAIT_MS)
                 wait_for_result(self.portal.call(ping))
         return self._find_link()
+
+    @property
+    def link_nowait(self) -> Link | None:
+        """Like `link`, for an event loop. Even starting the portal would block it."""
+        link, connections = self._find_link(), self._connections()
+        needs_portal = link is None and self._settings is not None and not self.has_portal
+        if needs_portal and not (connections.is_closed or connections.is_starting_portal):
+            connections.is_starting_portal = True
+            with suppress(RuntimeError):  # too many threads, or the interpreter is exiting
+                threading.Thread(target=self._start_portal, name="tremula-connect").start()
+        return link
+
+    def _start_portal(self) -> None:
+        with suppress(TremulaError, RuntimeError, OSError):
+            require_threads()
+            import_module("tremula.client.drivers.trio")  # slow, so not under the lock
+            _ = self.portal
 
     def _find_link(self) -> Link | None:
         """Prefer the portal's link, which is never stale."""

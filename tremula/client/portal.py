@@ -48,7 +48,7 @@ UNDER_GEVENT: Final = (
 )
 
 
-def _require_threads() -> None:
+def require_threads() -> None:
     """Raise RuntimeError if trio cannot run in a background thread of this process."""
     gevent = sys.modules.get("gevent.monkey")
     if gevent and any(map(gevent.is_module_patched, ("threading", "select", "socket"))):
@@ -112,7 +112,7 @@ class Portal:
     @property
     def is_open(self) -> bool:
         """Whether the portal accepts calls."""
-        return not self._is_closed and self._started.done() and not self.is_inherited
+        return not self._is_closed and self._client is not None and not self.is_inherited
 
     @property
     def is_inherited(self) -> bool:
@@ -129,7 +129,7 @@ class Portal:
         if self._host is not None:
             self._wait = self._host(partial(self._run, affinity))
         else:
-            _require_threads()
+            require_threads()
             try:
                 from tremula.client.real_clock import RealClock  # imports trio in this thread
             except OSError as error:  # the process is out of descriptors

@@ -256,6 +256,20 @@ def test_the_node_is_known_without_a_call(client: Client, endpoint: str) -> None
     asyncio.run(main())
 
 
+def test_reading_the_node_does_not_block_an_event_loop(endpoint: str) -> None:
+    """It is None at first, unless `async with` has awaited the connection."""
+
+    async def read_after_opening() -> str | None:
+        client = open_asyncio_client(endpoint)
+        assert client.node is None
+        until_sync(lambda: client.node)
+        await client.aclose()
+        async with open_asyncio_client(endpoint) as entered:
+            return entered.node
+
+    assert until_sync(lambda: asyncio.run(read_after_opening())) == "solo"
+
+
 def test_a_fork_keeps_no_connection_of_its_parent(endpoint: str) -> None:
     """A process pool that outlives a killed worker would hide its death from the node."""
     command = [sys.executable, "-c", FORKING, endpoint]

@@ -21,6 +21,7 @@ from tremula.client.drivers.exchange import Exchange, Request
 from tremula.errors import Closed
 
 TIMER_RESOLUTION_S: Final = 0.001  # uvloop's timers may be this much early
+OPENING_WAIT_S: Final = 0.25
 
 
 class AsyncioDriver:
@@ -59,6 +60,18 @@ class AsyncioDriver:
         finally:
             connection.exchanges.pop(exchange, None)
         return exchange.results
+
+    async def open(self) -> None:
+        """Start to connect, and wait for about as long as a healthy node needs."""
+        loop = get_running_loop()
+        connection = self._connections.get(loop) or self._connect(loop)
+        dispatcher = connection.engine.dispatcher
+        deadline = now() + min(OPENING_WAIT_S, dispatcher.options.timeout_ms / 4000)
+        connection.run(connection.engine.step)
+        while now() < deadline:
+            if dispatcher.link is not None or dispatcher.connector.has_tried_all:
+                return
+            await asyncio.sleep(TIMER_RESOLUTION_S)
 
     async def sleep(self, seconds: float) -> None:
         """See `Driver`."""
