@@ -8,6 +8,7 @@ packages. For testing hooks, see `tremula.testing`.
 
 from typing import TYPE_CHECKING
 
+from tremula.lazy_imports import guard_forks as _guard_forks
 from tremula.shadowing import find
 
 if TYPE_CHECKING:
@@ -255,6 +256,8 @@ def _load(name: str) -> object:
     found = globals()[name] = find(_HOMES[name])
     return found
 
+
+_guard_forks()
 
 if not TYPE_CHECKING:
     __getattr__ = _load  # hidden from type checkers, which would accept any name

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
 from types import MethodType
 from typing import Any, Final, NamedTuple
 
@@ -14,6 +13,7 @@ from tremula.jobs.backoff import own_backoff
 from tremula.jobs.functions import DEFINITION
 from tremula.jobs.options import merge_job_options, parse_job_options
 from tremula.jobs.parameters import is_decorated
+from tremula.lazy_imports import cached_property
 
 _POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from functools import cached_property
 from importlib import import_module
 from inspect import signature
 from typing import Any, Final, NamedTuple, Self, get_type_hints
+
+from tremula.lazy_imports import cached_property
 
 
 class Kind(Enum):

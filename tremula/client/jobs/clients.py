@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
@@ -19,8 +18,8 @@ class WorkerClients:
     ) -> None:
         self._settings = settings
         self._trio_client = trio_client
-        self._blocking: Any = None
-        self._lock = threading.Lock()
+        # Threads may race to add one, and all use the first. A fork could inherit a held lock.
+        self._blocking: list[Any] = []
 
     def of_async(self, origin: Origin) -> Any:
         return self._trio_client()
@@ -32,13 +31,12 @@ class WorkerClients:
     def of_sync(self, origin: Origin) -> Any:
         if self._settings is None:
             raise ClientUnavailable("on a simulated network, only trio functions have a client")
-        with self._lock:
-            if self._blocking is None:
-                endpoints, tls, options = self._settings
-                blocking = import_module("tremula.client.blocking")  # it is built on this package
-                self._blocking = blocking.open_client(endpoints, tls=tls, options=options)
-            return self._blocking
+        if not self._blocking:
+            endpoints, tls, options = self._settings
+            blocking = import_module("tremula.client.blocking")  # it is built on this package
+            self._blocking.append(blocking.open_client(endpoints, tls=tls, options=options))
+        return self._blocking[0]
 
     def close(self) -> None:
-        if self._blocking is not None:
-            self._blocking.close()
+        for client in self._blocking:
+            client.close()
