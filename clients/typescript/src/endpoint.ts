@@ -5,6 +5,7 @@
 
 import * as http from "node:http";
 import * as https from "node:https";
+import { finished } from "node:stream/promises";
 import { DefiniteError, type ErrorFields, malformed } from "./errors.js";
 import { parseJson, stringifyJson } from "./json.js";
 import type { ClientOptions } from "./options.js";
@@ -21,6 +22,8 @@ export interface Request {
   headers: Record<string, string>;
   body?: Uint8Array;
 }
+
+const PROBE: Request = { method: "GET", target: "/livez", headers: {} };
 
 interface Parts {
   path?: Record<string, unknown>;
@@ -58,6 +61,8 @@ function encodeParameter(name: string, value: unknown): string {
 
 export class Endpoint {
   readonly origin: string;
+  /** It has responded, and has not been silent since. */
+  isResponsive = false;
   readonly #base: string;
   readonly #isTls: boolean;
   readonly #agent: http.Agent;
@@ -68,7 +73,7 @@ export class Endpoint {
       throw malformed("each endpoint must be the URL of a gateway, such as http://127.0.0.1:7473");
     }
     this.origin = url.origin;
-    this.#base = url.pathname.replace(/(\/api\/v1)?\/*$/, "") + PREFIX;
+    this.#base = url.pathname.replace(/(\/api\/v1)?\/*$/, "");
     this.#isTls = url.protocol === "https:";
     const isLocal = /^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname);
     if (token && !(this.#isTls || isLocal || insecure)) {
@@ -92,7 +97,7 @@ export class Endpoint {
       if (/[^ -~]/.test(value)) throw malformed(`the header ${name} must be printable ASCII`);
     }
     const headers = { ...request.headers, ...(body && { "content-length": body.length }) };
-    const options = { method, path: this.#base + target, headers, agent: this.#agent };
+    const options = { method, path: this.#base + (request === PROBE ? "" : PREFIX) + target, headers, agent: this.#agent };
     return new Promise((resolve, reject) => {
       const outgoing = (this.#isTls ? https : http).request(this.origin, options, resolve);
       const unregister = onAbort(signal, () => outgoing.destroy());
@@ -103,6 +108,12 @@ export class Endpoint {
       });
       outgoing.end(body);
     });
+  }
+
+  /** Wait for any response to a request that changes nothing. */
+  async probe(signal: AbortSignal): Promise<void> {
+    await finished((await this.send(PROBE, signal)).resume());
+    this.isResponsive = true;
   }
 
   /** Describe a failure of the connection. */

@@ -18,6 +18,8 @@ import { Limiter, Scope, abortable, sleep } from "./tasks.js";
 
 /** How long one long poll waits. A paused gateway goes unnoticed for this much longer. */
 export const POLL_MS = 2_000;
+/** How long a gateway may take for its first response before the next one is probed too. */
+const FALLBACK_DELAY_MS = 250;
 const BACKOFF_MS_MAX = 1_000;
 /** How often a call that waits through an outage reports it. */
 const WARNING_MS = 15_000;
@@ -184,10 +186,13 @@ export class Transport {
     const report = this.outageReporter();
     const count = this.#endpoints.length;
     for (let failures = 1, timeouts = 0; ; failures++) {
-      const endpoint = this.endpoint;
+      let endpoint = this.endpoint;
       // If all endpoints time out, the request itself may be slow.
       const limitMs = waitMs + attemptMs * Math.min(2 ** Math.floor(timeouts / count), 8);
       try {
+        if (count > 1 && !endpoint.isResponsive) {
+          endpoint = await this.#race(endpoint, call, limitMs - waitMs);
+        }
         return await this.#attempt(call, endpoint, limitMs, isSafeToRepeat);
       } catch (error) {
         call.signal.throwIfAborted();
@@ -202,6 +207,34 @@ export class Transport {
         if (timeoutMs === Infinity) report(error);
         await this.failOver(endpoint, failures, call.signal);
       }
+    }
+  }
+
+  /** Return `first` unless it stays silent, and else the endpoint that responds before it. */
+  async #race(first: Endpoint, call: Call, limitMs: number): Promise<Endpoint> {
+    const count = this.#endpoints.length;
+    const timeoutMs = Math.min(call.options.timeoutMs ?? this.#timeoutMs, limitMs);
+    // All are probed in the first half of the time, which leaves the rest for the request.
+    const delayMs = Math.min(FALLBACK_DELAY_MS, timeoutMs / (2 * count));
+    const scope = new Scope(call.signal).abortAfter(limitMs, () => silence(first, limitMs));
+    const probes = this.#endpoints.map(async (endpoint, index) => {
+      if (endpoint === first) {
+        await first.probe(scope.signal).catch(() => {}); // The request reports the error.
+      } else {
+        await sleep(((index - this.#current + count) % count) * delayMs, scope.signal);
+        await endpoint.probe(scope.signal);
+      }
+      return index;
+    });
+    try {
+      this.#current = await abortable(Promise.any(probes), scope.signal);
+      return this.endpoint;
+    } catch (error) {
+      this.#avoid(first);
+      throw error;
+    } finally {
+      scope.abort();
+      scope.close();
     }
   }
 
@@ -225,6 +258,7 @@ export class Transport {
       const error = endpoint.explain(cause);
       call.mayHaveApplied ||= isSent && error.fields.outcome !== "did not happen";
       if (!scope.signal.aborted) throw error;
+      if (!call.signal.aborted) endpoint.isResponsive = false;
       // The caller's deadlines may all be shorter than an attempt, so the next call must move on.
       if (!call.options.waitMs) this.#avoid(endpoint);
       throw scope.signal.reason;
