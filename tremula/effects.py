@@ -205,6 +205,8 @@ def _submit_by_name(
 
     _text("queue", queue)
     _text("name", name)
+    if content_type:
+        _text("content_type", content_type)
     data, content_type = job_options.encode_payload(payload, content_type)
     submit_options = job_options.parse_job_options(options, name, data)
     return Effect(
@@ -270,15 +272,28 @@ def txn(
     otherwise: Iterable[Effect | Sequence[object]] = (),
 ) -> Effect:
     """Apply `then` if every condition holds, else `otherwise`; either is a success."""
-    return Effect("txn", ([list(each) for each in compares], items(then), items(otherwise)))
+    expected = "a list of compare(...) conditions"
+    conditions = [checked_list(each, expected) for each in checked_list(compares, expected)]
+    return Effect("txn", (conditions, items(then), items(otherwise)))
 
 
 def items(effects: Iterable[Effect | Sequence[object]]) -> list[Operation]:
     """Convert effects to the items of a batch or transaction. Hand-written items are kept."""
+    expected = "a list of effects, such as [put(...)]"
     return [
-        [each.name, *each.arguments] if isinstance(each, Effect) else list(each)
-        for each in as_list(effects)
+        [each.name, *each.arguments] if isinstance(each, Effect) else checked_list(each, expected)
+        for each in checked_list(as_list(effects), expected)
     ]
+
+
+def checked_list(given: Any, expected: str) -> list[Any]:
+    """Like `list`, but raise TypeError instead of taking a string apart. Hot path."""
+    if type(given) is list or type(given) is tuple:
+        return list(given)
+    is_iterable = isinstance(given, Iterable) or hasattr(given, "__getitem__")
+    if not is_iterable or (isinstance(given, str | bytes) and given):
+        raise TypeError(f"expected {expected}, but found {type(given).__name__}")
+    return list(given)
 
 
 def as_list(effects: Iterable[Any]) -> Iterable[Any]:
@@ -323,6 +338,8 @@ def _content(payload: object, content_type: object) -> tuple[bytes, str | None]:
 def _headers(headers: dict[str, str] | None) -> dict[str, str] | None:
     if headers is None:
         return None
+    if not hasattr(headers, "items"):
+        raise TypeError(f"headers: expected a mapping of strings, got {type(headers).__name__}")
     return {_text("header", name): _text("header", text) for name, text in headers.items()}
 
 

@@ -57,8 +57,8 @@ from tremula.client.subscription import Start, Subscription
 from tremula.client.tokens import Tokens
 from tremula.client.vetoes import Vetoes
 from tremula.client.webhooks import Webhooks
-from tremula.effects import Effect, items
-from tremula.errors import TremulaError, unwrap_single
+from tremula.effects import Effect
+from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.lazy_imports import trio
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
 from tremula.requests import PROPOSED, TRACED
@@ -143,6 +143,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """
         if timeout is not None or timeout_ms is not None:
             timeout_ms = in_ms("timeout", timeout, timeout_ms)
+            if isinstance(timeout_ms, str):
+                raise Malformed(f"timeout_ms: expected a number; use timeout={timeout_ms!r}")
         name, args, trace = self._apply_view(name, list(args), trace)
         result = await self.driver.request((name, args, timeout_ms, trace, identity))
         if isinstance(result, TremulaError):
@@ -209,7 +211,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
     ) -> Written:
         """Apply effects atomically. A batch can contain any effect except `txn`."""
-        return Written(*await self.request("batch", [items(operations)], **wait))
+        return Written(*await self.request("batch", [effects.items(operations)], **wait))
 
     async def txn(
         self,

@@ -15,6 +15,7 @@ publish = raises_malformed(effects.publish)
 emit = raises_malformed(effects.emit)
 respond = raises_malformed(effects.respond)
 lease_id = raises_malformed(effects.lease_id)
+items = raises_malformed(effects.items)
 submit = raises_malformed(effects.submit)
 
 

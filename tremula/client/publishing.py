@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict, Unpack
 
 from tremula.client import effects
-from tremula.client.requesting import Requesting, TimeoutOptions, in_ms
+from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed
 from tremula.client.results import DelayedEvent, DelayedPage, Topic, TopicPage, Written
-from tremula.effects import Effect, as_list
+from tremula.effects import Effect, as_list, checked_list
 from tremula.errors import Malformed
 from tremula.protocol import LINEARIZABLE
 from tremula.values.traceparent import validate_traceparent
@@ -149,8 +149,13 @@ class Publishing(Requesting):
         return TopicPage([Topic(*row) for row in rows], more)
 
 
+@raises_malformed
 def _rows(events: Iterable[Effect | Sequence[Any]]) -> list[list[Any]]:
-    return [list(each.arguments if isinstance(each, Effect) else each) for each in as_list(events)]
+    expected = "a list of publish(...) effects"
+    return [
+        list(each.arguments) if isinstance(each, Effect) else checked_list(each, expected)
+        for each in checked_list(as_list(events), expected)
+    ]
 
 
 class Meta(TypedDict, total=False):

@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import Final, Unpack
 
 from tremula.client import effects
+from tremula.client.connector import log
 from tremula.client.publishing import trace_of
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, wait_for
 from tremula.client.results import Event, Reply
@@ -60,6 +61,8 @@ class RequestReply(Requesting):
 
         It accepts a reply for `reply_within`, such as "1h", or by default for a minute.
         """
+        if unknown := how.keys() - RequestOptions.__optional_keys__:
+            log.warning("a request has no option %s; it is ignored", ", ".join(sorted(unknown)))
         effect = effects.emit(
             topic,
             payload,

@@ -14,6 +14,7 @@ from typing import Any, Unpack
 
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, join_pages
 from tremula.effects import Effect
+from tremula.errors import Malformed
 from tremula.values.units import Duration, format_timedeltas
 
 Details = dict[str, Any]
@@ -47,6 +48,10 @@ class Schedules:
         ("2027-01-15T09:00"). An identical definition keeps the next run and the counters, so a
         program can call this at every start.
         """
+        if not all(hasattr(effect, "to_wire") for effect in does):
+            raise Malformed("does: expected each effect as its own argument, such as submit(...)")
+        if excluded and isinstance(excluded, str):
+            excluded = [excluded]
         timing = {
             "when": format_timedeltas(when), "zone": zone,
             "jitter_ms": in_ms("jitter", jitter, jitter_ms), "excluded": [*excluded],

@@ -27,7 +27,7 @@ from typing import (
 from tremula.client import effects
 from tremula.client.jobs.options import Functions, Working
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
-from tremula.effects import Effect, items
+from tremula.effects import Effect
 from tremula.errors import JobFailed, Malformed
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.jobs.functions import Submittable, shows_first_overload
@@ -341,10 +341,10 @@ class Queueing(Requesting):
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[JobHandle]:
         """Submit many `submit(...)` effects, in atomic batches of 500."""
-        waiting, handles = [*jobs], list[JobHandle]()
+        waiting, handles = effects.items(jobs), list[JobHandle]()
         if any(name != "job.submit" for name, *_ in waiting):
             raise Malformed("submit_many: expected only submit(...) effects")
-        for part in _transactions(items(waiting)):
+        for part in _transactions(waiting):
             _, results = await self.request("txn", [[], part, []], **wait)
             handles += [
                 JobHandle(self, str(item[1]), job_id, is_new)

@@ -1,0 +1,50 @@
+"""Arguments of a wrong type are refused with a message that says what is expected."""
+
+import pytest
+
+import tremula
+from tests.cluster.client_cluster import client_of, cluster_of
+
+pytestmark = pytest.mark.idle_clock
+WRONG = pytest.mark.parametrize("wrong", ["xy", 5, ["xy"], [5]])
+
+
+@WRONG
+def test_effects_raise_type_error(wrong: object) -> None:
+    """Handlers and the outbox build their writes with these."""
+    for build in (
+        lambda: tremula.publish("t", 1, headers=wrong),
+        lambda: tremula.submit("q", "job", headers=wrong),
+        lambda: tremula.submit("q", "job", content_type=[wrong]),
+        lambda: tremula.txn(wrong),
+        lambda: tremula.txn([], wrong),
+    ):
+        with pytest.raises(TypeError, match="expected a"):
+            build()
+
+
+@WRONG
+async def test_a_client_raises_malformed(wrong: object) -> None:
+    """Nothing is written."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        for call in (
+            lambda: client.publish("t", 1, headers=wrong),
+            lambda: client.submit("q", "job", headers=wrong),
+            lambda: client.start_workflow("q/flow", 1, headers=wrong),
+            lambda: client.respond(1, 1, headers=wrong),
+            lambda: client.batch(wrong),
+            lambda: client.publish_batch(wrong),
+            lambda: client.submit_many(wrong),
+            lambda: client.schedules.add("s", "1h", wrong),
+            lambda: client.put("k", "", timeout_ms="5s"),
+        ):
+            with pytest.raises(tremula.Malformed, match="expected"):
+                await call()
+        assert cluster.node.machine.revision == 0
+
+
+async def test_an_unknown_option_of_a_request_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """Released programs may pass one, so it is not refused."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await client.emit("t", 1, expected_last_revision=7)
+    assert "expected_last_revision" in caplog.text
