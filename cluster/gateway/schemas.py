@@ -471,6 +471,7 @@ class Fetched(TypedDict, total=False):
     events: Required[list[Leased | Gone]]
     waited_ms: Annotated[int, Doc("The lease started at least this long after the request.")]
     lease_ms: Annotated[int, Doc("How long the lease lasts from then.")]
+    lost: Annotated[int, Doc("How many events the group has lost to retention so far, if any.")]
 
 
 class Refused(TypedDict):

@@ -17,15 +17,17 @@ from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps_field, event_of, parsed_bytes
 from cluster.gateway.call import Call, decode_body, json_response
 from tremula.client.results import Event, event_from_wire
-from tremula.errors import Malformed, Rejected
+from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.events.topics import validate_name
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.protocol import LOCAL
 from tremula.requests.types.groups import Lease
 
 SESSION_MS: Final = 600_000
 """Longer than a worker is silent. Its events are released earlier, when their leases expire."""
 FETCH_BYTES_MAX: Final = 1024 * 1024
 RESPONSE_MARGIN_MS: Final = 5_000
+LOST_MS: Final = 1_000  # the timeout for reading the count of lost events
 
 
 async def fetch(call: Call) -> Response:
@@ -51,7 +53,8 @@ async def fetch(call: Call) -> Response:
     items: list[Any] = lease.events
     events = [_event(*item[1:]) for item in items]
     size = parsed_bytes(filter(None, events))
-    return await decode_body(call.service, size, _fetch_response, lease, items, events)
+    lost = await _lost_events(call, group)
+    return await decode_body(call.service, size, _fetch_response, lease, items, events, lost)
 
 
 async def settle(call: Call) -> Response:
@@ -70,6 +73,15 @@ async def report_progress(call: Call) -> Response:
     note = [*_receipt(fields["receipt"]), fields.get("percent"), fields.get("text") or ""]
     is_active = await call.send_request("job.note", call.path["queue"], fields["member"], *note)
     return json_response({"is_active": is_active})
+
+
+async def _lost_events(call: Call, group: str) -> int:
+    if group.startswith(QUEUE_PREFIX):
+        return 0
+    try:
+        return int(await call.client.request("group.lost", [group, LOCAL], timeout_ms=LOST_MS))
+    except TremulaError:  # The events are leased already, and the next fetch asks again.
+        return 0
 
 
 def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
@@ -94,7 +106,9 @@ def _event(fields: Any, *original: Any) -> Event | None:
     return event_from_wire(original[0] if original else fields)
 
 
-def _fetch_response(lease: Lease, items: list[Any], events: list[Event | None]) -> Response:
+def _fetch_response(
+    lease: Lease, items: list[Any], events: list[Event | None], lost: int
+) -> Response:
     found = [
         {"receipt": f"{fields}.{lease.token}", "attempt": attempt, "gone": True}
         if event is None
@@ -102,7 +116,8 @@ def _fetch_response(lease: Lease, items: list[Any], events: list[Event | None]) 
         for (attempt, fields, *_), event in zip(items, events, strict=True)
     ]
     times = {"waited_ms": lease.waited_ms, "lease_ms": lease.remaining_ms or 0}
-    return json_response({"events": found, **(times if found else {})})
+    losses = {"lost": lost} if lost else {}
+    return json_response({"events": found, **(times if found else {}), **losses})
 
 
 def _receipt(receipt: str) -> tuple[int, int]:

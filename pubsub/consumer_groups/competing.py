@@ -13,6 +13,7 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.consumer_groups.competing_leases import expire, next_due
 from pubsub.consumer_groups.competing_settle import ack, settle
+from pubsub.consumer_groups.losses import count_lost_redelivery
 from pubsub.event_summaries import BATCHES, EventSummary
 from pubsub.group_state import competing_tables as tables
 from pubsub.group_state import leasing_groups
@@ -168,6 +169,7 @@ class _Fetch:
             taken.append(revision)
             if not is_retained:  # a hard cap of retention takes precedence over the group
                 group.forget(event)
+                count_lost_redelivery(self._apply, group.id)
             if sum(scanned.values()) > FETCH_SCAN_BYTES_MAX:
                 self._events_left = 0
                 break

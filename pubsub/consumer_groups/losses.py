@@ -2,7 +2,7 @@
 
 Retention rules wait only for protected groups, and the cap of the whole log waits for none. A
 matching event counts as lost unless the group has completed it or, in a competing group, it has
-been dispatched.
+been dispatched. A dispatched one counts when its redelivery finds it gone.
 """
 
 from __future__ import annotations
@@ -37,6 +37,11 @@ CREATE TABLE IF NOT EXISTS group_gaps(
 TABLES_BY_GROUP: Final = ("group_losses", "group_gaps")
 COUNTED_SINCE: Final = 4
 """The entry version that introduced this table."""
+REDELIVERIES_COUNTED_SINCE: Final = 13
+_ADD_SQL: Final = (
+    "INSERT INTO group_losses VALUES(?1, ?2, ?3) ON CONFLICT(group_id)"
+    " DO UPDATE SET events = events + ?2, steady_ms = ?3"
+)
 
 
 class Loss(NamedTuple):
@@ -120,8 +125,7 @@ class LossCounter:
         """Add the counts to the stored totals."""
         counted = (*self._groups, *self._sleepers.values())
         self._apply.connection.executemany(
-            "INSERT INTO group_losses VALUES(?1, ?2, ?3) ON CONFLICT(group_id)"
-            " DO UPDATE SET events = events + ?2, steady_ms = ?3",
+            _ADD_SQL,
             [(one.id, one.lost, self._apply.steady_ms) for one in counted if one.lost],
         )
 
@@ -138,6 +142,12 @@ class LossCounter:
             if row[0] not in self._sleepers:
                 self._sleepers[row[0]] = _LaggingGroup(connection, *row)
         return [self._sleepers[row[0]] for row in rows]
+
+
+def count_lost_redelivery(apply: Apply, group_id: int) -> None:
+    """Count an event that retention deleted while it waited for its next delivery."""
+    if apply.version >= REDELIVERIES_COUNTED_SINCE:
+        apply.connection.execute(_ADD_SQL, (group_id, 1, apply.steady_ms))
 
 
 def loss_of(connection: apsw.Connection, group_id: int) -> Loss | None:

@@ -143,6 +143,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "group.skip": ["parts", Id.DEAD],
     "group.discard": ["shop", [Id.EVENT]],
     "group.describe": ["shop"],
+    "group.lost": ["shop"],
     "group.list": ["a", 10, None, "o"],
     "hooks.list": [True, "a", 10, "o"],
     "webhook.list": [None, "a", 10, "o", "acme"],

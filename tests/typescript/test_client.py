@@ -98,6 +98,8 @@ async def check_failover(project: Path, folder: Path) -> None:
         addresses = [f"{HOST}:{port}" for port in free_port_numbers(2)]
         for node in cluster.nodes.values():
             node.may_exit = True
+        async with cluster.client() as client:
+            await client.request("retention.set", ["lossy", None, 1])
         with ExitStack() as stack:
             first, _ = (stack.enter_context(gateway_process(nodes, each)) for each in addresses)
             pids = {"gateway": first.pid} | {name: n.pid for name, n in cluster.nodes.items()}

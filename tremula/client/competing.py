@@ -16,6 +16,7 @@ from collections import deque
 from typing import Any, Final
 
 from tremula.client.call import RETRY_WINDOW_REASONS, is_permanent
+from tremula.client.connector import log
 from tremula.client.delivery import CLOSED, Delivery, Waiter
 from tremula.client.intake import Host
 from tremula.client.requesting import Requesting
@@ -34,6 +35,7 @@ from tremula.errors import (
 from tremula.events.packed_events import PackedEvents
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import LeasedEvents, QueuedVerdict, as_verdicts
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import FETCH_EVENTS_MAX, LEASE_MS_MIN
 
@@ -305,6 +307,8 @@ class CompetingIntake:
                 continue
             # Retention removed the event, so there is nothing to handle.
             if fields.__class__ is int:
+                if not self._host.group.startswith(QUEUE_PREFIX):
+                    log.warning('group "%s": retention deleted event %d', self._host.group, fields)
                 self._queue_settlement([fields, token, "ack", None])
                 continue
             delivery = Delivery(event_from_wire(fields), attempt, 0, token, self, lease)

@@ -20,6 +20,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from tremula.client.call import RETRY_WINDOW_REASONS, is_permanent
+from tremula.client.connector import log
 from tremula.client.delivery import Delivery
 from tremula.client.requesting import Requesting, in_ms
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
@@ -29,6 +30,7 @@ from tremula.limits.events import RENEWED_MEMBERS_MAX
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:
+    from tremula.client.consumer_warnings import ConsumerWarnings
     from tremula.client.intake import Intake
 
 MEMBER_TTL_MS: Final = 10_000
@@ -81,6 +83,7 @@ class Consumer:
         self._prefetch = prefetch
         self._auto_ack = auto_ack
         self._intake: Intake | None = None
+        self._warnings: ConsumerWarnings | None = None  # a job worker has its own
         self._last: Delivery | None = None
         self._lease = MemberLease(0.0)
         self._set_ttl(in_ms("ttl", ttl, ttl_ms) or MEMBER_TTL_MS)
@@ -156,6 +159,13 @@ class Consumer:
                     self._intake.stop_fetching()
                     await self.flush()
                     await self._leave()
+                    if self._warnings is not None:
+                        await self._warnings.check_losses()
+                if self._warnings is not None and not self._intake.is_flushed:
+                    log.warning(
+                        'group "%s": closing with unconfirmed acks, so events may be redelivered',
+                        self.group,
+                    )
         finally:
             self._end(Closed())
             self._scope.cancel()
@@ -169,6 +179,14 @@ class Consumer:
     def problem(self) -> str | None:
         """Why settled deliveries cannot be committed, or None."""
         return None if self._intake is None else self._intake.problem
+
+    @property
+    def lost_events(self) -> int:
+        """How many of the group's events retention has deleted before they were acknowledged.
+
+        It is updated when the consumer joins, every three seconds, and when it closes.
+        """
+        return 0 if self._warnings is None else self._warnings.lost_events
 
     # --- Host ---
 
@@ -240,6 +258,8 @@ class Consumer:
         intake = self._intake = self._make_intake(settings)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
+            if self._warnings is not None:
+                nursery.start_soon(self._warnings.run, lambda: intake.problem)
             while True:
                 error = await self._join()
                 if error is None:
@@ -251,9 +271,18 @@ class Consumer:
                     self.lost += 1
                     error = self._loss_error
                     if error is None or not is_permanent(error) or error.code in _SESSION_LOST:
+                        self._warn_of_lost_session()
                         continue
                 self._end(error)  # Not raised, because that would close the whole client.
                 return nursery.cancel_scope.cancel()
+
+    def _warn_of_lost_session(self) -> None:
+        if self._warnings is not None and not self._closed:
+            log.warning(
+                'group "%s": member %s lost its session, so its events in flight are redelivered',
+                self.group,
+                self.member,
+            )
 
     async def _describe(self) -> dict[str, Any]:
         """Describe the group, retrying until the cluster responds."""
@@ -268,8 +297,11 @@ class Consumer:
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
         # Imported here, because commands that consume nothing should not pay for them.
         from tremula.client.competing import CompetingIntake, leased_events
+        from tremula.client.consumer_warnings import ConsumerWarnings
         from tremula.client.partitioned import PartitionedIntake
 
+        self._warnings = ConsumerWarnings(self._requesting, self.group)
+        self._warnings.record_losses(settings.get("lost", 0))
         if settings.get("mode") == COMPETING:
             leased = leased_events(self._prefetch, settings["settings"])
             return CompetingIntake(self._requesting, self, leased)

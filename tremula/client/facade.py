@@ -149,6 +149,8 @@ class ConsumerFacade(ProcessBoundFacade[Consumer], Generic[D]):
     member = SharedAttribute[str]()
     """The member name in the group."""
     problem = SharedAttribute[str | None]()
+    lost_events = SharedAttribute[int]()
+    """How many of the group's events retention has deleted before they were acknowledged."""
 
     def __init__(
         self, lifetime: Lifetime, portal: Portal, target: Consumer, auto_ack: bool

@@ -323,6 +323,12 @@ def group_describe(group: str) -> t.GroupDetails:
     """Describe a consumer group."""
 
 
+@Request("group.lost", READ, "cluster.core.server.consumption:lost_events", "group.read()")
+def group_lost(group: str) -> int:
+    """Return how many events retention has deleted before the group completed them. This is `lost`
+    of `group.describe`, but cheap enough for consumers to poll."""
+
+
 @Request(
     "group.list", SEARCH, "cluster.core.server.consumption:list_groups", "observe", paged_by="name"
 )

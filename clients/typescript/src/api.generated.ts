@@ -54,7 +54,7 @@ export type EventPage = { events: Array<Event>; next: Integer; newest: Integer }
 export type EventStages = { nodes_asked: Integer; nodes_answered: Integer; handlers: Array<HandlerStage> };
 /** A failed attempt at an event or a job. */
 export type FailedAttempt = { number: Integer; started_ms: Integer | null; ended_ms: Integer; error: string; log: string };
-export type Fetched = { events: Array<Gone | Leased>; waited_ms?: Integer; lease_ms?: Integer };
+export type Fetched = { events: Array<Gone | Leased>; waited_ms?: Integer; lease_ms?: Integer; lost?: Integer };
 export type Found = { events: Array<Event>; cursor: Integer | null; newest: Integer };
 /** Revisions in which retention has deleted events that a disabled webhook had not received. */
 export type Gap = { from_revision: Integer; to_revision: Integer };

@@ -28,6 +28,7 @@ export class Member {
   readonly #outcomes: Pending[] = [];
   #leaseMs = SESSION_MS.min;
   #sessionMs = SESSION_MS.min;
+  #lostEvents = 0;
 
   /** Its requests wait through any outage, until `signal` is aborted. */
   constructor(
@@ -102,6 +103,7 @@ export class Member {
       { path: this.#path, body },
       options,
     );
+    this.#reportLosses(Number(fetched.lost ?? 0));
     return {
       events: fetched.events,
       ttlMs: Number(fetched.lease_ms ?? 0),
@@ -130,6 +132,16 @@ export class Member {
       queue.push({ answer, length: stringifyJson(answer).length, resolve, reject });
       if (queue.length === 1) setImmediate(() => this.#flush(queue));
     });
+  }
+
+  #reportLosses(total: number): void {
+    if (total <= this.#lostEvents) return;
+    this.#lostEvents = total;
+    const cause = "retention deleted them; protect the group, or keep events for longer";
+    this.transport.warn(
+      `group "${this.#path.group}" has lost ${total} events so far`,
+      new DefiniteError("compacted", cause),
+    );
   }
 
   async #flush(queue: Pending[]): Promise<void> {

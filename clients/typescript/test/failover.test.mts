@@ -51,6 +51,25 @@ test("without a response, a write is unknown, a read fails, and a lease is lost"
   assert.equal((await connect().get("unknown"))?.version, 1);
 });
 
+test("the first call passes silent gateways, even if it cannot be repeated", async () => {
+  using _ = pauseGateway();
+  const client = connect({ endpoints: [first, first, second], attemptTimeoutMs: 3_600_000 });
+  await client.request("POST /locks/{name}", { path: { name: "first" } });
+});
+
+test("a consumer is warned of events that retention has deleted", async () => {
+  const warnings: string[] = [];
+  await using client = connect({ onWarning: (text) => warnings.push(text) });
+  const path = { group: "lossy" };
+  const body = { pattern: "lossy", mode: "competing", protected: false } as const;
+  await client.request("PUT /groups/{group}", { path, body });
+  // A retention rule keeps one event of this topic.
+  for (const payload of "abc") await client.publish("lossy", payload);
+  await until(async () => Number((await client.request("GET /groups/{group}", { path })).lost) > 1);
+  void client.consume("lossy", () => {});
+  await until(async () => warnings.includes('group "lossy" has lost 2 events so far'));
+});
+
 test("nothing is lost or repeated when the leader dies and a gateway is paused", async () => {
   await using client = connect({ requestTimeoutMs: 60_000 });
   await client.defineQueue("q", { leaseMs: 5000, lossesMax: 10 });

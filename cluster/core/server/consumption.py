@@ -22,7 +22,9 @@ from cluster.core.server.node import ServedNode
 from cluster.core.server.streams import Stream, Streams
 from cluster.core.storage.backlogs import OpenIndex, with_lag
 from pubsub import groups, log
+from pubsub.consumer_groups.losses import loss_of
 from pubsub.consumption import Consumption
+from pubsub.group_state.group_tables import load_group
 from pubsub.log import SHARED_FROM_EVENTS
 from tremula.errors import Rejected, TremulaError
 from tremula.groups.failures import REPORTED_SINCE
@@ -141,6 +143,16 @@ def describe_group(
     # Members then send the failure history with a dead letter.
     stores_failures = state.entry_version(connection) >= REPORTED_SINCE
     return found | {"revision": log.last_revision(connection), "tells_failures": stores_failures}
+
+
+def lost_events(context: ReadContext, group: str) -> int:
+    """`group.lost`: the number of its events that retention has deleted too early."""
+    connection = context.machine.connection
+    row = load_group(connection, group)
+    if row is None:
+        raise unknown_group_error(connection, group)
+    loss = loss_of(connection, row.id)
+    return loss.events if loss else 0
 
 
 def list_groups(

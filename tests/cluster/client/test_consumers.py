@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from cluster.core.machine.operations import pack
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.served_node import parked_fetches
 from tests.waiting import until
@@ -390,3 +391,51 @@ async def test_a_backlog_arrives_as_a_subscriber_gets_it(mode: str) -> None:
             received = [(await anext(consumer)).event for _ in range(count)]
         assert [(type(each), each) for each in received] == [(type(e), e) for e in expected]
         assert await completed(client) == count - 1
+
+
+async def trim_to_ten_events(cluster: Cluster, client: Client) -> None:
+    await client.request("retention.set", ["t.>", None, 10])
+    results: list[object] = []
+    cluster.node.submit(pack(0, 0, "retention.trim", [100]), results.append)
+    await until(lambda: bool(results))
+
+
+@MODES
+async def test_events_that_retention_deletes_are_reported(
+    mode: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some are deleted before the consumer starts, and some while it runs."""
+    monkeypatch.setattr("tremula.client.consumer_warnings.CHECK_INTERVAL_S", 0.01)
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        group = client.group("g")
+        await group.create("t.>", mode=mode, protected=False)
+        await publish_events(client, 0, 300)
+        await trim_to_ten_events(cluster, client)
+        async with group.consume() as consumer:
+            for _ in range(10):
+                await (await anext(consumer)).ack()
+                assert consumer.lost_events == 290
+            await group.pause()
+            await publish_events(client, 300, 15)
+            await trim_to_ten_events(cluster, client)
+            await until(lambda: consumer.lost_events == 295)
+    first, second = caplog.messages
+    assert "lost 290 events" in first
+    assert "lost 295 events" in second
+
+
+async def test_a_deleted_redelivery_is_reported() -> None:
+    """The consumer closes before its next regular check."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        group = client.group("g")
+        await group.create("t.>", mode="competing", protected=False)
+        await publish_events(client, 0, 1)
+        async with group.consume() as consumer:
+            delivery = await anext(consumer)
+            await group.pause()
+            await delivery.nack(0)
+            await publish_events(client, 1, 10)
+            await trim_to_ten_events(cluster, client)
+            await group.resume()
+            assert await next_numbers(consumer, 1) == [1]
+        assert consumer.lost_events == 1

@@ -1,0 +1,56 @@
+"""Log what a consumer's loop would not notice: deleted events, and acks that cannot commit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from tremula.client.connector import log
+from tremula.client.requesting import Requesting
+from tremula.errors import TremulaError, UnknownRequest
+from tremula.lazy_imports import trio
+from tremula.protocol import LOCAL
+
+CHECK_INTERVAL_S: Final = 3.0
+
+
+class ConsumerWarnings:
+    """Reports each change once."""
+
+    def __init__(self, requesting: Requesting, group: str) -> None:
+        self.lost_events = 0
+        self._requesting = requesting
+        self._group = group
+
+    async def run(self, current_problem: Callable[[], str | None]) -> None:
+        """Check regularly, until cancelled."""
+        reported: str | None = None
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            problem = current_problem()
+            if problem is not None and problem != reported:
+                log.warning('group "%s": acknowledgements are waiting: %s', self._group, problem)
+            reported = problem
+            await self.check_losses()
+
+    async def check_losses(self) -> None:
+        """Read the group's count of lost events from the node that delivers the others."""
+        request, arguments = self._requesting.request, [self._group, LOCAL]
+        with suppress(TremulaError):  # the consumer's own requests report those
+            try:
+                total = await request("group.lost", arguments)
+            except UnknownRequest:  # a node of 0.5 or older
+                total = (await request("group.describe", arguments)).get("lost", 0)
+            self.record_losses(total)
+
+    def record_losses(self, total: int) -> None:
+        """Take the number of events that the group has lost since it was created."""
+        if total > self.lost_events:
+            self.lost_events = total
+            log.warning(
+                'group "%s" has lost %d events so far, which retention deleted before they were '
+                "acknowledged; protect the group, or keep events for longer",
+                self._group,
+                total,
+            )
