@@ -87,6 +87,8 @@ def test_failures_that_a_retry_cannot_fix(client: Client) -> None:
     """Their tracebacks have only the user's frames."""
     for payload, text in (
         ({"how": "other"}, "typed_jobs.py"),
+        ({"how": "nested"}, "effects inside a result"),
+        ({"how": "many"}, "1001"),
         ({"how": 1}, 'argument "how"'),
         ([], 'a JSON object with the argument "how"'),
     ):
@@ -270,6 +272,14 @@ def test_bad_calls_are_refused_at_submission() -> None:
         submit(print, 1)
     with pytest.raises(TypeError, match="exception classes"):
         job("typed", retry_on="OSError")
+
+
+def test_removing_an_option_that_the_worker_applies_is_reported(caplog: Any) -> None:
+    """Replacing it is not."""
+    jobs.never_ends.using(timeout="1s", backoff=None, backoff_max="1m")
+    assert not caplog.text
+    jobs.never_ends.using(timeout=None)
+    assert "timeout=None has no effect" in caplog.text
 
 
 def test_defining_and_submitting_imports_no_trio() -> None:

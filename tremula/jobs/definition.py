@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from types import MethodType
 from typing import Any, Final, NamedTuple
 
@@ -57,6 +58,9 @@ class JobDefinition:
     def using(self, *, queue: str | None = None, **options: Any) -> JobDefinition:
         """See `Submittable`."""
         merged = merge_job_options(self.options, options)
+        for name in _policy_names(self.options) - _policy_names(merged):
+            if name in options or f"{name}_ms" in options:
+                _warn_of_kept_option(self.name, name)
         return replace(self, queue=queue or self.queue, options=merged)
 
     def called_through(self, outer: Any) -> JobDefinition:
@@ -83,6 +87,25 @@ class JobDefinition:
         ):
             raise ValueError(f"concurrency: expected a positive integer, got {self.concurrency!r}")
         return parse_policy(self.options)._replace(concurrency=self.concurrency)
+
+
+def _policy_names(options: Mapping[str, Any]) -> set[str]:
+    """Return the options in use that a worker applies. Either part of a backoff replaces both."""
+    names = {name.removesuffix("_ms") for name, value in options.items() if value is not None}
+    if names & {"backoff", "backoff_max"}:
+        names |= {"backoff", "backoff_max"}
+    return names.intersection(_POLICY_OPTIONS)
+
+
+@lru_cache  # so that each is logged once
+def _warn_of_kept_option(job_name: str, option: str) -> None:
+    import logging  # slow to import
+
+    logging.getLogger("tremula.jobs").warning(
+        '%s=None has no effect on "%s": its worker applies the value of @job. Pass another value',
+        option,
+        job_name,
+    )
 
 
 def definition_of(function: object) -> JobDefinition | None:
