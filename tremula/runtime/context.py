@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import FrozenInstanceError, dataclass, field
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from tremula.effects import Effect, WithEffects, as_list
@@ -154,6 +154,25 @@ class JobContext(HookContext):
             if name == "leased" or self.leased is None:
                 raise AttributeError(f"a job has no attribute {name!r}")
             return getattr(self.leased, name)
+
+
+class LeasedJobType(type):
+    """Lets a context pass `isinstance(job, Job)`, as the argument of `client.work` did in 0.4."""
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        job = instance.leased if isinstance(instance, JobContext) else instance
+        return super().__instancecheck__(job)
+
+
+def _set_own_attribute(job: JobContext, name: str, value: object) -> None:
+    """Let a decorator add attributes, as it could to the `Job` of `client.work` in 0.4."""
+    if job.leased is None or hasattr(JobContext, name):
+        raise FrozenInstanceError(f"cannot assign to {name!r} of a job")
+    setattr(job.leased, name, value)
+
+
+# A frozen dataclass may not define this method itself.
+JobContext.__setattr__ = _set_own_attribute  # type: ignore[method-assign,assignment]
 
 
 def _as_data(result: object) -> object:

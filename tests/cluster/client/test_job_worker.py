@@ -16,8 +16,9 @@ from typing import Any
 
 import pytest
 
+import tremula
 from tests.cluster.cli_node import running_node
-from tests.waiting import TIMEOUT_S, until_sync
+from tests.waiting import TIMEOUT_S, until, until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
 from tremula.client.blocking import BlockingClient, BlockingJob
@@ -154,6 +155,28 @@ def test_an_unserializable_result_is_dropped(worker: Worker, client: BlockingCli
     job = client.submit("odd", "any")
     assert job.wait() is None
     assert "the result is not kept" in job.info()["log"]
+
+
+def test_a_context_passes_for_a_job(worker: Worker, client: BlockingClient) -> None:
+    """Release 0.4 passed a `Job` to functions with `@job` too."""
+
+    @tremula.job("passes")
+    def check(job: Any) -> list[object]:
+        job.user = "ann"
+        return [job.user, isinstance(job, tremula.Job), isinstance(job, tremula.JobContext)]
+
+    worker.start("passes", check)
+    assert client.submit(check).wait(timeout="60s") == ["ann", True, True]
+
+
+async def test_a_refused_log_is_reported(endpoint: Endpoint, caplog: Any) -> None:
+    """Here, the cluster has taken the job from its worker."""
+    async with tremula.open_trio_client([endpoint]) as client, client.jobs("late_log") as jobs:
+        handle = await client.submit("late_log", "any")
+        job = await jobs.take()
+        await handle.cancel(grace="0s")
+        job.report_nowait((None, "too late\n"))
+        await until(lambda: "was not recorded" in caplog.text)
 
 
 def _spin(job: BlockingJob) -> None:

@@ -16,9 +16,10 @@ from tremula.client.proxy import (
     wait_for_result,
 )
 from tremula.handlers.context import Log
+from tremula.runtime.context import LeasedJobType
 
 
-class JobFacade(Proxy[Job]):
+class JobFacade(Proxy[Job], metaclass=LeasedJobType):
     """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
 
     complete = SharedMethod(Job.complete)

@@ -28,6 +28,7 @@ from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import JOB_OPTIONS
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from tremula.runtime.context import LeasedJobType
 from tremula.runtime.logs import CURRENT_JOB, WorkerLog
 from tremula.runtime.logs import log as log
 from tremula.runtime.outcomes import DONE, POLICY_PREFIX, Completed, Failed, Outcome, Postponed
@@ -77,7 +78,7 @@ class JobHolder(Protocol):
         """Send a request through the worker's client."""
 
 
-class Job:
+class Job(metaclass=LeasedJobType):
     """A job leased to this worker."""
 
     __slots__ = (
