@@ -44,6 +44,16 @@ def loads_exact(text: str) -> Any:
     return _load(text, lambda plain, exact: ExactTime(exact))
 
 
+def as_read(data: Any) -> Any:
+    """Return `loads(dumps(data))` for JSON data, which is faster without the text."""
+    kind = type(data)
+    if kind is dict:
+        return {as_read(name): as_read(item) for name, item in data.items()}
+    if kind is list:
+        return list(map(as_read, data))
+    return _plain_time(data.partition("[")[0], data) if kind is ExactTime else data
+
+
 def without_suffixes(body: bytes) -> bytes:
     """Return JSON for a reader with its own parser."""
     return re.sub(_SUFFIXED, rb'\1"', body) if _BRACKET_BYTES in body else body

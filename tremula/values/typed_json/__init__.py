@@ -69,7 +69,8 @@ def _choose_notation(value: Any, plain: Any, hint: Any) -> tuple[Any, list[Value
 
 def _read_back(value: Any, data: Any, hint: Any) -> list[ValueChanged]:
     try:
-        restored = decode(zoned_json.loads(zoned_json.dumps(data)), hint)
+        # Decode a copy, because constructors may change the lists and dicts that they get.
+        restored = decode(zoned_json.as_read(data), hint)
     except (TypeError, ValueError):
         raise
     except Exception as error:  # validators and constructors may raise anything
