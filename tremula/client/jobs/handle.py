@@ -99,7 +99,7 @@ class Job(metaclass=LeasedJobType):
         self._delivery = delivery
         self._holder = holder
         self._payload = delivery.event.payload
-        self._unstored: tuple[Exception, list[Any]] | None = None  # of a refused `complete`
+        self._unstored: tuple[Exception, Sequence[Any]] | None = None  # of a refused `complete`
         # The W3C trace context for the work that this attempt causes.
         self.traceparent = normalized(delivery.event.traceparent)
         self.verdict_name: str | None = None  # how it was settled, as in `group.settle`
