@@ -11,6 +11,7 @@ RESTART_SOURCES_MAX: Final = 256  # the most recent ones, whose positions a rest
 STEP_FAILURES_MAX: Final = 10  # the most recent failed attempts that a step keeps
 CHILDREN_MAX: Final = 100_000  # of one `map` or `gather`
 CHILDREN_STARTED_MAX: Final = 100  # by one request
+DEADLOCK_SEARCH_MAX: Final = 1_000  # ancestors, and other jobs, checked for the keys of children
 SIGNALS_MAX: Final = 1_000  # buffered for one run
 SIGNAL_BYTES_MAX: Final = 64 * 1024  # one signal, with its name and headers
 STATUS_BYTES_MAX: Final = 64 * 1024  # of `run.set_status`, which every page of a journal repeats

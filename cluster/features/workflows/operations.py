@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 import msgpack
@@ -10,7 +11,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
-from cluster.features.workflows import details, journal, origins, retries, table
+from cluster.features.workflows import deadlocks, details, journal, origins, retries, table
 from cluster.features.workflows.origin_table import NO_ORIGIN
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
@@ -143,6 +144,13 @@ def spawn(
         entry.total = total
         table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, run, entry, CANCELLED, call)
+    if apply.version >= deadlocks.SINCE and deadlocks.would_deadlock(
+        apply.connection, run.id, _keys_of(jobs)
+    ):
+        if entry.started:
+            return malformed(deadlocks.ERROR)
+        size = journal.add_failure(apply, entry, deadlocks.ERROR)
+        return journal.save(apply, run, entry, FAILED, call, size)
     for job in jobs:
         if isinstance(job[_HEADERS], dict | None):
             job[_HEADERS] = {**(job[_HEADERS] or {}), PARENT_HEADER: str(run.id)}
@@ -224,6 +232,14 @@ def note(
     if deadline_ms is not None:
         deadlines.set_deadline(apply, run.id, deadline_ms)
     return True
+
+
+def _keys_of(jobs: list[Any]) -> Iterator[tuple[str, str]]:
+    """Yield the queue and the key of submissions that have one. They are not validated yet."""
+    for queue, *_, options in jobs:
+        key = options.get("key") if isinstance(options, dict) else None
+        if isinstance(queue, str) and isinstance(key, str):
+            yield queue, key
 
 
 def _is_duration(value: Any) -> bool:
