@@ -55,7 +55,9 @@ class Attempt:
         self.traceparent = traceparent
         self.started_at = runtime.now()
         self.outcome: Exception | None = None  # for the worker, once the function has unwound
+        self.has_restarted = False
         self.on_stop: list[Callable[[], None]] = []
+        self._warnings: set[str] = set()
         self._lease = [QUEUE_PREFIX + queue, job_id, token]
 
     def stop(self, outcome: Exception) -> Suspended:
@@ -78,6 +80,12 @@ class Attempt:
         """Release the run because of a temporary condition. The attempt does not count."""
         log.warning("run %d of queue %s is postponed: %s", self.job_id, self.queue, reason)
         return self.stop(Snooze(delay_ms=delay_ms))
+
+    def warn(self, text: str) -> None:
+        """Log a warning that belongs to no entry, once in this attempt."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            log.warning("run %d of queue %s: %s", self.job_id, self.queue, text)
 
     def check(self) -> None:
         """Raise Suspended if the attempt has ended."""

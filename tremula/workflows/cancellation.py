@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from itertools import takewhile
-from typing import Any
+from typing import Any, Final
 
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import CANCELLED, Entry
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import LookAhead
+
+_SWALLOWED: Final = (
+    "the run completes although it was cancelled, because RunCancelled did not propagate. Raise it"
+    " again, also from the results of gather(..., return_exceptions=True)"
+)
 
 
 class Cancellation:
@@ -35,6 +40,12 @@ class Cancellation:
     def was_missed(self) -> bool:
         """Whether the journal has it, and no call has raised it."""
         return self._was_recorded and not self._is_raised
+
+    def warn_if_swallowed(self) -> None:
+        """Call this when the function has returned normally."""
+        if self._is_raised:
+            entries = self._journal.entries.values()
+            self._journal.warn(next(e.name for e in entries if e.state == CANCELLED), _SWALLOWED)
 
     def on_requested(self) -> None:
         self._is_requested = not self._was_recorded  # a replay finds the right place itself

@@ -86,6 +86,11 @@ async def look_ahead(
         expected = (Exception, Suspended, RunCancelled)
         if not all(isinstance(each, expected) for each in errors_in(error)):
             raise
+        if dry.is_found is None:
+            journal.attempt.warn(
+                f'cannot tell whether the code still has "{min(names)}", because that depends on'
+                " the result of a new call: guard new calls with run.patched"
+            )
         return dry.is_found
     finally:
         dry.attempt.stop(Snooze())  # for tasks that outlive the function

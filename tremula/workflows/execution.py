@@ -212,4 +212,5 @@ class Execution:
             await self.attempt.send("workflow.restart", units, sources[-RESTART_SOURCES_MAX:])
         except REFUSALS as error:
             raise self.attempt.give_up(f'"run.restart" was refused: {error.message()}') from None
+        self.attempt.has_restarted = True
         raise self.attempt.stop(Snooze())

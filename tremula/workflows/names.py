@@ -26,6 +26,8 @@ class CallNames:
     def validate(self, name: str) -> None:
         """Raise unless the function may make a call with this name now."""
         attempt = self._attempt
+        if attempt.has_restarted:
+            attempt.warn(f'"{name}" does not run after run.restart: restart after its try block')
         attempt.check()
         for error in errors_in(sys.exception()):
             if not isinstance(error, (Exception, RunCancelled, *attempt.runtime.cancelled_errors)):

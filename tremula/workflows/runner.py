@@ -76,6 +76,7 @@ async def _complete(definition: Definition, job: LeasedRun, execution: Execution
     execution.attempt.check()  # the function may have swallowed Suspended
     if execution.cancellation.was_missed:
         raise RunCancelled  # a deploy has left no call that could raise it
+    execution.cancellation.warn_if_swallowed()
     if execution.unawaited:
         name = next(iter(execution.unawaited))
         raise GiveUp(f'"{name}" did not run: put await before its call')

@@ -36,6 +36,11 @@ class Scheduler:
 
     def open(self, call: Call) -> None:
         """Note that a task has begun to await a call."""
+        if call.is_in_branch:
+            self._attempt.warn(
+                "a replay does not repeat the order or the interruptions of calls from other"
+                " threads: use children, or an async workflow"
+            )
 
     def close(self, call: Call, *, has_raised: bool) -> None:
         """Note that a call returns to the function."""
