@@ -68,12 +68,12 @@ IO_MODULES = {
     "tremula": "lazy_imports pytest_plugin",
     "tremula/handlers": "context loop_choice",
     "tremula/outbox": "metrics relay response_timeout table term urls",
-    "tremula/values/typed_json": "decoding encoding",  # convert UUIDs
+    "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_cluster fake_jobs fake_server fake_state fake_worker local_cluster"
     " redirection",
     "tremula/workflows": "attempt decorator failures fingerprints",
-    "tremula/workflows/runtimes": "asyncio_introspection base blocking on_asyncio on_trio"
-    " trio_task_order",
+    "tremula/workflows/runtimes": "asyncio_timers base blocking on_asyncio on_trio trio_task_order",
+    "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime": "context logs tracebacks",
     "tremula/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
@@ -356,12 +356,15 @@ def test_only_one_module_uses_pysyncobj() -> None:
     assert users == ["cluster/core/raft/election.py"]
 
 
-def test_only_two_modules_use_private_names_of_trio() -> None:
-    """They may change with any release of trio. tests/simulation/test_canary.py and
-    tests/cluster/net/test_socket_callbacks.py check that they still work."""
+def test_only_three_modules_use_private_names_of_trio() -> None:
+    """They may change with any release of trio, so the last module checks them for all three."""
     pattern = re.compile(r"\btrio(\.\w+)*\._\w")
     users = [_name(p) for p in _sources(*PACKAGES) if pattern.search(p.read_text())]
-    assert users == ["cluster/core/net/socket_callbacks.py", "simulation/node/determinism.py"]
+    assert users == [
+        "cluster/core/net/socket_callbacks.py",
+        "simulation/node/determinism.py",
+        "tremula/private_names/of_trio.py",
+    ]
 
 
 def test_outgoing_requests_use_one_send_path() -> None:

@@ -22,6 +22,10 @@ import trio
 import trio._core._run as trio_run
 from trio.testing import MockClock
 
+from tremula.private_names import of_trio
+
+of_trio.check_for_simulator(MockClock())
+
 T = TypeVar("T")
 
 _HOST: ContextVar[str] = ContextVar("host", default="")

@@ -22,6 +22,9 @@ import trio
 
 from simulation.node.determinism import as_library
 from simulation.node.hosts import Hosts
+from tremula.private_names import of_asyncio
+
+of_asyncio.check_for_simulator()
 
 T = TypeVar("T")
 

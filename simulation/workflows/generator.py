@@ -112,7 +112,7 @@ class _Generator:
                 blocks = [(self._failing(),), self._loser(channel, depth, join)]
                 return Try((self._branches(join, blocks),), self._cleanup(depth))
             case "timeout":
-                # A run that waits for children loses its timers.
+                # Before entry version 13, a run that waits for children loses its timers.
                 return Timeout((self._step(), self._blocked(channel, without="children")))
             case _:
                 return Try((self._failing(),), self._cleanup(depth))

@@ -51,6 +51,7 @@ from tremula import (
 
 SHORT_S: Final = 0.05
 SHORT: Final = "50ms"
+TIMER_S: Final = 0.1  # long enough to be recorded
 _UNWINDING: Final = "unwinding"
 _ERRORS: Final = {
     StepFailed: FAILED,
@@ -134,7 +135,7 @@ class _Interpreter:
                     branches: list[loops.Branch] = [partial(self._block, each) for each in blocks]
                     await self._observe(name, self._loop.run_branches(kind, branches))
                 case Timeout(body):
-                    await self._loop.move_on_after(SHORT_S, partial(self._block, body))
+                    await self._loop.move_on_after(TIMER_S, partial(self._block, body))
                 case Try():
                     await self._try(statement)
                 case Patched(step):

@@ -1,4 +1,4 @@
-"""Runs that are in flight while nodes and workers are upgraded from release 0.4."""
+"""Runs that are in flight while nodes and workers are upgraded from earlier releases."""
 
 from __future__ import annotations
 
@@ -139,6 +139,25 @@ async def test_stored_runs_resume_to_the_right_result(
     if second_node == "held":
         names.remove("compensated")  # entry version 11 repeats what a 0.4 worker has marked
     assert {name: found[name] for name in names} == {name: EXPECTED[name] for name in names}
+
+
+@pytest.mark.slow
+async def test_timers_pass_between_workers_of_0_5_and_this_release(tmp_path: Path) -> None:
+    """Each finishes a run with a fired and a pending timer that the other has begun."""
+    old = previous_release(tmp_path / "release", 12)
+    async with RealCluster(tmp_path, "a") as cluster:
+        job_id = None
+        for number, environment in enumerate([old, {}, old]):
+            async with worker(cluster, environment) as client:
+                if job_id is not None:
+                    await client.job(QUEUE, job_id).signal("go", "yes")
+                    assert await client.job(QUEUE, job_id).wait(timeout=LONG) == "yes"
+                file = tmp_path / str(number)
+                run = await client.start_workflow(f"{QUEUE}/timed", str(file))
+                await until(file.exists)
+                await suspended(run)
+                job_id = run.id
+    assert calls_of(tmp_path / "0") == calls_of(tmp_path / "1") == "remind"
 
 
 async def uses_new_entries(client: TrioClient) -> bool:

@@ -159,6 +159,16 @@ async def after_timeout(run: Run, file: str) -> Any:
     return result
 
 
+@flow
+async def timed(run: Run, file: str) -> Any:
+    try:
+        await asyncio.wait_for(run.wait_for_signal("never"), 0.1)
+    except TimeoutError:
+        await run.step("remind", note, file, "remind")
+    async with asyncio.timeout(3_600):
+        return (await run.wait_for_signal("go")).content()
+
+
 class Terms(BaseModel):
     """Release 0.4 stores the field under its alias, and reads the default."""
 

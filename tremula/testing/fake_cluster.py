@@ -82,7 +82,7 @@ class FakeCluster:
         - `raise_errors`: raise a job's exception, after its failure was recorded.
         """
         __tracebackhide__ = True
-        if trio.lowlevel.in_trio_task() or asyncio._get_running_loop() is not None:
+        if trio.lowlevel.in_trio_task() or _is_asyncio_running():
             raise RuntimeError("in an async test, use `await cluster.run_jobs_async(...)`")
         ran = []
         for job, function in claim_jobs(self._state, functions, queue, scheduled):
@@ -116,3 +116,11 @@ class FakeCluster:
             outcome = begun if isinstance(begun, Outcome) else await attempt.finish(begun)
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))
         return ran
+
+
+def _is_asyncio_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

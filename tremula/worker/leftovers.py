@@ -8,12 +8,14 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any, Final
 
+from tremula import private_names
 from tremula.handlers.references import is_user_file
+from tremula.private_names import of_trio
 from tremula.processes.process_tree import ProcessTree
 from tremula.runtime.context import JobContext
 from tremula.runtime.logs import CURRENT_JOB
 
-_POOL_CALLS: Final = ("_WorkItem.run", "WorkerThread._handle_job")  # of asyncio and of trio
+_POOL_CALLS: Final = (private_names.executor_call(), of_trio.pool_call())
 
 _jobs_of_tasks: Final[dict[Any, JobContext]] = {}  # the asyncio tasks that have not ended
 

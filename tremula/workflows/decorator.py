@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
+import sys
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast, overload
@@ -101,6 +103,8 @@ def workflow(
             return type(function)(decorate(function.__func__))
         parameter = _input_parameter(function)
         definition = Definition(function, queue, parameter, deadline_ms, strict_replay)
+        if is_async(function):
+            _load_runtimes()
         handler = _job_function(definition)
         job(queue, name=name, **options)(handler)
         setattr(handler, WORKFLOW, definition)
@@ -152,6 +156,13 @@ def _job_function(declared: Definition) -> Any:
     handler: Any = run_async if is_async(declared.function) else run_sync
     handler.__signature__ = inspect.signature(handler)
     return wraps(declared.function)(handler)
+
+
+def _load_runtimes() -> None:
+    """Check the private names of the loops in use now, before a run would spend its attempts."""
+    for loop in ("asyncio", "trio"):
+        if loop in sys.modules:
+            importlib.import_module(f"tremula.workflows.runtimes.on_{loop}")
 
 
 def _loop_runtime(request: Request) -> LoopRuntime:

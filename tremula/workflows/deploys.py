@@ -92,7 +92,6 @@ async def repeat_unrecorded_timeout(call: Call, root: object, look_ahead: LookAh
         return
     if await look_ahead({following.name}):
         return
-    runtime.note_timeout()
     remaining_s = (runtime.next_timer() or 0) - runtime.now()
     await runtime.sleep(max(0, remaining_s) + INTERRUPTION_MARGIN_S)
 

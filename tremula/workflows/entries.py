@@ -15,6 +15,7 @@ TIMED_OUT: Final = "timed_out"
 CANCELLED: Final = "cancelled"
 
 RESTART_ENTRY: Final = "#restart"
+TIMER_PREFIX: Final = "#timer "  # of a sleep that stands for a timer of asyncio or trio
 GENERATED_ID_PREFIX: Final = "run-"
 INTERRUPTED_ERROR: Final = "Interrupted: the task that awaited it was cancelled"
 """The stored mark of an interrupted entry. Do not reword it.

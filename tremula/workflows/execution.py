@@ -105,7 +105,7 @@ class Execution:
             entry = call.entry
             if entry is not None and entry.fingerprint not in (None, call.fingerprint):
                 await self._report_other_arguments(call)
-            if entry is None or not entry.has_ended:
+            if entry is None or not entry.has_ended or self.scheduler.is_behind_timer(entry):
                 entry = await self._work_until_ended(call)
             result = await self._receive(call, entry)
             has_raised = False
@@ -125,15 +125,19 @@ class Execution:
     async def _work_until_ended(self, call: Call) -> Entry:
         try:
             if call.is_cleanup and self._must_finish(call):
-                return await self._runtime.shield(self._work(call))
-            return await self._work(call)
+                entry = await self._runtime.shield(self._work(call))
+            else:
+                entry = await self._work(call)
         except BaseException as error:
             is_cancelled = any(
                 isinstance(each, self._runtime.cancelled_errors) for each in errors_in(error)
             )
             if is_cancelled:
+                self.scheduler.note_expired_timers()
                 self.scheduler.interruptions.add(call)
             raise
+        self.scheduler.note_expired_timers()
+        return entry
 
     def _must_finish(self, call: Call) -> bool:
         """Check whether a branch's cleanup continues when a sibling's exception cancels the branch.
@@ -149,6 +153,8 @@ class Execution:
         while True:
             entry = call.entry
             if entry is not None and entry.has_ended:
+                if self.scheduler.is_behind_timer(entry):
+                    await self.scheduler.wait_for_timers(call)
                 return entry
             if entry is not None and entry.state == WAITING and call.is_registered(entry):
                 await self.scheduler.wait_for_cluster(call)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from tremula.limits.events import DELAY_MS_MAX
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import INTERRUPTED_ERROR
 from tremula.workflows.journal import Journal
@@ -16,8 +17,8 @@ GRACE_S: Final = 10.0  # how long a run waits for a step that it has left behind
 INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 _THREAD_POLL_S: Final = 0.02
 TIMER_WARNING: Final = (
-    "a timer of asyncio or trio is not durable: it does not wake a suspended run, and each replay"
-    " waits for it again. Pass timeout= to the step or wait, or use run.sleep"
+    "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
+    " replay waits for it again. Pass timeout= to the step or wait, or use run.sleep"
 )
 
 
@@ -64,6 +65,8 @@ class Interruptions:
         if self._journal.has_details:
             self._journal.receipts.insert(0, (call.name, position))
             after_ms = round((at - self._attempt.started_at) * 1000)
+            # A worker of release 0.5 skips no timer, and must wait that much longer in its replay.
+            after_ms = min(after_ms + self._journal.replay.skipped_ms(), DELAY_MS_MAX)
             entry = await call.record("workflow.interrupt", call.name, call.kind, took_ms, after_ms)
         elif call.kind == "step":  # entry version 11 can record only this much, as a failure
             arguments = (call.name, True, took_ms or 0, None, INTERRUPTED_ERROR)

@@ -25,6 +25,7 @@ class Begun(NamedTuple):
     is_cancelled: bool
     submitted_ms: int
     origin: int | None = None
+    has_timers: bool = False
 
 
 class Journal:
@@ -34,7 +35,7 @@ class Journal:
         """`claimed_origin` counts only before entry version 12, which keeps a run's origin."""
         self.attempt = attempt
         self.begun = Begun(*begun[: len(Begun._fields)])
-        self.has_details = len(begun) >= len(Begun._fields)  # the cluster uses entry version 12
+        self.has_details = len(begun) > Begun._fields.index("origin")  # since entry version 12
         self.entries: dict[str, Entry] = {}
         self.replay = Replay([])
         origin = self.begun.origin if self.has_details else claimed_origin

@@ -10,7 +10,7 @@ from enum import IntEnum, auto
 from math import inf
 
 from tremula.workflows.calls import Call
-from tremula.workflows.entries import CANCELLED
+from tremula.workflows.entries import CANCELLED, Entry
 from tremula.workflows.runtimes.base import Event, LoopRuntime
 
 
@@ -59,7 +59,8 @@ class OpenCalls:
         """Put a call into a stage, and return the event that resumes it."""
         self.move(call, stage)
         if stage is Stage.ENDED:
-            heapq.heappush(self._ended, ((*_order_of(call), next(self._arrivals)), call))
+            assert call.entry is not None, "it has ended"
+            heapq.heappush(self._ended, ((*order_of(call.entry), next(self._arrivals)), call))
         self._events[call] = self._runtime.new_event()
         return self._events[call]
 
@@ -73,14 +74,11 @@ class OpenCalls:
         return None
 
 
-def is_new_cancellation(call: Call) -> bool:
-    """Check whether a call's outcome is a cancellation that the function has never received."""
-    entry = call.entry
+def is_new_cancellation(entry: Entry | None) -> bool:
+    """Check whether an outcome is a cancellation that the function has never received."""
     return entry is not None and entry.state == CANCELLED and entry.position is None
 
 
-def _order_of(call: Call) -> tuple[float, ...]:
+def order_of(entry: Entry) -> tuple[float, ...]:
     """Sort outcomes as they were received before, then by age, with new cancellations last."""
-    entry = call.entry
-    assert entry is not None, "it has ended"
-    return (entry.position or inf, is_new_cancellation(call), entry.ended_ms or inf, entry.number)
+    return (entry.position or inf, is_new_cancellation(entry), entry.ended_ms or inf, entry.number)

@@ -7,7 +7,7 @@ from itertools import pairwise, takewhile
 from math import inf
 from typing import Final
 
-from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, Entry
+from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, TIMER_PREFIX, Entry
 
 PATCH_PREFIX: Final = "#patched "
 
@@ -16,20 +16,22 @@ class Replay:
     """Tracks the recorded calls that the function has reached, and the outcomes it has received."""
 
     def __init__(self, entries: Iterable[Entry]) -> None:
-        self.recorded = [
+        outcomes = [
             entry for entry in entries if not entry.name.startswith((RESTART_ENTRY, PATCH_PREFIX))
         ]
+        self.timers = {each.name: each for each in outcomes if each.name.startswith(TIMER_PREFIX)}
+        self.recorded = [entry for entry in outcomes if entry.name not in self.timers]
         self.unreached = {entry.name: entry for entry in self.recorded}
         self._furthest: dict[object, int] = {}  # the highest number that each task has reached
-        order = sorted((entry.position, entry.name) for entry in self.recorded if entry.position)
+        order = sorted((entry.position, entry.name) for entry in outcomes if entry.position)
         names = [name for _, name in order]
         self._predecessors = {name: before for before, name in pairwise([None, *names])}
         self._last_position = order[-1][0] if order else 0
         self._received: set[str | None] = {None}
-        before_branches = list(takewhile(lambda entry: not entry.is_in_branch, self.recorded))
-        self.has_branches = len(before_branches) < len(self.recorded)  # or has started one since
+        before_branches = list(takewhile(lambda entry: not entry.is_in_branch, outcomes))
+        self.has_branches = len(before_branches) < len(outcomes)  # or has started one since
         # An earlier entry may have ended later, beside the branches or in a retry.
-        branched_ms = self.recorded[len(before_branches)].started_ms if self.has_branches else inf
+        branched_ms = outcomes[len(before_branches)].started_ms if self.has_branches else inf
         self._before_branches = {
             entry.name
             for entry in before_branches
@@ -66,6 +68,19 @@ class Replay:
         if name in self._predecessors:
             return self._predecessors[name] in self._received
         return not self.unreached
+
+    def predecessor_of(self, name: str) -> str | None:
+        return self._predecessors.get(name)
+
+    def has_arrived_at(self, timer: Entry) -> bool:
+        """Check whether the function has come as far as when a timer fired, or last waited."""
+        oldest = next(iter(self.unreached.values()), None)
+        return self.is_next(timer.name) and (oldest is None or oldest.number > timer.number)
+
+    def skipped_ms(self) -> int:
+        """Return the total duration of the timers that this attempt has fired early."""
+        fired = (timer for name, timer in self.timers.items() if name in self._received)
+        return sum(max(0, (timer.ended_ms or 0) - timer.started_ms) for timer in fired)
 
     def was_received(self, entry: Entry) -> bool:
         """Check whether the function has received an entry's outcome, in any attempt."""

@@ -10,6 +10,7 @@ import outcome
 from tremula.workflows import deploys
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
+from tremula.workflows.entries import Entry
 from tremula.workflows.interruptions import Interruptions
 from tremula.workflows.journal import Journal
 from tremula.workflows.pending import finish
@@ -55,6 +56,16 @@ class Scheduler:
 
     async def wait_for_interruption(self, call: Call) -> None:
         """Wait until a call is cancelled as the journal says. Return if that does not happen."""
+
+    def note_expired_timers(self) -> None:
+        """Put the timers that have fired ahead of any further outcome."""
+
+    def is_behind_timer(self, entry: Entry) -> bool:
+        """Check whether a wait has ended only after a timer that has yet to fire."""
+        return False
+
+    async def wait_for_timers(self, call: Call) -> None:
+        """Wait until those timers have had their chance to cancel the call."""
 
     async def wait_for_turn(self, call: Call) -> None:
         """Wait until the function may receive a call's outcome. This cannot be cancelled."""

@@ -2,10 +2,11 @@
 
 The calls block, and the worker's task resumes them by these rules, of which the first wins:
 
-1. The function receives one outcome at a time, in the order of the earlier attempts.
+1. The function receives one outcome at a time, in the order of the earlier attempts. A recorded
+   timer of the event loop is such an outcome.
 2. Branches that a failed `gather`, or the end of the function, has left behind are cancelled.
 3. New calls start once those branches have ended and all interruptions are recorded.
-4. If only waits are left, the run is suspended.
+4. If only waits are left, the pending timers are recorded, and the run is suspended.
 
 Between two decisions the tasks get a few rounds of the event loop to react. A function without
 tasks of its own needs only the last rule, so its other calls do not block.
@@ -23,20 +24,21 @@ from tremula.handlers.exceptions import Snooze
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
-from tremula.workflows.entries import WAITING
+from tremula.workflows.entries import CANCELLED, WAITING, Entry
 from tremula.workflows.interruptions import GRACE_S, INTERRUPTION_MARGIN_S, TIMER_WARNING
 from tremula.workflows.journal import Journal
-from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation
+from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation, order_of
 from tremula.workflows.orphans import Orphans
-from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole
+from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole, Timer
 from tremula.workflows.scheduler import POLL_S, Scheduler
+from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
 from tremula.workflows.types import RunCancelled, Suspended
 
 RESULT_ROUNDS: Final = 4  # of the event loop, in which a result reaches a task that waits for it
 SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested task groups
 START_ROUNDS: Final = 8  # in which new tasks, also nested ones, make their first call
 TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
-TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer of the event loop
+TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer that is not durable
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
 
 
@@ -47,6 +49,7 @@ class TaskScheduler(Scheduler):
         super().__init__(journal, cancellation)
         self._runtime = runtime
         self._calls = OpenCalls(runtime)
+        self._timers = Timers(journal, runtime)
         self._replay = journal.replay
         self._has_seen_exception = False  # without one there are no orphans
         self._wakeup = runtime.new_event()
@@ -63,12 +66,15 @@ class TaskScheduler(Scheduler):
     def open(self, call: Call) -> None:
         self._replay.has_branches |= call.is_in_branch
         self._has_seen_exception |= call.is_cleanup
+        self.note_expired_timers()
+        self._timers.note_call()
         self._calls.move(call, Stage.BUSY)
         self._runtime.set_in_call(call.task, True)
         if call.is_in_branch and call.entry is not None:
             self._note_change(RESULT_ROUNDS)  # the first time, its siblings had time to start
 
     def close(self, call: Call, *, has_raised: bool) -> None:
+        self._timers.note_call()
         self._calls.remove(call)
         self._runtime.set_in_call(call.task, False)
         self._has_seen_exception |= has_raised
@@ -82,12 +88,24 @@ class TaskScheduler(Scheduler):
     async def wait_for_cluster(self, call: Call) -> None:
         if self._runtime.is_cancel_pending():  # the run must not be suspended before it is raised
             await self._runtime.sleep(0)
-        self._runtime.note_timeout()
         await self._resumed(self._block(call, Stage.WAITING))
 
     async def wait_for_interruption(self, call: Call) -> None:
-        self._runtime.note_timeout()
         await self._resumed(self._block(call, Stage.INTERRUPTED))
+
+    def note_expired_timers(self) -> None:
+        if self._runtime.has_set_timer:
+            calls = self._calls
+            is_replaying = self._replay.unreached or calls[Stage.INTERRUPTED]
+            self._timers.note_expired(is_racing=bool(calls.all) and not is_replaying)
+
+    def is_behind_timer(self, entry: Entry) -> bool:
+        if not self._replay.timers or entry.position or entry.kind == "step":
+            return False
+        return entry.state != CANCELLED and self._timers.has_due_before(entry)
+
+    async def wait_for_timers(self, call: Call) -> None:
+        await self._resumed(self._block(call, Stage.ENDED))
 
     async def wait_for_turn(self, call: Call) -> None:
         if self._replay.has_branches:
@@ -125,6 +143,11 @@ class TaskScheduler(Scheduler):
         self._changed_at = self._runtime.now()
         self._wakeup.set()
 
+    def _add_timer(self, timer: Timer) -> None:
+        self._timers.add(timer)
+        if self._replay.timers:
+            self._wakeup.set()  # its entry may be due
+
     def _unwind(self) -> None:
         """Resume every call, which then raises Suspended."""
         for call in list(self._calls.all):
@@ -144,6 +167,7 @@ class TaskScheduler(Scheduler):
             self._grace_ends_at = self._runtime.now() + GRACE_S
             self._note_change(0)
 
+        self._runtime.on_timer.append(self._add_timer)
         await self._runtime.supervise(main, self._supervise())
         self._attempt.check()
         assert self._result is not None, "the attempt was not stopped"
@@ -185,7 +209,8 @@ class TaskScheduler(Scheduler):
     async def _poll(self) -> None:
         """Resume the waits that have ended, and notice a cancellation of the run."""
         waiting = self._calls[Stage.WAITING]
-        if self._calls.all and await self._journal.poll([call.name for call in waiting]):
+        names = [call.name for call in waiting] + self._timers.waiting()
+        if (self._calls.all or names) and await self._journal.poll(names):
             self._cancellation.on_requested()
         self._polled_at = self._runtime.now()
         for call in list(waiting):
@@ -202,6 +227,13 @@ class TaskScheduler(Scheduler):
         replay = self._replay
         if calls[Stage.RETURNING]:
             return False
+        self.note_expired_timers()
+        timer = self._timer_to_fire() if replay.timers else None
+        if timer is not None:
+            if not self._settle():  # a task may be about to cancel it
+                self._timers.fire(timer)
+                self._note_change(SETTLE_ROUNDS)
+            return True
         if not calls.all and self._restart is None:
             self._cancel_blocked_function()
             return False
@@ -213,7 +245,7 @@ class TaskScheduler(Scheduler):
         ended = calls.first_ended()
         if not replay.is_next(None if ended is None else ended.name) and self._settle():
             return True  # a task may be on its way to an earlier entry
-        if ended is not None and not is_new_cancellation(ended):
+        if ended is not None and not is_new_cancellation(ended.entry):
             self._resume(ended, Stage.RETURNING)
             return True
         if ended is not None:
@@ -236,6 +268,24 @@ class TaskScheduler(Scheduler):
             return False
         return self._settle() or await self._handle_idle()
 
+    def _timer_to_fire(self) -> DueTimer | None:
+        """Return a recorded timer that is the next outcome."""
+        calls = self._calls
+        due = self._timers.first_due(calls[Stage.INTERRUPTED])
+        if due is None:
+            return None
+        ended = calls.first_ended()
+        if ended is not None and order_of(self._journal.entries[ended.name]) < order_of(due.entry):
+            return None
+        if self._replay.has_arrived_at(due.entry):
+            return due
+        # The missing calls are still to come, or a deploy has removed them.
+        if not calls.all or calls[Stage.NEW] or calls[Stage.BUSY]:
+            return None
+        if any(self._replay.is_next(call.name) for call in calls[Stage.INTERRUPTED]):
+            return None
+        return None if self._timers.has_unrecorded_before(due.timer) else due
+
     def _settle(self) -> bool:
         """Let the tasks run until they are surely blocked. Return False if they have."""
         if not self._replay.has_branches and self._runtime.is_root_alone():
@@ -245,9 +295,10 @@ class TaskScheduler(Scheduler):
         return self._rounds_due > 0
 
     def _has_unrecorded(self) -> bool:
-        return bool(self.interruptions.pending) or self._journal.has_notes
+        return bool(self.interruptions.pending or self._timers.expired) or self._journal.has_notes
 
     async def _record_pending(self) -> None:
+        await self._timers.record_expired()
         await self.interruptions.record()
         await self._journal.send_notes()
 
@@ -291,6 +342,7 @@ class TaskScheduler(Scheduler):
             self._journal.warn(call.name, TIMER_WARNING)
         entry = self._journal.entries[call.name]
         took_ms = entry.interrupted_after_ms or (entry.ended_ms or 0) - entry.started_ms
+        took_ms = max(0, took_ms - self._replay.skipped_ms())
         if self._runtime.now() < self._changed_at + took_ms / 1000 + INTERRUPTION_MARGIN_S:
             return False
         self._resume(call, Stage.BUSY)
@@ -326,21 +378,25 @@ class TaskScheduler(Scheduler):
         waiting = list(self._calls[Stage.WAITING])
         if not waiting:
             return any(map(self._await_interruption, list(self._calls[Stage.INTERRUPTED])))
-        timer = self._runtime.next_timer()
-        if timer is not None:
+        timers = self._runtime.pending_timers()
+        volatile = [timer.due_at for timer in timers if not self._timers.is_durable(timer)]
+        if volatile:
             for call in waiting:
                 self._journal.warn(call.name, TIMER_WARNING)
             # Children may need the worker's slot.
             has_children = any(call.kind == "children" for call in waiting)
-            if timer <= self._changed_at + TIMER_HOLD_S and not has_children:
+            hold_s = SHORTEST_S if has_children else TIMER_HOLD_S
+            if min(volatile) <= self._changed_at + hold_s:
                 return self._journal.has_notes
         if await self._has_timer_just_fired():
             return True
+        self._replay.has_branches |= bool(timers)  # if one fires meanwhile, nothing may start
+        await self._timers.record_pending(dict.fromkeys(timers + self._runtime.pending_timers()))
         raise await self._suspend(waiting)
 
     async def _has_timer_just_fired(self) -> bool:
         """Such a timer is no longer listed, and its cancellation has yet to reach a call."""
-        if self._runtime.is_root_alone():
+        if not self._runtime.has_set_timer and self._runtime.is_root_alone():
             return False
         before = list(self._calls.all)
         for _ in range(TIMER_ROUNDS):

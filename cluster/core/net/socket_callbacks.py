@@ -12,10 +12,14 @@ from collections.abc import Callable
 from typing import Any
 
 import trio
-from trio._core._run import GLOBAL_RUN_CONTEXT
 
 from tremula.net.byte_session import TcpSession, TlsSession
 from tremula.net.dialer import Session
+from tremula.private_names import of_trio
+
+if hasattr(select, "epoll"):
+    of_trio.check_for_socket_callbacks()
+    from trio._core._run import GLOBAL_RUN_CONTEXT
 
 WAIT_S_MAX = 3600.0  # there may be no deadline, but epoll needs a finite number
 

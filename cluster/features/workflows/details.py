@@ -15,8 +15,10 @@ from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import RECEIPTS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+from tremula.workflows.entries import TIMER_PREFIX
 
 SINCE: Final = 12  # entry version
+TIMERS_SINCE: Final = 13
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS workflow_entry_details(
@@ -99,6 +101,11 @@ def set_detail(
         f" AND name = ?4 ON CONFLICT DO UPDATE SET {column} = ?1",
         (value, run.id, run.restarts, name),
     )
+
+
+def is_timer(apply: ApplyContext, name: str) -> bool:
+    """Check whether an entry stands for a timer of the event loop, and so has no call."""
+    return apply.version >= TIMERS_SINCE and name.startswith(TIMER_PREFIX)
 
 
 def is_compensation(apply: ApplyContext, entry: Entry) -> bool:

@@ -27,7 +27,7 @@ from tremula.limits.workflows import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
-from tremula.workflows.entries import CANCELLED, READY, WAITING
+from tremula.workflows.entries import CANCELLED, FAILED, READY, WAITING
 
 _LEASES: Final = (
     f"SELECT events, ({IS_ERASED} AND id = j.id), j.attempt,"
@@ -82,16 +82,26 @@ def open_entry(
     entry = table.entry_named(apply.connection, run, name)
     if entry is not None and entry.kind != kind:
         return malformed(f'"{name}" is a {entry.kind} in the journal, and not a {kind}')
+    if entry is not None and entry.state == FAILED and will_wait and details.is_timer(apply, name):
+        entry.state = READY  # a retry or a deploy has led back into its block
+        entry.failures = None
     if entry is not None and entry.state != READY:
         return entry
     is_long = entry is None and run.next_number - run.first_number >= JOURNAL_ENTRIES_MAX
     if is_long or run.size_bytes >= JOURNAL_BYTES_MAX:
         limit = f"{JOURNAL_ENTRIES_MAX} entries" if is_long else f"{JOURNAL_BYTES_MAX} bytes"
         return Rejection("journal_full", f"a journal has at most {limit}: call run.restart sooner")
-    if will_wait and table.count_waiting(apply.connection, run.id) >= ENTRIES_WAITING_MAX:
+    if will_wait and _count_waiting_like(apply, run, name) >= ENTRIES_WAITING_MAX:
         detail = f"a run waits for at most {ENTRIES_WAITING_MAX} things at a time: use run.map"
         return Rejection("journal_full", detail)
     return entry or Entry(run.id, run.next_number, run.restarts, name, kind, apply.wall_ms)
+
+
+def _count_waiting_like(apply: ApplyContext, run: Run, name: str) -> int:
+    """Count the waiting timers, or else the other waiting entries: each wait may have a timer."""
+    is_timer = details.is_timer(apply, name)
+    rows = apply.execute(f"SELECT name FROM {table.WAITING_ENTRIES}", (run.id,))
+    return sum(details.is_timer(apply, each) == is_timer for (each,) in rows)
 
 
 def is_cancelled(run: Run, call: CallDetails) -> bool:
@@ -175,6 +185,8 @@ def cancel_waiting(apply: ApplyContext, run_id: int, *, spare_compensation: bool
     entries = [Entry(*row) for row in apply.execute(query, (run_id,)).fetchall()]
     if spare_compensation:
         entries = [entry for entry in entries if not details.is_compensation(apply, entry)]
+        # A timer has no call that could raise the cancellation.
+        entries = [entry for entry in entries if not details.is_timer(apply, entry.name)]
     for entry in entries:
         resolve(apply, entry, CANCELLED)
         if entry.started:

@@ -57,6 +57,8 @@ def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
     if apply.version >= details.SINCE:
         origin = origins.origin_of(apply.connection, run.id) if has_cause else NO_ORIGIN
         begun.append(origin.start_revision)
+    if apply.version >= details.TIMERS_SINCE:
+        begun.append(True)
     return begun
 
 

@@ -6,7 +6,7 @@ on from a state that it has undone, and ship an order that it has refunded.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import apsw
 
@@ -18,7 +18,29 @@ from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
-from tremula.workflows.entries import COMPLETED, FAILED, READY, WAITING
+from tremula.workflows.entries import COMPLETED, FAILED, READY, TIMER_PREFIX, WAITING
+
+_FATAL_TIMERS: Final = f"""
+WITH journal AS (
+    SELECT number, state, started_ms, ended_ms, position,
+        instr(name, '{TIMER_PREFIX}') = 1 AS is_timer,
+        is_fatal AND interrupted_after_ms NOT NULL AS is_repeated
+    FROM workflow_entries JOIN workflow_entry_details USING(run, number)
+    WHERE run = ?1 AND number >= ?2
+)
+SELECT * FROM workflow_entries WHERE run = ?1 AND due_ms IS NULL AND number IN (
+    SELECT number FROM journal WHERE is_timer AND (
+        -- It has expired since.
+        (position IS NULL AND state = '{COMPLETED}')
+        -- It has interrupted a call that is now repeated.
+        OR position + 1 IN (SELECT position FROM journal WHERE is_repeated)
+        -- The function has done nothing after it, and has left its waits as they were.
+        OR (position = (SELECT max(position) FROM journal)
+            AND ended_ms > (SELECT max(started_ms) FROM journal))
+    )
+) ORDER BY number DESC LIMIT {ENTRIES_WAITING_MAX}
+"""
+"""Selects the timers that would end a retried run again at once."""
 
 
 @journal.under_lease
@@ -87,6 +109,8 @@ def reopen_fatal_entries(apply: ApplyContext, run: Run) -> None:
         " ORDER BY number LIMIT ?",
         (run.id, run.first_number, ENTRIES_WAITING_MAX),
     ).fetchall()
+    if apply.version >= details.TIMERS_SINCE:
+        rows += apply.execute(_FATAL_TIMERS, (run.id, run.first_number)).fetchall()
     for row in rows:
         entry = table.Entry(*row)
         entry.fatal = Fatal.NO

@@ -72,7 +72,7 @@ def wait(
     if entry.state != READY:
         return [entry.number, entry.state]
     entry.sources = msgpack.packb(sources)
-    if journal.is_cancelled(run, call):
+    if journal.is_cancelled(run, call) and not details.is_timer(apply, name):
         return _save(apply, run, entry, CANCELLED, call)
 
     arrival = look_back.find_oldest(apply, run.id, sources)

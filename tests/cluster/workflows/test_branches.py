@@ -273,7 +273,7 @@ async def test_a_step_sees_the_cancellation_in_the_context(endpoint: str) -> Non
 def test_a_timer_of_the_loop_works_or_is_reported(
     endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A short one fires, and the signal goes to the next wait. A long one only gets a warning."""
+    """A short one fires, and the signal goes to the next wait. A long one suspends the run."""
     timed_out = asyncio.Event()
 
     @workflow("timers")

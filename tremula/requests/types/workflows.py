@@ -60,6 +60,9 @@ class Begun(NamedTuple):
     is_cancelled: Annotated[bool, Doc("Whether the next entry will be cancelled.")]
     submitted_ms: Time
     origin: Annotated[int | None, Doc("The event that started it. Since entry version 12.")] = None
+    has_timers: Annotated[
+        bool, Doc("Whether a sleep named `#timer ...` is a timer. Since entry version 13.")
+    ] = False
 
 
 class StepFailure(TypedDict):

@@ -131,6 +131,25 @@ class Branch(NamedTuple):
     error: BaseException | None
 
 
+class Timer(ABC):
+    """A timer of the event loop that the function has set outside of its steps."""
+
+    def __init__(self, due_at: float) -> None:
+        self.due_at = due_at
+
+    @abstractmethod
+    def is_pending(self) -> bool:
+        """Check that it has neither fired nor been cancelled."""
+
+    @abstractmethod
+    def has_expired(self) -> bool:
+        """Check whether it has fired."""
+
+    @abstractmethod
+    def fire(self) -> None:
+        """Act as if its time had come."""
+
+
 class LoopRuntime(Runtime):
     """An event loop, on which the function can start tasks.
 
@@ -138,7 +157,12 @@ class LoopRuntime(Runtime):
     by the worker is never mistaken for one by the function's own timeouts and task groups.
     """
 
-    root: Any = None
+    def __init__(self, request: Request) -> None:
+        super().__init__(request)
+        self.root: Any = None
+        self.on_timer: list[Callable[[Timer], None]] = []
+        self.has_set_timer = False
+        self._timers: list[Timer] = []
 
     @abstractmethod
     async def supervise(
@@ -157,9 +181,19 @@ class LoopRuntime(Runtime):
     def is_cancel_pending(self) -> bool:
         """Check whether the current task will be cancelled at its next await."""
 
-    @abstractmethod
+    def add_timer(self, timer: Timer) -> None:
+        self.has_set_timer = True
+        self._timers.append(timer)
+        for callback in self.on_timer:
+            callback(timer)
+
+    def pending_timers(self) -> list[Timer]:
+        self._timers = [timer for timer in self._timers if timer.is_pending()]
+        return list(self._timers)
+
     def next_timer(self) -> float | None:
-        """Return when the first timer is due that the function has set outside of steps."""
+        """Return when the first timer is due."""
+        return min((timer.due_at for timer in self.pending_timers()), default=None)
 
     async def next_round(self) -> None:
         """Let each of the function's tasks that is ready run once."""
@@ -171,9 +205,6 @@ class LoopRuntime(Runtime):
     def is_root_alone(self) -> bool:
         """Check whether the function certainly has no other tasks."""
         return False
-
-    def note_timeout(self) -> None:
-        """Remember the timeout around the current task's wait, for `next_timer`."""
 
     # Only asyncio lets a task outlive the code that waits for it.
 

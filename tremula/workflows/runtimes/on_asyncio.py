@@ -8,8 +8,9 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from tremula.private_names import of_asyncio as introspection
 from tremula.tasks.callables import is_async, resolve
-from tremula.workflows.runtimes import asyncio_introspection as introspection
+from tremula.workflows.runtimes import asyncio_timers
 from tremula.workflows.runtimes.base import (
     Branch,
     Event,
@@ -17,7 +18,10 @@ from tremula.workflows.runtimes.base import (
     Request,
     RunningStep,
     TaskRole,
+    Timer,
 )
+
+introspection.check_for_workflows()
 
 T = TypeVar("T")
 
@@ -38,6 +42,8 @@ class AsyncioRuntime(LoopRuntime):
         # The tasks whose cancellation `shield` has held back, with their count of cancellations.
         self._deferred: dict[asyncio.Task[Any], int] = {}
         self._is_cleanup: dict[asyncio.Task[Any], bool] = {}
+        self._has_ended = False
+        asyncio_timers.observe(self._loop)
 
     def now(self) -> float:
         return self._loop.time()
@@ -66,12 +72,14 @@ class AsyncioRuntime(LoopRuntime):
     ) -> None:
         async def run_root() -> None:
             self.root = self.current_task()
+            asyncio_timers.OBSERVER.set(self.add_timer)
             await main()
 
         root = self._loop.create_task(run_root(), context=_context_for(self))
         try:
             await supervisor
         finally:
+            self._has_ended = True
             for task in self._shielded:
                 task.cancel()
             if root.cancel():
@@ -156,8 +164,13 @@ class AsyncioRuntime(LoopRuntime):
     def has_timeout(self) -> bool:
         return self.next_timer() is not None
 
-    def next_timer(self) -> float | None:
-        return min(introspection.timers(_FUNCTION_OF, self), default=None)
+    def set_in_call(self, task: Any, is_in_call: bool) -> None:
+        if _FUNCTION_OF.get() is self:  # the garbage collector closes calls in any context
+            asyncio_timers.OBSERVER.set(None if is_in_call else self.add_timer)
+
+    def add_timer(self, timer: Timer) -> None:
+        if _FUNCTION_OF.get() is self and not self._has_ended:  # a task can outlive the function
+            super().add_timer(timer)
 
     def is_cleanup_task(self, task: Any) -> bool:
         if task not in self._is_cleanup:  # as of its first call

@@ -9,13 +9,37 @@ from typing import Any, Final, TypeVar
 import trio
 from trio.lowlevel import Task
 
+from tremula.private_names import of_trio
 from tremula.tasks.callables import await_future, is_async, resolve
-from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep
+from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep, Timer
 from tremula.workflows.runtimes.trio_task_order import TaskOrder
+
+of_trio.check_for_workflows()
 
 T = TypeVar("T")
 
 _ROUNDS_MAX: Final = 32  # so that a task that polls cannot hold up the scheduler
+
+
+class _Deadline(Timer):
+    """The deadline of a cancel scope. trio's sleeps are such scopes too."""
+
+    def __init__(self, scope: trio.CancelScope) -> None:
+        super().__init__(scope.deadline)
+        self._scope = scope
+
+    def is_pending(self) -> bool:
+        scope = self._scope
+        if not of_trio.is_entered(scope) or scope.cancel_called:
+            return False
+        return scope.deadline == self.due_at
+
+    def has_expired(self) -> bool:
+        scope = self._scope
+        return scope.cancel_called and scope.deadline == self.due_at <= trio.current_time()
+
+    def fire(self) -> None:
+        self._scope.cancel()
 
 
 class TrioRuntime(LoopRuntime):
@@ -28,7 +52,11 @@ class TrioRuntime(LoopRuntime):
         self._supervisor = trio.lowlevel.current_task()
         self._is_stopping = False
         self._shields: dict[trio.CancelScope, None] = {}
-        self._order = TaskOrder()
+        self._order = TaskOrder(on_blocked=self._find_scopes)
+        self._scope = trio.CancelScope(shield=True)  # around the function
+        self._deadlines: dict[
+            trio.CancelScope, float
+        ] = {}  # of the function's scopes, as last seen
         self._clock = trio.lowlevel.current_clock()
         self._is_simulated = hasattr(self._clock, "autojump_threshold")
 
@@ -59,11 +87,9 @@ class TrioRuntime(LoopRuntime):
     async def supervise(
         self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
     ) -> None:
-        scope = trio.CancelScope(shield=True)
-
         async def run_root() -> None:
             self.root = self.current_task()
-            with scope:
+            with self._scope:
                 await self._order.run_root(main())
 
         failure = None
@@ -75,7 +101,7 @@ class TrioRuntime(LoopRuntime):
                 failure = error  # raised below, so that the nursery does not wrap it in a group
             self._is_stopping = True
             if self.root is None or self._order.tasks:
-                scope.cancel()
+                self._scope.cancel()
             for shield in self._shields:
                 shield.shield = False
         self._is_stopping = False
@@ -129,16 +155,26 @@ class TrioRuntime(LoopRuntime):
         state = self._order.tasks.get(task)
         if state is not None:
             state.is_in_call = is_in_call
-            state.deadline = inf
+            if is_in_call:
+                self._find_scopes(task)
 
-    def note_timeout(self) -> None:
-        state = self._order.tasks.get(self.current_task())
-        if state is not None:
-            state.deadline = trio.current_effective_deadline()
+    def _find_scopes(self, task: Task) -> None:
+        for scope in of_trio.scopes_around(task, within=self._scope):
+            self._note_deadline(scope)
 
-    def next_timer(self) -> float | None:
-        deadlines = (state.deadline for state in self._order.tasks.values())
-        return min(filter(isfinite, deadlines), default=None)
+    def _note_deadline(self, scope: trio.CancelScope) -> None:
+        if self._deadlines.get(scope) != scope.deadline:
+            self._deadlines[scope] = scope.deadline
+            if isfinite(scope.deadline):
+                self.add_timer(_Deadline(scope))
+
+    def pending_timers(self) -> list[Timer]:
+        for scope in list(self._deadlines):
+            if of_trio.is_entered(scope):
+                self._note_deadline(scope)  # another task may have moved it
+            else:
+                del self._deadlines[scope]
+        return super().pending_timers()
 
     def is_cleanup_task(self, task: Any) -> bool:
         return task in self._order.tasks and self._order.tasks[task].is_cleanup

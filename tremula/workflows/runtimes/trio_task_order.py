@@ -13,7 +13,6 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from math import inf
 from typing import Any, Final
 
 import trio
@@ -29,13 +28,13 @@ class TaskState:
     number: int
     is_cleanup: bool  # it was started while an exception was being handled
     is_in_call: bool = False  # so the scheduler decides when it resumes
-    deadline: float = inf  # of the cancel scopes in which it was last blocked
 
 
 class TaskOrder:
     """The tasks of one call of a workflow function."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_blocked: Callable[[Task], None]) -> None:
+        self._on_blocked = on_blocked  # in the function's own code
         self.tasks: dict[Task, TaskState] = {}
         self.round_ended: trio.Event | None = None  # while any task is ready
         self._numbers = itertools.count()
@@ -86,7 +85,7 @@ class TaskOrder:
                 if needs_turn:
                     self._pass_turn()
             if not state.is_in_call:
-                state.deadline = trio.current_effective_deadline()
+                self._on_blocked(task)
             try:
                 value = yield trap
                 resume = coroutine.send

@@ -1,0 +1,136 @@
+"""The private names of asyncio, by the part of Tremula that needs them.
+
+Workflows must know how their tasks wait for each other, for which there is no public interface.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from typing import Any, Final
+
+from tremula.private_names import require, unsupported
+
+_LIBRARY: Final = f"the asyncio of Python {sys.version.split()[0]}"
+
+
+def waiters_of(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
+    """Yield the tasks and futures that the end of a task or future would advance."""
+    for callback, _ in future._callbacks or ():
+        for candidate in _referenced_by(callback):
+            if isinstance(candidate, asyncio.Future) and candidate is not future:
+                yield candidate
+
+
+def _referenced_by(callback: Any) -> list[object]:
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.TaskGroup):
+        return [owner._parent_task]  # type: ignore[attr-defined]
+    if owner is not None:  # a task that awaits it
+        return [owner]
+    if isinstance(callback, partial):  # `wait_for` of Python 3.11
+        return list(callback.args)
+    if getattr(callback, "__module__", None) == "asyncio.tasks":  # `gather`, `wait` and `shield`
+        cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
+        return [cell.cell_contents for name, cell in cells if name in ("outer", "waiter")]
+    return []
+
+
+def is_failed_gather(future: asyncio.Future[Any]) -> bool:
+    """Check whether a waiter is a `gather` that has ended before all of its children."""
+    return future.done() and hasattr(future, "_children")
+
+
+def blocker_of(task: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+    """Return the plain future that a task waits for, directly or through other tasks."""
+    blocker: asyncio.Future[Any] | None = task
+    while isinstance(blocker, asyncio.Task):
+        blocker = blocker._fut_waiter  # type: ignore[attr-defined]
+    return None if blocker is None or blocker.done() else blocker
+
+
+def is_handling_exception(task: asyncio.Future[Any]) -> bool:
+    """Check whether a task is blocked inside an `except` or `finally` block with an exception."""
+    coroutine = task.get_coro() if isinstance(task, asyncio.Task) else None
+    while inspect.iscoroutine(coroutine):
+        # A suspended coroutine refers to that exception last, after its variables and its stack.
+        if isinstance(gc.get_referents(coroutine)[-1], BaseException):
+            return True
+        coroutine = coroutine.cr_await
+    return False
+
+
+def check_for_workflows() -> None:
+    """Try the functions above on real tasks, because a name can stay while its meaning changes."""
+
+    def run() -> None:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            runner.run(_probe())
+
+    with ThreadPoolExecutor(1) as pool:  # this thread may be running a loop
+        pool.submit(run).result()
+
+
+async def _probe() -> None:
+    blocker = asyncio.get_running_loop().create_future()
+
+    async def block_on(wait: Callable[[], Awaitable[Any]]) -> None:
+        await wait()
+
+    async def clean_up() -> None:
+        try:
+            raise LookupError
+        except LookupError:
+            await blocker
+
+    plain = asyncio.create_task(block_on(lambda: blocker))
+    cleanup = asyncio.create_task(block_on(clean_up))
+    waiting = asyncio.create_task(asyncio.wait([blocker]))
+    timed = asyncio.create_task(asyncio.wait_for(blocker, 3_600))
+    await asyncio.sleep(0)
+    _expect("Future._callbacks", lambda: plain in waiters_of(blocker))
+    _expect("Task._fut_waiter", lambda: blocker_of(plain) is blocker)
+    _expect("the callback of wait", lambda: blocker_of(waiting) in list(waiters_of(blocker)))
+    _expect(
+        "the callback of wait_for", lambda: blocker_of(timed) in [blocker, *waiters_of(blocker)]
+    )
+    _expect("the callback of shield", lambda: asyncio.shield(blocker) in waiters_of(blocker))
+    _expect(
+        "the exception state of a coroutine",
+        lambda: is_handling_exception(cleanup) and not is_handling_exception(plain),
+    )
+    gathered = asyncio.gather(blocker, return_exceptions=True)
+    _expect("the callback of gather", lambda: gathered in waiters_of(blocker))
+    blocker.set_result(None)
+    await gathered
+    _expect("_GatheringFuture._children", lambda: is_failed_gather(gathered))
+
+    group = asyncio.TaskGroup()
+    await group.__aenter__()  # `async with` would wrap the error in a group
+    child = group.create_task(asyncio.sleep(0))
+    _expect("TaskGroup._parent_task", lambda: asyncio.current_task() in list(waiters_of(child)))
+    await group.__aexit__(None, None, None)
+
+
+def _expect(what: str, holds: Callable[[], bool]) -> None:
+    try:
+        is_unchanged = holds()
+    except Exception as error:
+        raise unsupported(_LIBRARY, what) from error
+    if not is_unchanged:
+        raise unsupported(_LIBRARY, what)
+
+
+def check_for_simulator() -> None:
+    """Check the names in simulation/testing/virtual_loop.py."""
+    require(_LIBRARY, asyncio, ["_get_running_loop", "_set_running_loop", "tasks._GatheringFuture"])
+    overridden = ["_selector", "_write_to_self", "_process_events", "_check_closed"]
+    with closing(asyncio.SelectorEventLoop()) as loop:
+        require(_LIBRARY, loop, ["_ready", "_scheduled", *overridden])
+        require(_LIBRARY, asyncio.gather(loop.create_future()), ["_children"])

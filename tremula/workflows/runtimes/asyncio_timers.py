@@ -1,0 +1,78 @@
+"""Observe the timers that a workflow function sets on an asyncio loop.
+
+No loop lists its timers publicly, and uvloop does not list them at all. So this wraps the two
+methods that set one. Calls from other code pass through.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from typing import Any, Final
+
+from tremula.workflows.runtimes.base import Timer
+
+OBSERVER: Final[ContextVar[Callable[[Timer], None] | None]] = ContextVar("observer", default=None)
+"""Gets the timers that are set in this context."""
+
+
+def observe(loop: Any) -> None:
+    """Make a loop report its timers to OBSERVER from now on."""
+    if hasattr(loop, "tremula_observes_timers"):
+        return
+    loop.call_at = _observed_call_at(loop.call_at)
+    loop.call_later = _observed_call_later(loop.call_later, loop)
+    loop.tremula_observes_timers = True
+
+
+def _observed_call_at(original: Callable[..., Any]) -> Callable[..., Any]:
+    def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        observer = OBSERVER.get()
+        if observer is None:
+            return original(when, callback, *args, context=context)
+        timer = _LoopTimer(original, when, partial(callback, *args), context or copy_context())
+        observer(timer)
+        return timer.handle
+
+    return call_at
+
+
+def _observed_call_later(original: Callable[..., Any], loop: Any) -> Callable[..., Any]:
+    def call_later(delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        if OBSERVER.get() is None:
+            return original(delay, callback, *args, context=context)
+        return loop.call_at(loop.time() + delay, callback, *args, context=context)
+
+    return call_later
+
+
+class _LoopTimer(Timer):
+    def __init__(
+        self,
+        call_at: Callable[..., asyncio.TimerHandle],
+        due_at: float,
+        callback: Callable[[], object],
+        context: Context,
+    ) -> None:
+        super().__init__(due_at)
+        self._callback = callback
+        self._context = context
+        self._has_fired = False
+        # In an empty context, because uvloop's `call_at` uses `call_later`.
+        self.handle = Context().run(partial(call_at, due_at, self._run, context=context))
+
+    def is_pending(self) -> bool:
+        return not (self._has_fired or self.handle.cancelled())
+
+    def has_expired(self) -> bool:
+        return self._has_fired
+
+    def fire(self) -> None:
+        asyncio.get_running_loop().call_soon(self._run, context=self._context)
+
+    def _run(self) -> None:
+        if self.is_pending():
+            self._has_fired = True
+            self._callback()

@@ -1,0 +1,174 @@
+"""Make the timers of asyncio and trio durable (docs/adr/0068).
+
+A timer is recorded as a sleep if it is pending when the run is suspended, or if it expires during a
+call. A replay sets it again, and the scheduler fires it early, at its place among the outcomes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from math import ceil, inf
+from typing import Final, NamedTuple
+
+from tremula.limits.events import DELAY_MS_MAX
+from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.workflows.calls import Call
+from tremula.workflows.entries import COMPLETED, TIMER_PREFIX, WAITING, Entry
+from tremula.workflows.journal import Journal
+from tremula.workflows.open_calls import order_of
+from tremula.workflows.runtimes.base import LoopRuntime, Timer
+from tremula.workflows.waits import SleepCall
+
+SHORTEST_S: Final = 0.075  # a shorter timer would fire by itself in the middle of a replay
+TICKS_MAX: Final = 100  # timers of one journal that lead to no call, as in a polling loop
+_CLOCK_ERROR_S: Final = 0.01
+
+_UNNAMED_WARNING: Final = (
+    "a timer of asyncio or trio is matched by its duration, so a deploy that changes the duration"
+    " starts it again. A wait's timeout= and run.sleep are matched by name"
+)
+
+
+class DueTimer(NamedTuple):
+    """A recorded timer whose time has passed."""
+
+    entry: Entry
+    timer: Timer | None  # None if a deploy has removed it
+
+
+class Timers:
+    """The timers of one call of a workflow function, and their entries."""
+
+    def __init__(self, journal: Journal, runtime: LoopRuntime) -> None:
+        self._journal = journal
+        self._runtime = runtime
+        self._counts: Counter[int] = Counter()
+        self._names: dict[Timer, str] = {}
+        self._watched: dict[Timer, None] = {}  # were pending at the last check
+        self.expired: list[tuple[str, int]] = []  # names and positions that are not recorded yet
+        self._unmatched = set(journal.replay.timers)
+        self._ticks = 0
+        self._is_ticking = False  # no call has begun or ended since a timer fired
+
+    def add(self, timer: Timer) -> None:
+        """Name a new timer by its duration, in whole seconds because that is measured."""
+        duration_s = timer.due_at - self._runtime.now()
+        if not SHORTEST_S <= duration_s < DELAY_MS_MAX / 1000:
+            return
+        seconds = ceil(duration_s - _CLOCK_ERROR_S)
+        self._counts[seconds] += 1
+        name = f"{TIMER_PREFIX}{seconds}s#{self._counts[seconds]}"
+        self._names[timer] = name
+        self._watched[timer] = None
+        self._unmatched.discard(name)
+
+    def note_call(self) -> None:
+        self._is_ticking = False
+
+    def is_durable(self, timer: Timer) -> bool:
+        """Check whether a timer would wake the run."""
+        if not self._journal.begun.has_timers or timer not in self._names:
+            return False
+        is_polling = self._is_ticking and self._ticks >= TICKS_MAX
+        return not is_polling or self._entry_of(timer) is not None
+
+    def waiting(self) -> list[str]:
+        """Return the names of the recorded timers that are not due."""
+        entries = self._journal.entries
+        return [name for name in self._journal.replay.timers if entries[name].state == WAITING]
+
+    def first_due(self, interrupted: Iterable[Call]) -> DueTimer | None:
+        """Return the timer to fire next, given the calls that wait for their interruption."""
+        replay = self._journal.replay
+        due = self._due()
+        for call in interrupted:
+            cause = replay.predecessor_of(call.name)
+            if cause is not None and cause in self._unmatched:  # a deploy has changed or removed it
+                replacement = next(iter(self._unrecorded()), None)
+                due.append(DueTimer(self._journal.entries[cause], replacement))
+        return min(due, key=lambda each: order_of(each.entry), default=None)
+
+    def has_due_before(self, entry: Entry) -> bool:
+        """Check whether a timer has yet to fire that was due before an entry ended."""
+        return any(order_of(each.entry) < order_of(entry) for each in self._due())
+
+    def has_unrecorded_before(self, timer: Timer | None) -> bool:
+        due_at = inf if timer is None else timer.due_at
+        return any(each.due_at < due_at for each in self._unrecorded())
+
+    def fire(self, due: DueTimer) -> None:
+        self._journal.receive(due.entry.name)
+        self._unmatched.discard(due.entry.name)
+        self._count_tick()
+        if due.timer is not None:
+            self._watched.pop(due.timer, None)
+            due.timer.fire()
+
+    def _count_tick(self) -> None:
+        if self._is_ticking:
+            self._ticks += 1
+        self._is_ticking = True
+
+    def note_expired(self, *, is_racing: bool) -> None:
+        """Give a position to the timers that have fired by themselves. One without an entry needs
+        it only if it has raced with a call, which would win in a replay."""
+        replay = self._journal.replay
+        for timer in [each for each in self._watched if not each.is_pending()]:
+            del self._watched[timer]
+            if not (timer.has_expired() and self.is_durable(timer)):
+                continue
+            name = self._names[timer]
+            if name in self._journal.entries:
+                self._journal.receive(name)
+                self._count_tick()
+            elif is_racing:
+                replay.has_branches = True
+                self.expired.append((name, replay.receive(name) or 0))
+                self._count_tick()
+
+    async def record_expired(self) -> None:
+        while self.expired:
+            name, position = self.expired[0]
+            self._journal.receipts.insert(0, (name, position))
+            await self._sleep(name).start()
+            del self.expired[0]
+
+    async def record_pending(self, pending: Iterable[Timer]) -> None:
+        """Let these timers wake the run, and no others."""
+        self._watched.clear()  # what they cause from now on is left to the next attempt
+        durable = sorted(filter(self.is_durable, pending), key=lambda timer: timer.due_at)
+        by_name = {self._names[timer]: timer for timer in durable[:ENTRIES_WAITING_MAX]}
+        for name in self.waiting():
+            if name not in by_name:
+                await self._sleep(name).record("workflow.interrupt", name, "sleep", None, 0)
+        for name, timer in by_name.items():
+            entry = self._entry_of(timer)
+            if entry is not None and entry.state in (WAITING, COMPLETED):
+                continue
+            remaining_ms = ceil((timer.due_at - self._runtime.now()) * 1000)
+            await self._sleep(name, max(0, remaining_ms)).start()
+            if name.endswith("#1"):  # once for each duration
+                self._journal.warn(name, _UNNAMED_WARNING)
+
+    def _sleep(self, name: str, duration_ms: int = 0) -> SleepCall:
+        call = SleepCall(self._journal, name, duration_ms=duration_ms)
+        call.is_in_branch = True  # so that all later outcomes get a position
+        return call
+
+    def _entry_of(self, timer: Timer) -> Entry | None:
+        return self._journal.entries.get(self._names.get(timer, ""))
+
+    def _due(self) -> list[DueTimer]:
+        due = []
+        for timer in self._runtime.pending_timers():
+            entry = self._entry_of(timer)
+            if entry is not None and (entry.position or entry.state == COMPLETED):
+                due.append(DueTimer(entry, timer))
+        return due
+
+    def _unrecorded(self) -> list[Timer]:
+        """Return the timers that a suspension would add to the journal, the earliest first."""
+        durable = filter(self.is_durable, self._runtime.pending_timers())
+        unrecorded = (timer for timer in durable if self._entry_of(timer) is None)
+        return sorted(unrecorded, key=lambda timer: timer.due_at)
