@@ -375,7 +375,7 @@ class AsyncioClient(
         submitted = await async_method(Client.submit_many)(self, jobs, **wait)
         return [self._submitted(each) for each in submitted]
 
-    def _link(self) -> Link | None:
+    def _any_link(self) -> Link | None:
         try:
             asyncio.get_running_loop()
         except RuntimeError:

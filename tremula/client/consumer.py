@@ -158,9 +158,9 @@ class Consumer:
                 with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT_S, shield=True):
                     self._intake.stop_fetching()
                     await self.flush()
-                    await self._leave()
                     if self._warnings is not None:
                         await self._warnings.check_losses()
+                    await self._leave()  # last, or it would notice that and join again
                 if self._warnings is not None and not self._intake.is_flushed:
                     log.warning(
                         'group "%s": closing with unconfirmed acks, so events may be redelivered',

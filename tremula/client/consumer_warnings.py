@@ -13,6 +13,7 @@ from tremula.lazy_imports import trio
 from tremula.protocol import LOCAL
 
 CHECK_INTERVAL_S: Final = 3.0
+CHECK_TIMEOUT_S: Final = 1.0  # a consumer that closes needs the rest of its time to leave
 
 
 class ConsumerWarnings:
@@ -37,7 +38,8 @@ class ConsumerWarnings:
     async def check_losses(self) -> None:
         """Read the group's count of lost events from the node that delivers the others."""
         request, arguments = self._requesting.request, [self._group, LOCAL]
-        with suppress(TremulaError):  # the consumer's own requests report those
+        # The consumer's own requests report any error.
+        with trio.move_on_after(CHECK_TIMEOUT_S), suppress(TremulaError):
             try:
                 total = await request("group.lost", arguments)
             except UnknownRequest:  # a node of 0.5 or older

@@ -336,16 +336,16 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     @property
     def node(self) -> str | None:
         """The name of the connected node, if any."""
-        link = self._link()
+        link = self._any_link()
         return None if link is None else link.node_info.get("node")
 
     @property
     def cluster_id(self) -> str | None:
         """The cluster ID of the connected node, if any."""
-        link = self._link()
+        link = self._any_link()
         return None if link is None else link.cluster_id
 
-    def _link(self) -> Link | None:
+    def _any_link(self) -> Link | None:
         return self._lifetime.link
 
     @classmethod

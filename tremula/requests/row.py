@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from functools import cached_property
 from importlib import import_module
 from inspect import signature
 from typing import Any, Final, NamedTuple, Self, get_type_hints
-
-from tremula.lazy_imports import cached_property
 
 
 class Kind(Enum):
@@ -136,10 +135,12 @@ class Request(_Columns):
             for name, each in signature(self._declaration).parameters.items()
         )
 
-    @cached_property
+    @property
     def argument_names(self) -> tuple[str, ...]:
         """The names of `arguments`, without the cost of importing their types."""
-        return tuple(signature(self._declaration).parameters)
+        # Not cached: a client's forked child could inherit the lock of Python 3.11's cache.
+        code = self._declaration.__code__
+        return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
 
     @property
     def argument_annotations(self) -> dict[str, str]:

@@ -23,6 +23,7 @@ from tremula.client.blocking import open_client
 from tremula.client.connector import LOCAL_ENDPOINTS, parse_endpoints
 from tremula.errors import Closed
 
+FORK_WITH_THREADS = "ignore:This process:DeprecationWarning"  # from Python 3.12
 FORKING = """
 import os, sys
 from cluster.client.blocking import open_client
@@ -65,7 +66,7 @@ def test_a_client_works_in_a_forked_process(endpoint: str, tmp_path: Path) -> No
     program = tmp_path / "forking.py"
     program.write_text(FORKING)
     run = subprocess.run(
-        [sys.executable, program, endpoint],
+        [sys.executable, "-W", FORK_WITH_THREADS, program, endpoint],
         capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
     )  # fmt: skip
     assert (run.returncode, run.stderr) == (0, "")

@@ -35,6 +35,8 @@ def test_windows_skips_only_what_the_client_does_not_import() -> None:
     skipped = {
         each.name.replace("-", "_")
         for each in map(Requirement, project["dependencies"])
-        if each.marker and not each.marker.evaluate({"sys_platform": "win32"})
+        if each.marker
+        and each.marker.evaluate()
+        and not each.marker.evaluate({"sys_platform": "win32"})
     }
     assert {"uvloop", "cryptography"} <= skipped <= set(MODULES)

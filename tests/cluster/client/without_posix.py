@@ -35,7 +35,7 @@ def remove_posix() -> None:
     sys.modules.update(dict.fromkeys(MODULES))
     for module, names in NAMES.items():
         for name in names.split():
-            delattr(module, name)
+            vars(module).pop(name, None)  # some builds of Python lack it anyway
     epoll, connect_ex = select.epoll, socket.socket.connect_ex
 
     def epoll_for_trio() -> select.epoll:
