@@ -1,11 +1,19 @@
 """The configuration of the Django application."""
 
+import os
+
 from django.apps import AppConfig
 from django.db import connections, router
 from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import pre_migrate
 
 from tremula.django.tables import create_tables
+from tremula.worker import FILES_VARIABLE
+
+if FILES_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
+    from tremula.worker.output_files import shared_files
+
+    shared_files()
 
 
 class TremulaConfig(AppConfig):

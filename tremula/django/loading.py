@@ -24,7 +24,7 @@ def import_task_modules(allowed: Collection[str]) -> None:
         if is_needed and module_has_submodule(app.module, "tasks"):
             try:
                 import_module(module)
-            except Exception as error:  # it may be meant for workers with other libraries
+            except (Exception, SystemExit) as error:  # it may be meant for other workers
                 log.warning("cannot import %s: %r", module, error)
 
 

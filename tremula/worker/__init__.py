@@ -6,5 +6,10 @@
           runner        runs one sync job at a time, or several async ones
 
 `supervisor`, `pool`, `child`, `keeper` and `template` run in the first process; `template_main`,
-`runner` and `loops` in the others.
+`runner`, `loops` and `cleanup` in the others.
 """
+
+from typing import Final
+
+FILES_VARIABLE: Final = "_TREMULA_WORKER_FILES"
+"""Has the descriptors of `SharedFiles`. Windows can import this, unlike `protocol`."""

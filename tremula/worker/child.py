@@ -34,6 +34,7 @@ from tremula.worker.template import Template
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
 EXIT_S_MAX: Final = 30.0  # for the shut-down callbacks
+THREADS_S_MAX: Final = 5.0  # of that time, for the threads that are no daemons
 RESTART_DELAY_MS: Final = 2_000  # for a job whose process did not start
 
 
@@ -118,12 +119,13 @@ class Child:
             self._keeper.stop(kill_at)
         self.send(protocol.STOP, job_id)
 
-    def retire(self) -> None:
-        """Take no more jobs, and exit after the last one."""
+    def retire(self, within_s: float = inf) -> None:
+        """Take no more jobs, and exit after the last one. The caller enforces `within_s`."""
         self._is_retired = True
         if len(self.attempts) == len(self._held):
             self.was_dismissed = True
-            self.send(protocol.EXIT)
+            threads_s = 0 if self._held else min(THREADS_S_MAX, within_s / 2)
+            self.send(protocol.EXIT, threads_s)
             exit_s = EXIT_S_MAX if self.is_ready else 0
             self._kill_at = min(self._kill_at, trio.current_time() + exit_s)
 

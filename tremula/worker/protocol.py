@@ -1,8 +1,8 @@
 """The messages between the processes of a worker.
 
-The template sends one frame, [[route, ...], whether it has starters, [folder, ...]], and then
-forks a child for each three descriptors that it receives: the keeper's socket, the runner's
-socket and the `Board`.
+The template sends one frame, [[route, ...], whether it has starters, [source folder, ...],
+[temporary folder, ...]], and then forks a child for each three descriptors that it receives: the
+keeper's socket, the runner's socket and the `Board`.
 
 From the supervisor to a runner:
 
@@ -10,7 +10,7 @@ From the supervisor to a runner:
     [CANCEL, job id]        set `job.cancelled`
     [STOP, job id]          cancel an async function; STOP_SIGNAL interrupts a sync one
     [START_RUNS]            run the `on=` starters of the workflows
-    [EXIT]                  run the shut-down callbacks, and exit
+    [EXIT, seconds]         run the shut-down callbacks, wait this long for threads, and exit
 
 From a runner to the supervisor:
 

@@ -6,7 +6,6 @@ it may fork and set signal handlers. Async functions run in the threads of `Loop
 
 from __future__ import annotations
 
-import atexit
 import faulthandler
 import inspect
 import os
@@ -48,6 +47,7 @@ from tremula.tasks.signal_handlers import replace_handler
 from tremula.tasks.tracing import Span
 from tremula.values.encoding import keep_tail
 from tremula.worker import protocol
+from tremula.worker.cleanup import Cleanup
 from tremula.worker.leftovers import has_leftovers, track_asyncio_tasks
 from tremula.worker.loops import Loops, shown_on
 from tremula.worker.protocol import Board
@@ -102,9 +102,15 @@ class _Running:
 
 class _Runner:
     def __init__(
-        self, program: Program, handlers: Sequence[Handler], channel: _Channel, board: Board
+        self,
+        program: Program,
+        handlers: Sequence[Handler],
+        cleanup: Cleanup,
+        channel: _Channel,
+        board: Board,
     ) -> None:
         self._program = program
+        self._cleanup = cleanup
         self._handlers = {(each.queue, each.names): each for each in handlers}
         self._are_async = {key: is_async(each.function) for key, each in self._handlers.items()}
         self._channel = channel
@@ -120,10 +126,11 @@ class _Runner:
         for when, function in CALLBACKS:
             if when == "startup":
                 self._call_back(function)
+        self._cleanup.after_startup()
         self._channel.send(
             pack(protocol.READY, [each.describe() for each in self._handlers.values()])
         )
-        self._serve()
+        threads_s = self._serve()
         for when, function in reversed(CALLBACKS):
             if when == "shutdown":
                 try:
@@ -132,18 +139,21 @@ class _Runner:
                     log.exception("a shut-down callback failed")
         for clients in self._clients.values():
             clients.close()
+        self._cleanup.before_exit(threads_s)
 
     def _call_back(self, function: Callable[[], object]) -> None:
         returned = function()
         if inspect.isawaitable(returned):
             self._loops.wait(choose_loop(function), returned)
 
-    def _serve(self) -> None:
+    def _serve(self) -> float:
+        """Obey the supervisor until EXIT, and return the time that threads get to end."""
         reader = FrameReader(protocol.FRAME_BYTES_MAX)
         while data := os.read(self._channel.descriptor, protocol.READ_BYTES):
             messages = list(reader.feed(data))
-            if (protocol.EXIT,) in messages:
-                return
+            for message in messages:
+                if message[0] == protocol.EXIT:
+                    return float(message[1])
             for kind, *fields in messages:
                 if kind == protocol.RUN:
                     copy_context().run(self._begin, *fields)
@@ -154,6 +164,7 @@ class _Runner:
                     if kind == protocol.STOP:
                         running.was_stopped = True
                         running.cancel_task()
+        return 0
 
     def _begin(
         self,
@@ -233,6 +244,7 @@ class _Runner:
     def _end(self, running: _Running, job: JobContext, outcome: Outcome | None) -> None:
         """Hot path."""
         del self._running[running.job_id]
+        self._cleanup.after_job(running.job_id, is_idle=not self._running)
         is_dirty = False
         if running.was_stopped:
             if isinstance(outcome, Failed) and isinstance(outcome.cause, Stopped):
@@ -278,7 +290,9 @@ class _Runner:
             nursery.cancel_scope.cancel()
 
 
-def run_jobs(program: Program, handlers: Sequence[Handler], channel: int, board: int) -> NoReturn:
+def run_jobs(
+    program: Program, handlers: Sequence[Handler], cleanup: Cleanup, channel: int, board: int
+) -> NoReturn:
     """Serve the supervisor, and exit without returning into the template's frames."""
     os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
@@ -291,8 +305,7 @@ def run_jobs(program: Program, handlers: Sequence[Handler], channel: int, board:
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     status = 1
     try:
-        _Runner(program, handlers, _Channel(channel), Board(board)).run()
-        atexit._run_exitfuncs()
+        _Runner(program, handlers, cleanup, _Channel(channel), Board(board)).run()
         status = 0
     except BaseException:
         log.exception("a process of the worker has failed")

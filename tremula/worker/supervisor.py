@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
@@ -20,7 +22,9 @@ from tremula.errors import TremulaError
 from tremula.runtime.logs import log
 from tremula.tasks.callables import errors_in
 from tremula.worker.health import serve_health
+from tremula.worker.import_state import exclusive_exit_functions
 from tremula.worker.log_thread import log_in_thread
+from tremula.worker.output_files import shared_files
 from tremula.worker.pool import Pool
 from tremula.worker.protocol import SUPERVISORS_SIGNALS
 from tremula.worker.settings import Program, WorkerError, WorkerSettings
@@ -73,6 +77,8 @@ class _Supervisor:
     def __init__(self, program: Program, settings: WorkerSettings, nursery: trio.Nursery) -> None:
         self._program = program
         self._folder = linked_working_directory()
+        self._files = shared_files().share()  # Django has imported some of the code here too
+        self._temporary_folders: list[bytes] = []
         self._settings = settings
         self._nursery = nursery
         self._pool = Pool(settings, nursery)
@@ -93,6 +99,8 @@ class _Supervisor:
             async with trio.open_nursery() as working:
                 with self._loading:
                     await self._keep_loaded(working)
+            if exclusive_exit_functions():
+                atexit._run_exitfuncs()  # after the runners', they might overwrite what those save
             self._closing.deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
             with self._closing:
                 await self._pool.close()
@@ -101,6 +109,8 @@ class _Supervisor:
         finally:
             if self._pool.template is not None:
                 self._pool.template.close()
+            for folder in self._temporary_folders:
+                shutil.rmtree(folder, ignore_errors=True)
         if self._error is not None:
             raise self._error
 
@@ -171,11 +181,12 @@ class _Supervisor:
         return times
 
     async def _load(self, working: trio.Nursery) -> None:
-        template = Template(self._program.command, self._folder)
+        template = Template(self._program.command, self._folder, self._files)
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
             await template.load()
+            self._temporary_folders += template.temporary_folders
             await self._pool.switch_to(template)
         except BaseException:
             template.close()

@@ -16,7 +16,7 @@ import trio
 from tremula.jobs.definition import Policy
 from tremula.processes.frames import FrameReader
 from tremula.runtime.routes import Routes
-from tremula.worker import protocol
+from tremula.worker import FILES_VARIABLE, protocol
 from tremula.worker.settings import RouteKey, WorkerError
 
 START_S_MAX: Final = 600.0
@@ -49,24 +49,29 @@ def linked_working_directory() -> str | None:
 class Template:
     """A template process. Close it after use."""
 
-    def __init__(self, command: Sequence[str], folder: str | None) -> None:
+    def __init__(self, command: Sequence[str], folder: str | None, files: Sequence[int]) -> None:
+        """`files` are the descriptors of the supervisor's `SharedFiles`."""
         self.routes: dict[str, Routes[Route]] = {}  # by queue
         self.described: frozenset[object] = frozenset()  # the same, as a runner reports them
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
         self.has_starters = False
         self.folders: Sequence[bytes] = ()  # of the user's modules
+        self.temporary_folders: Sequence[bytes] = ()  # to remove after the last runner
         self._socket, theirs = socket.socketpair()
         theirs.setblocking(True)
-        role = f"{protocol.TEMPLATE} {theirs.fileno()}"
+        variables = {
+            protocol.ROLE_VARIABLE: f"{protocol.TEMPLATE} {theirs.fileno()}",
+            FILES_VARIABLE: " ".join(map(str, files)),
+        }
         with theirs:
             # Not through trio, which would use a thread: the process dies with its parent thread.
             self._process = subprocess.Popen(
                 command,
                 cwd=folder,
                 stdin=subprocess.DEVNULL,
-                env={**os.environ, protocol.ROLE_VARIABLE: role},
-                pass_fds=[theirs.fileno()],
+                env=os.environ | variables,
+                pass_fds=[theirs.fileno(), *files],
                 start_new_session=True,
             )
 
@@ -80,7 +85,7 @@ class Template:
                 if not data:
                     raise WorkerError("the code did not load; see the error above")
                 for message in reader.feed(data):
-                    routes, self.has_starters, self.folders = message
+                    routes, self.has_starters, self.folders, self.temporary_folders = message
                     return self._accept(routes)
         raise WorkerError(f"the code did not load in {START_S_MAX:.0f} s")
 

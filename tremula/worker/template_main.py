@@ -1,25 +1,19 @@
 """The template process: import the code once, and fork a keeper and a runner on each request.
 
-A fork has no threads, and shares connections and the offsets of open files. If the import has left
-any of these, the template replaces itself with a bare one, and each runner imports the code for
-itself.
+If the import has left something that forks cannot share, the template replaces itself with a bare
+one, and each runner imports the code for itself. If one fork can have it, the first runner is still
+forked, so that the import's exit functions are called once, by the process that has used its state.
 """
 
 from __future__ import annotations
 
-import atexit
-import fcntl
 import gc
-import logging
 import os
 import signal
 import socket
-import stat
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
@@ -30,6 +24,10 @@ from tremula.processes.frames import pack
 from tremula.processes.keeper_main import CAUGHT, Keeper
 from tremula.runtime.logs import log
 from tremula.tasks.signal_handlers import replace_handler
+from tremula.worker import FILES_VARIABLE, import_state
+from tremula.worker.cleanup import Cleanup
+from tremula.worker.live_objects import instances
+from tremula.worker.output_files import flush, shared_files
 from tremula.worker.protocol import ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
 from tremula.worker.runner import flush_output, run_jobs
 from tremula.worker.settings import Handler, Program
@@ -48,62 +46,65 @@ def take_role(program: Program) -> None:
         os.set_inheritable(descriptor, False)
     process_tree.prctl(process_tree.SET_DEATH_SIGNAL, signal.SIGKILL)  # an import may hang
     if role == RUNNER:
-        run_jobs(program, program.load(), *descriptors)
+        run_jobs(program, _load(program), Cleanup(is_template=False), *descriptors)
     _load_and_serve(program, descriptors[0])
+
+
+def _load(program: Program) -> Sequence[Handler]:
+    files = shared_files()
+    handlers = program.load()
+    gc.unfreeze()  # the code may have hidden its objects
+    files.end_import()
+    return handlers
 
 
 def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
     folder = os.getcwd()
-    handlers = program.load()
+    handlers = _load(program)
     flush_output()
-    can_fork = not (_has_threads() or _has_stateful_descriptors(descriptor))
+    unforkable = import_state.unforkable_state(descriptor)
+    obstacle = unforkable or import_state.exclusive_state()
     with open(descriptor, "wb", closefd=False) as supervisor:
-        supervisor.write(_describe(handlers))
+        supervisor.write(_describe(handlers, import_state.detach_temporary_folders()))
     process_tree.prctl(process_tree.SET_DEATH_SIGNAL, 0)
-    if can_fork:
+    if obstacle:
+        _log_obstacle(obstacle)
+    flush(instances("logging.handlers.BufferingHandler"))  # or each fork would write its records
+    files = shared_files().share() if obstacle else []
+    if not unforkable:
+        run = partial(run_jobs, program, handlers, Cleanup(is_template=True))
         gc.freeze()  # so that collections in the runners do not copy these pages
-        _serve(descriptor, partial(run_jobs, program, handlers))
-    log.info(
-        "the code starts a thread or opens a connection or a file on import, so each process"
-        " imports it again; move that to an @on_startup function to start processes faster"
-    )
+        _serve(descriptor, run, only_once=obstacle is not None)
     os.chdir(folder)  # the import may have left the folder in which the command finds the code
-    os.set_inheritable(descriptor, True)
+    for each in (descriptor, *files):
+        os.set_inheritable(each, True)
+    os.environ[FILES_VARIABLE] = " ".join(map(str, files))
     command = [sys.executable, "-P", "-m", __name__, str(descriptor), *program.command]
     os.execv(sys.executable, command)
 
 
-def _describe(handlers: Sequence[Handler]) -> bytes:
+def _log_obstacle(obstacle: str) -> None:
+    log.info(
+        "the import has left %s, so each process imports the code; move that to an @on_startup"
+        " function to start processes faster",
+        obstacle,
+    )
+    if instances("multiprocessing.synchronize.SemLock"):
+        log.warning("because of %s, processes do not share `multiprocessing` locks", obstacle)
+
+
+def _describe(handlers: Sequence[Handler], temporary: Sequence[str]) -> bytes:
     routes = [each.describe() for each in handlers]
     has_starters = bool(starters_of(each.function for each in handlers))
     files = [namespace_of(name).get("__file__") for name in imported_modules()]
     folders = {os.path.dirname(os.path.abspath(each)) for each in files if is_user_file(each)}
-    return pack(routes, has_starters, [os.fsencode(each) for each in folders])
+    return pack(routes, has_starters, [*map(os.fsencode, folders)], [*map(os.fsencode, temporary)])
 
 
-def _has_threads() -> bool:
-    try:
-        return len(os.listdir("/proc/self/task")) > 1  # includes those of native libraries
-    except OSError:
-        return threading.active_count() > 1
-
-
-def _has_stateful_descriptors(own: int) -> bool:
-    """Files that are only written, such as logs, can be shared. An SQLite database cannot."""
-    for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, own}:
-        with suppress(OSError):  # the listing's own descriptor
-            mode = os.fstat(descriptor).st_mode
-            is_read = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
-            if stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and is_read):
-                return True
-    return False
-
-
-def _serve(descriptor: int, run: Run) -> NoReturn:
-    """Fork children until the supervisor closes the socket or dies."""
+def _serve(descriptor: int, run: Run, *, only_once: bool = False) -> None:
+    """Fork children, and exit when the supervisor closes the socket or dies."""
     supervisor = socket.fromfd(descriptor, socket.AF_UNIX, socket.SOCK_STREAM)
     supervisor.setblocking(True)  # the code may have set a default timeout
-    os.close(descriptor)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the keepers
     for number in SUPERVISORS_SIGNALS:
         replace_handler(number, lambda *_: None)
@@ -111,9 +112,13 @@ def _serve(descriptor: int, run: Run) -> NoReturn:
         while descriptors := socket.recv_fds(supervisor, 1, 3)[1]:
             if os.fork() == 0:
                 supervisor.close()
+                os.close(descriptor)
                 _keep(run, *descriptors)
             for each in descriptors:
                 os.close(each)
+            if only_once:
+                supervisor.close()
+                return
     except OSError as error:
         log.error("cannot start a process: %s", error)
     os.killpg(0, signal.SIGKILL)  # with whatever the import has started
@@ -126,8 +131,6 @@ def _keep(run: Run, control: int, channel: int, board: int) -> NoReturn:
 
     def become_runner(signal_mask: set[int]) -> None:
         os.close(control)
-        atexit._clear()  # the template's functions may remove what other runners still need
-        atexit.register(logging.shutdown)  # flushes the handlers that buffer
         for number, handler in handlers.items():
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)

@@ -16,7 +16,7 @@ from tremula.client.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.worker import Worker, program_of, run_in_threads
-from tremula.runtime.logs import worker_log_handler
+from tremula.runtime.logs import log, worker_log_handler
 from tremula.worker.settings import (
     WorkerError,
     WorkerSettings,
@@ -71,11 +71,12 @@ class Command(ServiceCommand):
             flags = ", ".join(f"--{name.replace('_', '-')}" for name in given)
             raise CommandError(f"{flags}: not available with --threads, call_command or Windows")
         self._begin(workers, options)
-        how = Working(concurrency=options["concurrency"], grace=options["grace"])
-        trio.run(run_in_threads, workers, how)
+        _work_in_threads(workers, options)
 
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
-        from tremula.worker.supervisor import supervise  # Windows cannot import these
+        # Windows cannot import these.
+        from tremula.worker.import_state import has_listener
+        from tremula.worker.supervisor import supervise
         from tremula.worker.template_main import take_role
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
@@ -92,7 +93,12 @@ class Command(ServiceCommand):
         try:
             supervise(program, settings)
         except WorkerError as error:
-            raise CommandError(str(error)) from None
+            if process_options(options) or not has_listener():
+                raise CommandError(str(error)) from None
+        else:
+            return
+        log.warning("continuing with --threads, because the project opens a port on import")
+        _work_in_threads(workers, options)
 
     def _begin(self, workers: list[Worker], options: dict[str, Any]) -> None:
         names = ", ".join(worker.job_queue for worker in workers)
@@ -102,6 +108,11 @@ class Command(ServiceCommand):
         self.stdout.flush()
         for worker in workers:
             worker.start_adopting(unprefixed=options["adopt_unprefixed"])
+
+
+def _work_in_threads(workers: list[Worker], options: dict[str, Any]) -> None:
+    how = Working(concurrency=options["concurrency"], grace=options["grace"])
+    trio.run(run_in_threads, workers, how)
 
 
 def _workers(options: dict[str, Any]) -> list[Worker]:
