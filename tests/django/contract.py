@@ -24,7 +24,7 @@ from django.utils import timezone
 from tests.cleanup import kill_at_exit
 from tests.databases import Postgres
 from tests.waiting import TIMEOUT_S, until_sync
-from tremula import DefiniteError, JobFailed, LimitExceeded, outbox
+from tremula import DefiniteError, JobFailed, outbox
 
 PACKAGE = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 BACKEND = "tremula.django.backend.TremulaBackend"
@@ -99,13 +99,40 @@ def test_async_tasks_use_and_close_database_connections(tasks: Any) -> None:
 
 @pytest.mark.parametrize(
     ("how", "kind"),
-    [("raise", KeyError), ("exit", SystemExit), ("object", TypeError), ("large", LimitExceeded)],
+    [("raise", KeyError), ("exit", SystemExit), ("object", TypeError)],
 )
 def test_a_task_fails_without_a_retry(tasks: Any, how: str, kind: type) -> None:
     """So does one whose return value cannot be stored."""
     result = finished(tasks.misbehave.enqueue(how))
     assert (result.status, result.attempts) == ("FAILED", 1)
     assert [error.exception_class for error in result.errors] == [kind]
+
+
+@pytest.mark.parametrize(
+    ("how", "value"),
+    [("date", {"on": "2027-01-15"}), ("large", "x" * 70_000), ("huge", None)],
+    ids=["date", "large", "huge"],
+)
+def test_a_task_returns_what_a_job_may(tasks: Any, how: str, value: object) -> None:
+    """If the value is too large, the result says so."""
+    result = finished(tasks.misbehave.using(backend="retrying").enqueue(how))
+    assert (result.return_value, result.attempts) == (value, 1)
+    assert any("not kept" in each.traceback for each in result.errors) == (value is None)
+
+
+@pytest.mark.parametrize("how", ["object", "nan"])
+def test_a_task_that_has_returned_is_not_retried(tasks: Any, how: str) -> None:
+    """Its work is done."""
+    result = finished(tasks.misbehave.using(backend="retrying").enqueue(how))
+    assert (result.status, result.attempts) == ("FAILED", 1)
+
+
+def test_a_task_can_ask_for_a_retry(tasks: Any, log: Path) -> None:
+    """It needs no `max_attempts`, and its delay replaces the backoff."""
+    task = import_module("tremula.django.options").with_options(tasks.misbehave, backoff="1h")
+    assert finished(task.enqueue("retry")).attempts == 5
+    assert finished(task.enqueue("raise")).attempts == 1
+    assert "needs max_attempts" in log.read_text()
 
 
 @pytest.mark.parametrize("how", ["raise", "return", "sql"])
@@ -148,6 +175,15 @@ def test_a_task_has_job_options(report: Any) -> None:
     assert task.enqueue(1).id == first.id != report.enqueue(2).id
     (job,) = backend.client.queue("default").list(tenant="acme", key="k", tag="report")
     assert (job["priority"], first.return_value) == (9, 1)
+
+
+def test_invalid_options_are_refused_where_they_are_written(tasks: Any) -> None:
+    """The first `enqueue` may come only in production."""
+    options = import_module("tremula.django.options")
+    with pytest.raises(ValueError, match="rate"):
+        options.job_options(rate="bad")
+    with pytest.raises(ValueError, match="max_attempts"):
+        options.with_options(tasks.echo, max_attempts=0)
 
 
 def test_a_unique_key_belongs_to_one_task(tasks: Any, report: Any) -> None:
@@ -244,7 +280,12 @@ def is_inherited(): return importer != os.getpid()
 
 def test_task_modules_are_imported_at_the_start(tmp_path: Path) -> None:
     """One that fails does not stop the worker, and one that --task excludes is not imported."""
-    sources = {"broken": "import missing", "excluded": "raise SystemExit", "early": EARLY_TASKS}
+    sources = {
+        "broken": "import missing",
+        "broken_too": "raise SystemExit",
+        "excluded": "import os; os._exit(1)",
+        "early": EARLY_TASKS,
+    }
     for app, source in sources.items():
         (tmp_path / app).mkdir()
         (tmp_path / app / "tasks.py").write_text(source)

@@ -86,3 +86,19 @@ def test_a_workflow_that_is_used_like_a_job() -> None:
         submit(remind, "2027-01-01")
     with pytest.raises(TypeError, match="using"):
         start_workflow(remind, "2027-01-01", queue="other")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_valid"),
+    [
+        ({"rate": "bad"}, False),
+        ({"if_exists": "bad"}, False),
+        ({"debounce": "1s", "delay": "1s"}, False),
+        ({"if_exists": "cancel", "unique_ms": 5, "rate_key": "k", "debounce_max": "1s"}, True),
+    ],
+)
+def test_options_are_checked_at_the_definition(options: Any, is_valid: bool, caplog: Any) -> None:
+    """A call may still add what an option requires."""
+    job("q", **options)(lambda job: None)
+    workflow("q", **options)(lambda run: None)
+    assert caplog.text.count("has an invalid option") == (0 if is_valid else 2)

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, Unpack, cast
 
 from tremula.django.framework import TASK_TYPES, base
 from tremula.handlers.decorators import exception_classes
-from tremula.jobs.options import JobOptions, merge_job_options
+from tremula.jobs.options import JobOptions, check_default_options, merge_job_options
 
 T = TypeVar("T")
 
@@ -34,6 +34,7 @@ def job_options(
 
     With `retry_on`, only exceptions of these classes are retried, by default for five attempts.
     """
+    check_default_options({name: options.get(name) for name in JobOptions.__optional_keys__})
     classes = None if retry_on is None else exception_classes(retry_on)
 
     def decorate(task: Any) -> Any:
@@ -53,6 +54,7 @@ def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
         raise TypeError("set the priority with @task(priority=...) or task.using(priority=...)")
     copied = {each.name: getattr(task, each.name) for each in fields(base.Task)}
     merged = merge_job_options(options_of(task), options)
+    check_default_options(merged)
     return cast(T, _TaskWithOptions(**copied, job_options=merged, retry_on=retry_on_of(task)))
 
 

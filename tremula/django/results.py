@@ -14,7 +14,10 @@ from django.conf import settings
 
 from tremula.django.framework import base
 from tremula.django.options import options_of, with_options
+from tremula.jobs.options import as_json
+from tremula.jobs.states import dropped_result_note
 from tremula.limits.events import ERROR_BYTES_MAX, NAME_BYTES_MAX
+from tremula.values import typed_json
 from tremula.values.encoding import shorten
 
 UNKNOWN_WORKER: Final = "unknown"  # a worker's id is stored with the outcome of its attempt
@@ -74,6 +77,16 @@ def initial_result(
     return new_result(task, {"id": f"{queue}:{job_id}", **payload})
 
 
+def encode_value(returned: object) -> Any:
+    """Convert a return value as Django does, or else as for a job. Raises if neither can."""
+    try:
+        value = base.normalize_json(returned)
+    except TypeError:
+        value = typed_json.encode_as(returned, Any)
+    as_json(value)  # Django lets NaN pass
+    return value
+
+
 def update(result: Any, status: str, **fields: object) -> None:
     """Change a result in place, as Django's own backends do."""
     for name, value in {"status": base.TaskResultStatus[status], **fields}.items():
@@ -100,6 +113,9 @@ def add_attempts(result: Any, job: dict[str, Any]) -> None:
         starts.append(_moment(job["started_ms"]))
     elif job["state"] == "cancelled" and not error.startswith(_TIME_LIMITS):
         add_error(result, "the job was cancelled")
+    has_no_result = job["state"] == "completed" and job["result"] is None
+    if has_no_result and (note := dropped_result_note(job["log"] or "")):
+        add_error(result, note)
     # A job keeps only its most recent failures.
     result.worker_ids[:0] = [UNKNOWN_WORKER] * (job["attempt"] - len(result.worker_ids))
     update(

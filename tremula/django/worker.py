@@ -27,19 +27,18 @@ from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.connections import check_connections_in_threads, checked_connections
-from tremula.django.framework import base, signals
+from tremula.django.framework import signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
 from tremula.django.options import TaskContext, options_of, retry_on_of
-from tremula.errors import LimitExceeded, TremulaError
+from tremula.errors import TremulaError
 from tremula.handlers.decorators import on_shutdown
-from tremula.handlers.exceptions import GiveUp, Snooze, Stopped
+from tremula.handlers.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.jobs.definition import Policy, parse_policy
-from tremula.jobs.options import as_json
-from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.runtime.context import JobContext
 from tremula.runtime.logs import CURRENT_JOB, log
-from tremula.runtime.outcomes import Failed
+from tremula.runtime.outcomes import POLICY_PREFIX, Failed
 from tremula.tasks.asyncio_thread import AsyncioTask
+from tremula.tasks.callables import errors_in
 from tremula.worker.settings import Handler, Program
 
 HAND_OVER_S: Final = 2
@@ -151,13 +150,13 @@ class Worker:
             result, "RUNNING", started_at=result.started_at or now, last_attempted_at=now
         )
         context = [TaskContext(task_result=result, job=job)] if task.takes_context else []
+        has_returned = False
         try:
             with checked_connections():
                 signals.task_started.send(sender, task_result=result)
-                value = base.normalize_json(task.call(*context, *result.args, **result.kwargs))
-            outcome = {"value": value, "worker": self.id}
-            if (size := len(as_json(outcome).encode())) > RESULT_BYTES_MAX:
-                raise LimitExceeded("result_bytes_max", size, RESULT_BYTES_MAX)
+                returned = task.call(*context, *result.args, **result.kwargs)
+            has_returned = True  # its work is done, and must not be repeated
+            value = results.encode_value(returned)
         except (Stopped, asyncio.CancelledError, Snooze) as error:  # the job worker settles these
             _start_traceback_in_task(error, task)
             close = db.connections.close_all  # a stopped thread is not used again
@@ -165,9 +164,11 @@ class Worker:
         except BaseException as error:
             _start_traceback_in_task(error, task)
             failure = results.format_failure(error, self.id)
-            if job.attempt < _attempts_allowed(task, error):
+            if not has_returned and job.attempt < _attempts_allowed(task, job, error):
                 log.warning("task %s failed, and will be retried", result.id, exc_info=True)
-                return Failed(failure, cause=error, is_logged=True)
+                return Failed(
+                    failure, retry_in_ms=retry_delay_ms(error), cause=error, is_logged=True
+                )
             results.add_error(result, failure)
             results.update(result, "FAILED", finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
@@ -177,7 +178,7 @@ class Worker:
                 return None  # it has called `context.job.fail` or the like
             results.update(result, "SUCCESSFUL", finished_at=timezone.now(), _return_value=value)
             signals.task_finished.send_robust(sender, task_result=result)
-            return outcome
+            return {"value": value, "worker": self.id}
         finally:
             close()
 
@@ -223,12 +224,17 @@ def _start_traceback_in_task(error: BaseException, task: Any) -> None:
     error.with_traceback(entry or error.__traceback__)
 
 
-def _attempts_allowed(task: Any, error: BaseException) -> int:
+def _attempts_allowed(task: Any, job: JobContext, error: BaseException) -> int:
     """Django does not retry a task, but a database outage must not fail the whole backlog."""
-    retry_on = retry_on_of(task)
+    is_requested = any(isinstance(each, Retry) for each in errors_in(error))
+    retry_on = None if is_requested else retry_on_of(task)
     if isinstance(error, GiveUp) or (retry_on is not None and not isinstance(error, retry_on)):
         return 1
     is_outage = isinstance(error, db.OperationalError | db.InterfaceError)
-    default = ATTEMPTS if retry_on or is_outage else 1
+    default = ATTEMPTS if retry_on or is_outage or is_requested else 1
     own = options_of(task).get("max_attempts")
-    return own or task.get_backend().options.get("MAX_ATTEMPTS") or default
+    chosen = own or task.get_backend().options.get("MAX_ATTEMPTS")
+    has_backoff = any(name.startswith(f"{POLICY_PREFIX}backoff") for name in job.event.headers)
+    if has_backoff and not chosen and default == 1:
+        log.warning("%s has a backoff, but needs max_attempts or retry_on to be retried", task.name)
+    return chosen or default

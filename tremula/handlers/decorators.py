@@ -30,7 +30,7 @@ from tremula.effects import Effects, WithEffects
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
-from tremula.jobs.options import JobOptions
+from tremula.jobs.options import JobOptions, check_default_options
 from tremula.tasks.callables import validate_callable
 from tremula.values.units import Duration, format_timedeltas
 
@@ -208,6 +208,7 @@ def job(
             function = _with_attributes(function)
         hook(queue=queue, job=names, **for_handler)(function)
         own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
+        _report_invalid_options(str(own_name), defaults)
         definition = JobDefinition(
             function=function,
             queue=queue,
@@ -230,6 +231,16 @@ def _with_attributes(method: MethodType) -> Callable[..., Any]:
     function = partial(method)
     vars(function).update(__name__=method.__name__, __module__=method.__module__)
     return function
+
+
+def _report_invalid_options(name: str, defaults: Mapping[str, Any]) -> None:
+    """Do not raise, because the function can still run the jobs that are submitted by name."""
+    try:
+        check_default_options(defaults)
+    except (TypeError, ValueError) as error:
+        import logging  # slow to import
+
+        logging.getLogger("tremula.jobs").error("%s has an invalid option: %s", name, error)
 
 
 def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -7,7 +7,7 @@ Keep the imports light: every program that submits a job loads this module.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final, Literal, TypedDict
 
@@ -109,6 +109,28 @@ _NEEDS_ONE_OF: Final = {
     "if_exists": {"unique", "unique_key", "debounce"},
     "rate_key": {"rate"},
 }
+_COMPANIONS: Final = {
+    "concurrency_key": "any",
+    "debounce": "1ms",
+    "unique_key": "any",
+    "rate": "1/s",
+}
+
+
+def check_default_options(defaults: Mapping[str, Any]) -> None:
+    """Validate the options of a definition, which a call may complete. Raises ValueError."""
+    in_use = _names_in_use({**defaults, "unique_ms": None})  # that derives no key
+    complete = {}
+    for name, value in defaults.items():
+        needed = _NEEDS_ONE_OF.get(name.removesuffix("_ms"), set())
+        if name == "unique_ms":
+            needed = {"unique_key"}
+        if needed and not needed & in_use:
+            companion = max(needed)  # `unique_key` suits every `if_exists`
+            parse_job_options({name: value, companion: _COMPANIONS[companion]}, "", b"")
+        elif not isinstance(value, Iterator):  # the check would use it up
+            complete[name] = value
+    parse_job_options(complete, "", b"")
 
 
 def merge_job_options(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

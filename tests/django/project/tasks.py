@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import sys
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import django
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 
+import tremula
 from tests.waiting import until_sync
 
 if django.VERSION < (6,):
@@ -68,7 +70,10 @@ def misbehave(how: str) -> object:
         sys.exit(3)
     if how == "raise":
         raise KeyError("é" * 5_000)
-    return {"object": object(), "large": "x" * 70_000}[how]
+    if how == "retry":
+        raise tremula.Retry("1ms")  # release 0.4 imports this module too
+    values = {"object": object(), "nan": float("nan"), "date": {"on": date(2027, 1, 15)}}
+    return {**values, "large": "x" * 70_000, "huge": "x" * 2**21}[how]
 
 
 @task(takes_context=True)
