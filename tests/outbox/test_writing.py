@@ -101,8 +101,9 @@ def test_an_invalid_effect_fails_at_the_call(effect: Effect) -> None:
 
 
 @only_sqlite
-def test_the_inbox_takes_jobs_and_events(url: str, client: Client, topic: str) -> None:
+def test_the_inbox_takes_jobs_and_events(url: str, client: Client, topic: str, caplog) -> None:
     """A job stays the same in another attempt and queue, but not in a rebuilt cluster."""
+    inbox._warn_of_shared_records.cache_clear()
     client.submit(topic, "send")
     client.request("queue.define", [f"{topic}-new", {}])
     with transaction(url) as connection:
@@ -122,6 +123,7 @@ def test_the_inbox_takes_jobs_and_events(url: str, client: Client, topic: str) -
                 inbox.record(connection, *consumer, each) for each in (event, event, rebuilt)
             ]
             assert are_new == [True, False, True]
+    assert "without a consumer's name" in caplog.text
 
 
 def test_sqlalchemy(url: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 from tremula.errors import LimitExceeded
@@ -9,6 +10,7 @@ from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.limits.keys import INBOX_ID_BYTES_MAX
 from tremula.outbox.connections import insert
+from tremula.outbox.term import log
 
 if TYPE_CHECKING:
     from tremula.handlers.context import HookContext
@@ -43,6 +45,7 @@ def _record_id(source: Any, event: Event | None) -> str:
     if isinstance(source, str):
         return source if event is None else _timed_id(source, event)
     if isinstance(source, Event):
+        _warn_of_shared_records()
         return _timed_id("event", source)
     if hasattr(source, "deliveries"):
         if event is None and len(source.deliveries) > 1:
@@ -53,6 +56,15 @@ def _record_id(source: Any, event: Event | None) -> str:
     raise TypeError(
         "expected a handler's context, a job, an event or a string; in a consumer, call "
         f'inbox.record(connection, "GROUP", delivery.event); got {type(source).__name__}'
+    )
+
+
+@cache
+def _warn_of_shared_records() -> None:
+    log.warning(
+        "inbox.record got an event without a consumer's name, so other consumers that do the same "
+        'in this database skip it; call inbox.record(connection, "NAME", event), where the name '
+        '"event" keeps the existing records'
     )
 
 
