@@ -66,7 +66,7 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "lazy_imports pytest_plugin",
-    "tremula/handlers": "context loop_choice",
+    "tremula/handlers": "context decorators loop_choice",
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_cluster fake_jobs fake_server fake_state fake_worker local_cluster"
@@ -128,6 +128,8 @@ READS_ENVIRONMENT = (
     "cluster/gateway/__main__.py",
     "tremula/processes/keeper_main.py",
     "tremula/worker/template",  # passes it on to the worker's processes
+    "tremula/worker/output_files.py",  # descriptors from the parent process
+    "tremula/django/apps.py",  # the same
 )
 
 
