@@ -31,10 +31,8 @@ from tremula.effects import Effect
 from tremula.errors import JobFailed, Malformed
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.jobs.functions import Submittable, shows_first_overload
-from tremula.jobs.states import dropped_result_note
 from tremula.lazy_imports import trio
 from tremula.protocol import LINEARIZABLE
-from tremula.values import zoned_json
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
@@ -127,6 +125,8 @@ class JobHandle(Generic[Result_co]):
         )
         if found["state"] != COMPLETED:
             raise JobFailed(self.queue, self.id, found["state"], found["error"])
+        from tremula.jobs.states import dropped_result_note
+
         if found["result"] is None and dropped_result_note(found["error"] or ""):
             self._report_dropped_result(found["error"])
         result = self._value(found["result"])
@@ -210,6 +210,8 @@ class JobHandle(Generic[Result_co]):
 
     def _value(self, result: object) -> Any:
         """Decode a result. JSON values are stored as strings."""
+        from tremula.values import zoned_json
+
         return zoned_json.loads(result) if isinstance(result, str) else result
 
 
