@@ -128,7 +128,7 @@ class JobAttempts:
     ) -> None:
         if isinstance(outcome, Succeeded):
             try:
-                await job.complete_encoded(outcomes.Completed(outcome.result, outcome.effects))
+                await job._complete_encoded(outcomes.Completed(outcome.result, outcome.effects))
             except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
                 await job.give_up(error)
                 raise Rejected("malformed", error.message()) from None

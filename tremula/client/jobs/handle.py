@@ -220,7 +220,7 @@ class Job(metaclass=LeasedJobType):
                 raise
         await self._settle("ack", kept, verdict)
 
-    async def complete_encoded(self, outcome: Completed) -> None:
+    async def _complete_encoded(self, outcome: Completed) -> None:
         """Like `complete`, for what a function returned. A refused result is not an error."""
         await self._settle("ack", *_encode_completion(outcome.result, verdict_of(outcome.effects)))
 
