@@ -92,7 +92,7 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         reason = (
             f"the command printed {running.printed_bytes} bytes, the limit is {RESULT_BYTES_MAX}"
         )
-        return job.without_result(reason)
+        return job._without_result(reason)
     return _parse_output(bytes(running.result))
 
 

@@ -238,7 +238,7 @@ class Job(metaclass=LeasedJobType):
             self._unstored = error, (verdict or Verdict()).operations or []
             raise
 
-    def without_result(self, reason: object, effects: Sequence[Any] = ()) -> Completed | Failed:
+    def _without_result(self, reason: object, effects: Sequence[Any] = ()) -> Completed | Failed:
         """Log that the result cannot be stored, and return the outcome in its place."""
         self.report_nowait(self.output.take_all())  # ends an incomplete line
         return without_result(
@@ -249,7 +249,7 @@ class Job(metaclass=LeasedJobType):
         """Settle the job without waiting. Raises only for effects that cannot be sent."""
         settle = self._holder.settle_job
         if self._unstored and isinstance(outcome, Failed) and outcome.cause is self._unstored[0]:
-            outcome = self.without_result(*self._unstored)
+            outcome = self._without_result(*self._unstored)
         try:
             if outcome is DONE:
                 return settle(self, "ack", None, None, None)

@@ -50,7 +50,7 @@ class LargeResults:
         try:
             await self.check(result, verdict)
         except LimitExceeded as error:
-            outcome = job.without_result(error)
+            outcome = job._without_result(error)
         else:
             return queued
         if isinstance(outcome, Failed):
