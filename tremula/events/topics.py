@@ -7,7 +7,8 @@ segment, and `>`, which must come last, matches one or more.
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from posixpath import commonprefix
+from itertools import takewhile
+from operator import eq
 from typing import Final
 
 from tremula.limits.events import (
@@ -212,7 +213,7 @@ def _distance_max(left: str, right: str) -> int:
 def _without_common_ends(left: str, right: str) -> tuple[str, str]:
     """Remove the common prefix and suffix, which do not change the edit distance."""
     for _ in range(2):
-        common = len(commonprefix((left, right)))
+        common = sum(takewhile(bool, map(eq, left, right)))
         left, right = left[common:][::-1], right[common:][::-1]
     return left, right
 
