@@ -135,6 +135,7 @@ def test_a_repetition_is_resent_after_its_key_has_expired(version: int, resent: 
 
 @pytest.mark.parametrize("later", [("put", "k", b""), ("delete", "k")])
 def test_a_resent_request_keeps_its_result_when_its_key_is_used_again(later: Any) -> None:
+    """Without its session it is refused, because the key cannot tell whose result it holds."""
     driver = Driver()
     client = driver.do("session.open", actor="ann")
     first = in_session(client, 1, "put", "k", b"")
