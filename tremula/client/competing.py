@@ -119,6 +119,11 @@ class CompetingIntake:
         return self._ready.popleft() if self._ready else None
 
     @property
+    def is_full(self) -> bool:
+        """See `Intake`."""
+        return not self._ready and not self._leased.should_fetch
+
+    @property
     def is_flushed(self) -> bool:
         """See `Intake`."""
         return not self._leased.has_unsent and not self._settling

@@ -85,6 +85,7 @@ class Consumer:
         self._intake: Intake | None = None
         self._warnings: ConsumerWarnings | None = None  # a job worker has its own
         self._last: Delivery | None = None
+        self._waited_after: Delivery | None = None  # `_last`, when the program last had to wait
         self._lease = MemberLease(0.0)
         self._set_ttl(in_ms("ttl", ttl, ttl_ms) or MEMBER_TTL_MS)
         self._ended: TremulaError | None = None
@@ -121,6 +122,7 @@ class Consumer:
                 return delivery
             if self._ended is not None:
                 raise self._ended
+            self._waited_after = self._last
             await self._wait_for_change()
 
     async def __aenter__(self) -> Consumer:
@@ -259,7 +261,7 @@ class Consumer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             if self._warnings is not None:
-                nursery.start_soon(self._warnings.run, lambda: intake.problem)
+                nursery.start_soon(self._warnings.run, lambda: intake.problem, self._stalled_after)
             while True:
                 error = await self._join()
                 if error is None:
@@ -275,6 +277,19 @@ class Consumer:
                         continue
                 self._end(error)  # Not raised, because that would close the whole client.
                 return nursery.cancel_scope.cancel()
+
+    def _stalled_after(self) -> Delivery | None:
+        """Return the last delivery, if the program wants another that only an ack can bring."""
+        is_full = self._intake is not None and self._intake.is_full
+        return self._last if is_full and self._last is self._waited_after else None
+
+    def _is_name_taken(self, members: list[dict[str, Any]]) -> bool:
+        """Check the group's members, and this client's consumers, which may not have joined yet."""
+        return any(each["member"] == self.member for each in members) or any(
+            (each.group, each.member) == (self.group, self.member)
+            for each in self._requesting.consumers
+            if each is not self and not each.is_closed
+        )
 
     def _warn_of_lost_session(self) -> None:
         if self._warnings is not None and not self._closed:
@@ -305,6 +320,8 @@ class Consumer:
         if settings.get("mode") == COMPETING:
             leased = leased_events(self._prefetch, settings["settings"])
             return CompetingIntake(self._requesting, self, leased)
+        if self._is_name_taken(settings.get("members", [])):
+            self._warnings.report_shared_name(self.member)
         prefetch = self._prefetch or PREFETCH_PARTITIONED
         stores_failures = bool(settings.get("tells_failures"))
         return PartitionedIntake(

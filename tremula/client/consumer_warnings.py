@@ -1,4 +1,4 @@
-"""Log what a consumer's loop would not notice: deleted events, and acks that cannot commit."""
+"""Log what a consumer's loop would not notice: deleted events, stalls and a shared name."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from tremula.client.connector import log
+from tremula.client.delivery import Delivery
 from tremula.client.requesting import Requesting
 from tremula.errors import TremulaError, UnknownRequest
 from tremula.lazy_imports import trio
@@ -23,8 +24,14 @@ class ConsumerWarnings:
         self.lost_events = 0
         self._requesting = requesting
         self._group = group
+        self._stalled_after: Delivery | None = None  # at the previous check
+        self._has_reported_stall = False
 
-    async def run(self, current_problem: Callable[[], str | None]) -> None:
+    async def run(
+        self,
+        current_problem: Callable[[], str | None],
+        stalled_after: Callable[[], Delivery | None],
+    ) -> None:
         """Check regularly, until cancelled."""
         reported: str | None = None
         while True:
@@ -33,7 +40,28 @@ class ConsumerWarnings:
             if problem is not None and problem != reported:
                 log.warning('group "%s": acknowledgements are waiting: %s', self._group, problem)
             reported = problem
+            self._check_stall(stalled_after())
             await self.check_losses()
+
+    def _check_stall(self, delivery: Delivery | None) -> None:
+        """Warn only of the first, because a program may use `prefetch` to limit its concurrency."""
+        previous, self._stalled_after = self._stalled_after, delivery
+        if delivery is not None and delivery is previous and not self._has_reported_stall:
+            self._has_reported_stall = True
+            log.warning(
+                'group "%s": delivery has stopped at the prefetch limit; acknowledge the events '
+                "that were delivered, or raise prefetch",
+                self._group,
+            )
+
+    def report_shared_name(self, member: str) -> None:
+        """Warn only, because a crashed member looks alive until its session expires."""
+        log.warning(
+            'group "%s" already has a member %s: unless that one has stopped, both receive the '
+            "same events; give each consumer its own name",
+            self._group,
+            member,
+        )
 
     async def check_losses(self) -> None:
         """Read the group's count of lost events from the node that delivers the others."""

@@ -55,6 +55,10 @@ class Intake(Protocol):
         """Return the next buffered delivery, or None."""
 
     @property
+    def is_full(self) -> bool:
+        """Whether no further event can be delivered until some are settled."""
+
+    @property
     def is_flushed(self) -> bool:
         """Whether all settlements are committed."""
 

@@ -136,6 +136,12 @@ class PartitionedIntake:
         return None
 
     @property
+    def is_full(self) -> bool:
+        """See `Intake`."""
+        held = sum(len(cursor.open) for cursor in self.cursors.values())
+        return not self.ready and held + self._credits_used >= self._prefetch
+
+    @property
     def is_flushed(self) -> bool:
         """See `Intake`; at the end this includes the floors."""
         return not (self._settled or self._settling or (self._draining and self._floors_due()))

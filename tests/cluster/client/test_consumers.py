@@ -439,3 +439,39 @@ async def test_a_deleted_redelivery_is_reported() -> None:
             await group.resume()
             assert await next_numbers(consumer, 1) == [1]
         assert consumer.lost_events == 1
+
+
+async def test_a_shared_member_name_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """A name whose consumer has left is free."""
+    async with (
+        cluster_with_group("partitioned", 9) as (cluster, client),
+        client_of(cluster) as other,
+    ):
+        async with client.group("g").consume("m") as earlier:
+            await anext(earlier)
+        async with client.group("g").consume("m") as first:
+            await anext(first)
+            assert not caplog.messages
+            async with other.group("g").consume("m"):
+                await until(lambda: "already has a member m" in caplog.text)
+        async with client.group("g").consume("n"), client.group("g").consume("n"):
+            await until(lambda: "already has a member n" in caplog.text)
+
+
+@MODES
+async def test_a_stall_at_the_prefetch_limit_is_reported(
+    mode: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The program asks for a fifth event without having acknowledged any."""
+    monkeypatch.setattr("tremula.client.consumer_warnings.CHECK_INTERVAL_S", 0.01)
+    async with (
+        cluster_with_group(mode, 9) as (_, client),
+        client.group("g").consume(prefetch=4, auto_ack=False) as consumer,
+        trio.open_nursery() as nursery,
+    ):
+        held = [await anext(consumer) for _ in range(4)]
+        nursery.start_soon(next_numbers, consumer, 1)
+        await until(lambda: "prefetch limit" in caplog.text)
+        for delivery in held:
+            await delivery.ack()
+    assert len(caplog.messages) == 1
