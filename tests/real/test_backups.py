@@ -242,3 +242,15 @@ async def test_a_schedule_keeps_the_newest_backups_and_reports_failures(tmp_path
         node.settings = settings.replace("1s", "1h")
         await cluster.start("a")
         assert metrics(node).keys() == {"age_seconds", "interval_seconds", "failures_total"}
+
+
+@pytest.mark.slow
+async def test_doctor_reports_a_deleted_backup(tmp_path: Path) -> None:
+    """An older file does not stand in for it."""
+    settings = '[backup]\ndirectory = "backups"\n'
+    async with RealCluster(tmp_path, "a", settings=settings) as cluster, cluster.client() as client:
+        await cluster.until_logged("a", "backup stored")
+        assert "backup is missing" not in str(await client.request("doctor.node"))
+        (path,) = (tmp_path / "backups").iterdir()
+        path.rename(path.with_stem(path.stem.rpartition("-")[0] + "-20200101T000000Z"))
+        assert "backup is missing" in str(await client.request("doctor.node"))

@@ -164,6 +164,9 @@ def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) 
         if done.paused:
             out.line("it is paused until `cluster backup resume`")
         out.note(f"warning: {WARNING}", style="yellow")
+        for group, count in done.dropped_dead_letters.items():
+            text = f"warning: the dead letters of {group} ({count}) were dropped with their node"
+            out.note(text, style="yellow")
         out.note(f"next: start {name}. Start the other nodes with empty data directories (do not")
         out.note("restore on them), and add each one:")
         others = [
@@ -174,7 +177,7 @@ def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) 
 
     details = {"new_cluster_id": done.cluster_id, "revision_margin": done.margin}
     fields = {**done.source._asdict(), **details, "paused": done.paused, "warning": WARNING}
-    out.show(fields, print_text)
+    out.show({**fields, "dropped_dead_letters": done.dropped_dead_letters}, print_text)
 
 
 def _recovery_warning(source: "Source") -> str:

@@ -76,6 +76,7 @@ class Recovered(NamedTuple):
     cluster_id: str
     margin: int
     paused: bool  # also if the source was paused
+    dropped_dead_letters: dict[str, int]  # by group, of the removed nodes' own handlers
 
 
 def default_margin(source: Source, now_ms: int) -> int:
@@ -171,7 +172,10 @@ def _start_cluster(
                 connection.execute("UPDATE meta SET cluster_id = ?", (new_id,))
             machine = Machine(connection)
             term = max(log.term, directory.marker().read()[0], machine.applied_term) + 1
+            dead_letters = _count_dead_letters(connection)
             _remove_other_members(machine, term, founders)
+            kept = _count_dead_letters(connection)
+            dropped = {group: count for group, count in dead_letters.items() if group not in kept}
             is_paused = history.is_paused(connection)
             if state.checkpoint(connection).applied_index != machine.applied_index:
                 raise DataDirError(f"another program reads {path}: stop it first")
@@ -181,7 +185,14 @@ def _start_cluster(
         with closing(directory.marker()) as marker:
             marker.lower(term, machine.applied_index)
     directory.form_cluster(new_id, founders)
-    return Recovered(source, new_id, margin, is_paused)
+    return Recovered(source, new_id, margin, is_paused, dropped)
+
+
+def _count_dead_letters(connection: apsw.Connection) -> dict[str, int]:
+    rows = connection.execute(
+        "SELECT name, count(*) FROM consumer_groups JOIN dead_letters ON group_id = id GROUP BY id"
+    )
+    return dict(rows)
 
 
 def _check(directory: DataDir) -> None:

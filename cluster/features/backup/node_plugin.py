@@ -28,7 +28,7 @@ def _install(node: Node) -> None:
     backups.publish_metrics(node.metrics)
     node.tasks[Stage.HOOKS].append(backups.run)
     node.status_fields["backup"] = backups.status
-    node.checks.append(backups.findings)
+    node.checks.extend((backups.findings, backups.file_findings))
 
 
 PLUGIN: Final = NodePlugin(metrics=_METRICS, install=_install)

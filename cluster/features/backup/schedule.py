@@ -38,6 +38,7 @@ class BackupSchedule:
     records: BackupRecords
     running: set[Capture]
     problem: str | None = None
+    _newest_name: str = ""  # of the last file written since the node started
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -52,6 +53,7 @@ class BackupSchedule:
                 continue
             try:
                 path, manifest = await self._take(now_ms)
+                self._newest_name = path.name
                 self.records.add(manifest, (NEWEST, SCHEDULED), file=str(path))
                 await node.blocking(self._delete_old, path)
                 self.problem, backoff_s = None, 1.0
@@ -60,6 +62,19 @@ class BackupSchedule:
                 self.records.add_failure(error)
                 await trio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, interval_ms / 1000, BACKOFF_S_MAX)
+
+    async def is_file_missing(self) -> bool:
+        """Check whether a backup was taken, and the directory has none that is as new."""
+        if self.records.time_ms(SCHEDULED) is None:
+            return False
+        newest = self._newest_name
+        try:
+            return all(path.name < newest for path in await self.node.blocking(self._own_files))
+        except OSError:
+            return True
+
+    def _own_files(self) -> list[Path]:
+        return list(self.settings.directory.glob(f"{self._prefix}{_TIME_PATTERN}.backup"))
 
     async def _take(self, now_ms: int) -> tuple[Path, Manifest]:
         node = self.node
@@ -103,7 +118,6 @@ class BackupSchedule:
 
     def _delete_old(self, new: Path) -> None:
         """Files with later times, from before the clock was set back, displace no others."""
-        ours = new.parent.glob(f"{self._prefix}{_TIME_PATTERN}.backup")
-        older = sorted((path for path in ours if path < new), reverse=True)
+        older = sorted((path for path in self._own_files() if path < new), reverse=True)
         for path in older[self.settings.keep - 1 :]:
             path.unlink(missing_ok=True)

@@ -76,6 +76,14 @@ class Backups:
             detail = f"the scheduled backup failed: {self._schedule.problem}"
             yield Finding("backup", "warning", detail, "Remove the cause. The node tries again.")
 
+    async def file_findings(self) -> list[Finding]:
+        """Report a scheduled backup whose file is gone."""
+        if self._schedule is None or not await self._schedule.is_file_missing():
+            return []
+        detail = f"the newest scheduled backup is missing from {self._schedule.settings.directory}"
+        remedy = "Unless it was moved to a safe place, run `cluster backup create FILE`."
+        return [Finding("backup", "warning", detail, remedy)]
+
     def publish_metrics(self, metrics: NodeMetrics) -> None:
         def seconds(field: str) -> dict[tuple[str, ...], float]:
             value_ms = self.status()[field]

@@ -233,3 +233,18 @@ def test_a_killed_restore_is_run_again(source: Driver, tmp_path: Path) -> None:
         DataDir.open(command.data, "z", lambda: "uid")
     command.run(command.backup, 0)
     DataDir.open(command.data, "z", lambda: "uid").close()
+
+
+def test_dropped_dead_letters_are_reported(source: Driver, tmp_path: Path) -> None:
+    """Those of the restored node and of the whole cluster are kept."""
+    members = [["a", "uid", "a:1", "voter"], ["z", "other", "z:1", "voter"]]
+    source.membership("added_voter", "z", "z:1", members)
+    for group in ("hook.h@a", "hook.h@z"):
+        source.do("group.define", group, "t", 1, "latest", 0)
+    source.connection.execute(
+        "INSERT INTO dead_letters SELECT id, 1, 0, 1, 0, '' FROM consumer_groups"
+    )
+    command = Command(source, tmp_path)
+    output = command.run(command.backup, 0)
+    assert "dead letters of hook.h@a (1)" in output
+    assert output.count("dead letters of") == 1
