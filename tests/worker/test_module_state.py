@@ -206,3 +206,69 @@ def test_a_project_that_opens_a_port(app: App) -> None:
     worker = app.start(f"{source}\nwork = os.getpid")
     assert app.run() == worker.process.pid
     assert worker.stop() == 0
+
+
+FIXED_PATHS = """
+import atexit, os, pathlib, shutil, weakref
+from os import remove
+for name in "one", "two", "three":
+    os.makedirs(name, exist_ok=True)
+for name in "a.pid", "b.pid", "c.pid":
+    open(name, "a").close()
+atexit.register(shutil.rmtree, "one")
+atexit.register(os.remove, "a.pid")
+weakref.finalize(os, shutil.rmtree, "two")
+names = []
+@atexit.register
+def save():
+    shutil.rmtree("three")
+    remove("b.pid")
+    pathlib.Path("c.pid").unlink()
+    open("lock", "x").close()
+    pathlib.Path("last").unlink(missing_ok=True)
+    with open("last", "x") as file: file.write("".join(names))
+    remove("lock")
+def work(name):
+    names.append(name)
+    paths = "one/file", "two/file", "three/file", "a.pid", "b.pid", "c.pid"
+    for path in paths:
+        with open(path, "a") as file: file.write(name)
+    return os.getpid(), list({pathlib.Path(path).read_text() for path in paths})
+"""
+
+
+def test_fixed_paths_are_removed_only_when_the_worker_stops(app: App, tmp_path: Path) -> None:
+    """The rest of an exit function still runs in a process that is replaced."""
+    worker = app.start(FIXED_PATHS, "--max-jobs=2")
+    (first,) = {app.run(name)[0] for name in "ab"}
+    until_sync(lambda: first not in worker.pids())
+    assert (tmp_path / "last").read_text() == "ab"
+    assert app.run("c")[1] == ["abc"]
+    assert worker.stop() == 0
+    assert (tmp_path / "last").read_text() == "c"
+    assert {each.name for each in tmp_path.iterdir() if each.suffix != ".log"} == {"app", "last"}
+    assert "Traceback" not in worker.log
+
+
+LIBRARY = """
+import atexit, os, random, shutil, tempfile
+importer, generator, folder = os.getpid(), random.Random(), tempfile.mkdtemp(dir=".")
+@atexit.register
+def close():
+    shutil.rmtree(folder)
+    open(f"closed-{os.getpid()}", "w").close()
+def work(): return importer, os.listdir(folder), generator.random()
+"""
+
+
+@pytest.mark.parametrize("app", ["plain"], indirect=True)
+def test_a_library_does_not_prevent_forks(app: App, tmp_path: Path) -> None:
+    """Each fork calls its exit function, and draws other numbers from its generator."""
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages" / "library.py").write_text(LIBRARY)
+    app.start("import sys; sys.path += ['site-packages']; from library import work", "--max-jobs=1")
+    first = app.run()
+    until_sync(lambda: list(tmp_path.glob("closed-*")))
+    second = app.run()
+    assert first[:2] == second[:2]
+    assert first[2] != second[2]

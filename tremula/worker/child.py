@@ -119,13 +119,13 @@ class Child:
             self._keeper.stop(kill_at)
         self.send(protocol.STOP, job_id)
 
-    def retire(self, within_s: float = inf) -> None:
+    def retire(self, within_s: float = inf, *, is_last: bool = False) -> None:
         """Take no more jobs, and exit after the last one. The caller enforces `within_s`."""
         self._is_retired = True
         if len(self.attempts) == len(self._held):
             self.was_dismissed = True
             threads_s = 0 if self._held else min(THREADS_S_MAX, within_s / 2)
-            self.send(protocol.EXIT, threads_s)
+            self.send(protocol.EXIT, threads_s, is_last)
             exit_s = EXIT_S_MAX if self.is_ready else 0
             self._kill_at = min(self._kill_at, trio.current_time() + exit_s)
 

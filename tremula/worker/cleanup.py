@@ -4,7 +4,6 @@ It cannot leave this to Python: it may be killed for a later job, and a fork mus
 the template's frames.
 """
 
-import atexit
 import os
 import signal
 import sys
@@ -16,6 +15,8 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from tremula.runtime.logs import log
+from tremula.worker.exit_functions import call_exit_functions
+from tremula.worker.import_state import libraries_with_exit_functions
 from tremula.worker.live_objects import classes, instances
 from tremula.worker.output_files import end_streams, file_id, flush, shared_files, written_files
 
@@ -34,6 +35,7 @@ class Cleanup:
     def __init__(self, *, is_template: bool) -> None:
         self._files: WeakSet[Any] = WeakSet(written_files()[0] if is_template else ())
         self._inherited = instances(_EXECUTOR, *_CLOSED_BY_DESTRUCTORS) if is_template else []
+        self._libraries = libraries_with_exit_functions() if is_template else set()
         self._module_count = 0
         self._job_timers: list[int] = []
 
@@ -53,7 +55,7 @@ class Cleanup:
         if self._files:
             flush(self._files)
 
-    def before_exit(self, threads_s: float) -> None:
+    def before_exit(self, threads_s: float, *, is_last: bool) -> None:
         """Wait for threads, call the exit functions and finish the files, in Python's order."""
         objects = self._inherited + instances(_EXECUTOR, *_CLOSED_BY_DESTRUCTORS)
         for each in objects:
@@ -61,7 +63,7 @@ class Cleanup:
                 with suppress(Exception):  # a subclass may take other arguments
                     each.shutdown(wait=False)
         _join_threads(threads_s)
-        atexit._run_exitfuncs()
+        call_exit_functions(self._libraries, is_last=is_last)
         plain, compressed = written_files()
         flush([*self._files, *plain])
         end_streams(compressed)

@@ -1,9 +1,7 @@
 """Find what an import has left that forks of its process could not share."""
 
 import fcntl
-import inspect
 import os
-import random
 import socket
 import stat
 import sys
@@ -12,8 +10,8 @@ import weakref
 from contextlib import suppress
 from typing import Any, Final
 
-from trio import run as run_trio
-
+from tremula.handlers.references import is_user_file, namespace_of
+from tremula.worker.generators import exclusive_generator
 from tremula.worker.live_objects import atexit_functions, classes, instances
 from tremula.worker.output_files import open_descriptors, written_files
 
@@ -22,7 +20,6 @@ _FORK_AWARE: Final = frozenset({
     "tremula", "weakref",
 })  # fmt: skip
 """Packages whose exit functions concern only the process in which they run."""
-_WITH_GLOBAL_GENERATOR: Final = ("numpy.random", "torch")
 
 
 def unforkable_state(own_descriptor: int) -> str | None:
@@ -39,11 +36,22 @@ def unforkable_state(own_descriptor: int) -> str | None:
 
 def exclusive_state() -> str | None:
     """Name something that only one fork may have."""
-    if functions := exclusive_exit_functions():
-        return f"the exit function {functions[0]!r}"
-    if _has_random_generator():
-        return "a random number generator"
-    return None
+    for function in exclusive_exit_functions():
+        if not _is_of_library(function):
+            return f"the exit function {function!r}"
+    return exclusive_generator()
+
+
+def libraries_with_exit_functions() -> set[str]:
+    """Each fork calls these, as under a web server that preloads its application."""
+    return {_package_of(each) for each in exclusive_exit_functions() if _is_of_library(each)}
+
+
+def _is_of_library(function: object) -> bool:
+    """A function such as `shutil.rmtree` does not show who has registered it."""
+    file = namespace_of(str(getattr(function, "__module__", ""))).get("__file__")
+    is_standard = _package_of(function) in sys.stdlib_module_names
+    return file is not None and not is_standard and not is_user_file(file)
 
 
 def exclusive_exit_functions() -> list[object]:
@@ -82,23 +90,6 @@ def has_listener() -> bool:
 
 def _package_of(function: object) -> str:
     return str(getattr(function, "__module__", "")).partition(".")[0]
-
-
-def _has_random_generator() -> bool:
-    """Reseeding would be cheaper, but a generator does not show whether its seed was chosen."""
-    if any(name in sys.modules for name in _WITH_GLOBAL_GENERATOR):
-        return True
-    # These notice a fork, or draw only the order of tasks or the masks of WebSocket frames.
-    owners = [vars(random), run_trio.__globals__]
-    owners += map(vars, instances("tempfile._RandomNameSequence"))
-    harmless = {id(value) for owner in owners for value in owner.values()}
-    for writer in classes("aiohttp.http.WebSocketWriter"):
-        defaults = [each.default for each in inspect.signature(writer).parameters.values()]
-        harmless.update(map(id, defaults))
-    return any(
-        id(each) not in harmless and not isinstance(each, random.SystemRandom)
-        for each in instances("random.Random")
-    )
 
 
 def _has_threads() -> bool:

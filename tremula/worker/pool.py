@@ -79,7 +79,7 @@ class Pool:
         """Let all processes exit, and wait for them."""
         self._is_closing = True
         for child in self._children:
-            child.retire(trio.current_effective_deadline() - trio.current_time())
+            child.retire(trio.current_effective_deadline() - trio.current_time(), is_last=True)
         if self._children:
             await self._all_ended.wait()
 

@@ -10,7 +10,8 @@ From the supervisor to a runner:
     [CANCEL, job id]        set `job.cancelled`
     [STOP, job id]          cancel an async function; STOP_SIGNAL interrupts a sync one
     [START_RUNS]            run the `on=` starters of the workflows
-    [EXIT, seconds]         run the shut-down callbacks, wait this long for threads, and exit
+    [EXIT, seconds, last]   run the shut-down callbacks, wait this long for threads, and exit;
+                            `last` says that the whole worker is stopping
 
 From a runner to the supervisor:
 

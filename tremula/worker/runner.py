@@ -130,7 +130,7 @@ class _Runner:
         self._channel.send(
             pack(protocol.READY, [each.describe() for each in self._handlers.values()])
         )
-        threads_s = self._serve()
+        threads_s, is_last = self._serve()
         for when, function in reversed(CALLBACKS):
             if when == "shutdown":
                 try:
@@ -139,21 +139,21 @@ class _Runner:
                     log.exception("a shut-down callback failed")
         for clients in self._clients.values():
             clients.close()
-        self._cleanup.before_exit(threads_s)
+        self._cleanup.before_exit(threads_s, is_last=is_last)
 
     def _call_back(self, function: Callable[[], object]) -> None:
         returned = function()
         if inspect.isawaitable(returned):
             self._loops.wait(choose_loop(function), returned)
 
-    def _serve(self) -> float:
-        """Obey the supervisor until EXIT, and return the time that threads get to end."""
+    def _serve(self) -> tuple[float, bool]:
+        """Obey the supervisor until EXIT, and return its fields."""
         reader = FrameReader(protocol.FRAME_BYTES_MAX)
         while data := os.read(self._channel.descriptor, protocol.READ_BYTES):
             messages = list(reader.feed(data))
             for message in messages:
                 if message[0] == protocol.EXIT:
-                    return float(message[1])
+                    return message[1], message[2]
             for kind, *fields in messages:
                 if kind == protocol.RUN:
                     copy_context().run(self._begin, *fields)
@@ -164,7 +164,7 @@ class _Runner:
                     if kind == protocol.STOP:
                         running.was_stopped = True
                         running.cancel_task()
-        return 0
+        return 0, False
 
     def _begin(
         self,

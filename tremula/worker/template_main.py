@@ -24,7 +24,7 @@ from tremula.processes.frames import pack
 from tremula.processes.keeper_main import CAUGHT, Keeper
 from tremula.runtime.logs import log
 from tremula.tasks.signal_handlers import replace_handler
-from tremula.worker import FILES_VARIABLE, import_state
+from tremula.worker import FILES_VARIABLE, generators, import_state
 from tremula.worker.cleanup import Cleanup
 from tremula.worker.live_objects import instances
 from tremula.worker.output_files import flush, shared_files
@@ -60,7 +60,8 @@ def _load(program: Program) -> Sequence[Handler]:
 
 def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
     folder = os.getcwd()
-    handlers = _load(program)
+    with generators.watch_seeds():
+        handlers = _load(program)
     flush_output()
     unforkable = import_state.unforkable_state(descriptor)
     obstacle = unforkable or import_state.exclusive_state()
@@ -84,9 +85,9 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
 
 
 def _log_obstacle(obstacle: str) -> None:
-    log.info(
+    log.warning(
         "the import has left %s, so each process imports the code; move that to an @on_startup"
-        " function to start processes faster",
+        " function to share memory and start processes faster",
         obstacle,
     )
     if instances("multiprocessing.synchronize.SemLock"):
@@ -135,6 +136,7 @@ def _keep(run: Run, control: int, channel: int, board: int) -> NoReturn:
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
         try:
+            generators.reseed()
             run(channel, board)
         except BaseException:
             traceback.print_exc()
