@@ -19,6 +19,7 @@ Later formats add:
 - 11: an idempotency key, the message of a rejection in a session, an alarm, an initial token,
   an operation with a precondition, a token that was created again, and a waiting workflow run
 - 12: that run's status, fingerprints and order, its child's origin, and jobs with timed options
+- 13: a result above 64 KiB, a debounced job behind its running version, and a timer of that run
 """
 
 from __future__ import annotations
@@ -106,6 +107,7 @@ async def make(target: Path) -> None:
                 await make_schedules(client)
                 await make_jobs(client)
                 await make_job_options(client)
+                await make_job_versions(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -235,6 +237,19 @@ async def make_job_options(client: Client) -> None:
     await client.submit("timed", "index", debounce="300d", deadline_ms=DECADE_MS)
 
 
+async def make_job_versions(client: Client) -> None:
+    """Format 13: store a large result, and hold a debounced job behind its running version."""
+    large = await client.submit("versions", "report")
+    await client.request("group.join", ["job.versions", "w", 3_600_000])
+    fetch = ["job.versions", "w", 1, 10_000, 5_000]
+    token, *_ = await client.request("group.fetch", fetch)
+    outcomes = [[large.id, token, "ack", f'"{"x" * 70_000}"']]
+    await client.request("group.settle", ["job.versions", "w", outcomes, []])
+    for _ in range(2):
+        await client.submit("versions", "index", debounce="1ms")
+        await client.request("group.fetch", fetch)
+
+
 async def make_run(client: Client) -> None:
     """Format 11: suspend a run that has a step, a child run, a wait and a buffered signal."""
 
@@ -244,12 +259,13 @@ async def make_run(client: Client) -> None:
             run.set_status("started")  # format 12
             await run.step("count", len, "abc")
             await run.child("inner", flow, False)
-            await run.wait_for("flows.paid", key="1", timeout="3650d")
+            with trio.move_on_after(300 * 86_400):  # format 13
+                await run.wait_for("flows.paid", key="1", timeout="3650d")
         return 7
 
     async def is_waiting() -> bool:
         timeline = await handle.timeline()
-        return timeline["is_waiting"] and len(timeline["entries"]) == 3
+        return timeline["is_waiting"] and len(timeline["entries"]) == 4
 
     handle = await client.start_workflow(flow, True, id="1")
     await handle.signal("note", 1)

@@ -46,6 +46,7 @@ CLUSTER_IDS = {
     "format-10": "4d150b27468ed0711e099530ea75c55a",
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
+    "format-13": "8394c0adbcd6539727e02ef1fbfdf202",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -110,6 +111,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_erasures_and_limits(machine, events)
     check_runs(machine)
     check_job_options(machine)
+    check_job_versions(machine)
     storage.close()
     raft_log.close()
     directory.close()
@@ -122,6 +124,8 @@ def check_runs(machine: Machine) -> None:
     if machine.entry_version < 11:
         assert entries == []
         return
+    if machine.entry_version >= 13:
+        assert entries.pop() == ("sleep", "waiting", None)  # the timer around the wait
     assert entries == [
         ("step", "completed", "3"), ("children", "completed", None), ("wait", "waiting", None),
     ]  # fmt: skip
@@ -130,7 +134,7 @@ def check_runs(machine: Machine) -> None:
     assert machine.states[WaitIndex].keys == {"flows.paid": {"1"}}
     if machine.entry_version >= 12:
         query = "SELECT fingerprint, position FROM workflow_entry_details ORDER BY number"
-        step, child, wait = execute(query)
+        step, child, wait, *_ = execute(query)
         assert (step, child[1], wait) == ((fingerprints.of_step(len, ["abc"]), None), 1, (0, None))
         run, status = execute("SELECT id, status FROM workflow_run_details").get
         assert status == '"started"'
@@ -201,6 +205,16 @@ def check_job_options(machine: Machine) -> None:
         (3_600_000, "~acme 1/86400000ms", 0, deadlines.EXPIRY, 0),
         (3_600_000, None, None, deadlines.DEADLINE, 1),
     ]
+
+
+def check_job_versions(machine: Machine) -> None:
+    """Format 13 has a large result, and a debounced job behind its running version."""
+    if machine.entry_version < 13:
+        return
+    found = listing.listing(machine.connection, "versions", {})
+    assert isinstance(found, list)
+    assert [job["state"] for job in found] == ["completed", "running", "held"]
+    assert "x" * 70_000 in repr(listing.show(machine.connection, "versions", found[0]["id"]))
 
 
 def check_access(machine: Machine) -> None:
