@@ -1,0 +1,91 @@
+"""Run a release's own tests and examples against the current code. Other arguments go to pytest."""
+
+from __future__ import annotations
+
+import argparse
+import filecmp
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+from typing import Final
+
+from tests.compatibility.changes import find_unchanged
+from tests.compatibility.pruning import PACKAGES, Pruner
+from tests.real.previous_release import COMMITS, ENTRY_VERSION
+from tests.real.processes import ROOT
+
+FOLDER: Final = Path(__file__).parent
+PRODUCT: Final = (*PACKAGES, "clients/python", "clients/typescript/src")
+SCOPE: Final = tomllib.loads((FOLDER / "scope.toml").read_text())
+EXCEPTIONS: Final = tomllib.loads((FOLDER / "exceptions.toml").read_text())
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--release", default=COMMITS[ENTRY_VERSION], metavar="COMMIT")
+    parser.add_argument(
+        "--skip-unchanged", action="store_true", help="skip what the current suite runs unchanged"
+    )
+    options, arguments = parser.parse_known_args()
+    command = [sys.executable, "-m", "pytest", "-m", "not full"]
+    for test in SCOPE["not_programs"]:
+        command.append(f"--deselect={test}" if "::" in test else f"--ignore={test}")
+    with tempfile.TemporaryDirectory(prefix="tremula-release-") as folder:
+        root = Path(folder)
+        extract(root, options.release)
+        if options.skip_unchanged:
+            command += [f"--ignore={file}" for file in find_unchanged(root, changed_tests(root))]
+        if options.release == EXCEPTIONS["release"]:
+            apply_exceptions(root)
+        prune_tests(root)
+        install_current_code(root)
+        environment = {**os.environ, "PYTHONPATH": folder}
+        return subprocess.run([*command, *arguments], cwd=root, env=environment).returncode
+
+
+def extract(root: Path, commit: str) -> None:
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE)
+    if archive.returncode:
+        sys.exit(f"this repository lacks commit {commit}: run git fetch --unshallow")
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=root, check=True)
+    (root / ".git").symlink_to(ROOT / ".git")  # its tests run still older releases
+
+
+def changed_tests(root: Path) -> list[str]:
+    """Return the release's files under tests/ that have been edited or deleted since."""
+    names = {str(file.relative_to(root)) for file in root.glob("tests/**/*") if file.is_file()}
+    _, edited, deleted = filecmp.cmpfiles(root, ROOT, names - {*SCOPE["harness"]}, shallow=False)
+    return edited + deleted
+
+
+def apply_exceptions(root: Path) -> None:
+    for exception in EXCEPTIONS["exception"]:
+        for name, old, new in exception["edits"]:
+            source = (root / name).read_text()
+            if source.count(old) != 1:
+                sys.exit(f"exceptions.toml: expected {old!r} exactly once in {name}")
+            (root / name).write_text(source.replace(old, new))
+
+
+def prune_tests(root: Path) -> None:
+    pruner = Pruner(root, SCOPE["harness"])
+    for pattern in ("conftest.py", "test_*.py"):
+        for module in sorted((root / "tests").rglob(pattern)):
+            pruner.prune(module)
+
+
+def install_current_code(root: Path) -> None:
+    for name in PRODUCT:
+        shutil.rmtree(root / name)
+        shutil.copytree(ROOT / name, root / name)
+    for name in SCOPE["harness"]:
+        if (root / name).exists():
+            shutil.copy(ROOT / name, root / name)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
