@@ -302,3 +302,24 @@ async def test_a_restored_target_gets_what_it_has_lost(tmp_path: Path) -> None:
         await restore(target, tmp_path / "empty")
         await send("last", keys=3)
         await source.until_logged("b", "has lost anything forwarded")
+
+
+@pytest.mark.slow
+async def test_concurrent_writes_to_a_mirrored_key_are_reported(tmp_path: Path) -> None:
+    """West's change arrives while east's waits, so the sites swap their values."""
+    east, west = RealCluster(tmp_path / "east", "e"), RealCluster(tmp_path / "west", "w")
+    east.nodes["e"].settings = MIRROR.format(name="to-west", target=west.endpoint("w"))
+    west.nodes["w"].settings = MIRROR.format(name="to-east", target=east.endpoint("e"))
+    async with east, west, east.client() as in_east, west.client() as in_west:
+        for count, client in enumerate((in_east, in_west), 1):
+            await client.put(f"shop/{count}", "1")
+            await same(in_east, in_west, count)
+        await in_east.group("hook.to-west").pause()
+        await in_east.put("shop/both", "east")
+        await in_west.put("shop/both", "west")
+        await same(in_east, in_west, 3)
+        await in_east.group("hook.to-west").resume()
+        await east.until_logged("e", "changed a key concurrently")
+        assert "shop/both" in east.nodes["e"].log()
+        await in_east.put("shop/both", "agreed")
+        await same(in_east, in_west, 3)

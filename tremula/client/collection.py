@@ -34,6 +34,7 @@ class Collection:
         self._client = client
         self._layout = layout
         self._reported: set[str] = set()  # the unique indexes that were found not to be enforced
+        self._damaged: set[str] = set()  # the indexes that were found not to match a record
 
     @property
     def records(self) -> Subspace:
@@ -119,7 +120,7 @@ class Collection:
         """Store what `change` returns, or delete for None. Return it and the revision."""
         layout, key = self._layout, self.records.pack(record_id)
 
-        async def prepare(txn: Transaction) -> tuple[bytes | None, list[Violation]]:
+        async def prepare(txn: Transaction) -> tuple[bytes | None, list[Violation], list[str]]:
             schema = await layout.read_schema(txn)
             self._report_unenforced(schema)
             old = (await txn.get(key)).get(key)
@@ -127,13 +128,15 @@ class Collection:
                 detail = f'key "{key}" is at revision {txn.reads[key]}, expected {expected}'
                 raise Rejected("revision_mismatch", detail)
             data = change(old)
-            violations = await self._prepare_entries(txn, schema, key, old, data)
+            violations, damaged = await self._prepare_entries(txn, schema, key, old, data)
             txn.writes.append(effects.delete(key) if data is None else effects.put(key, data))
             if violations:
                 txn.writes.clear()
-            return data, violations
+            return data, violations, damaged
 
-        (data, violations), revisions = await transact(self._client, prepare)
+        (data, violations, damaged), revisions = await transact(self._client, prepare)
+        for name in damaged:
+            self._report_damage(name, key)
         if violations:
             raise UniqueViolation.listing(violations)
         return data, revisions[-1]
@@ -151,16 +154,30 @@ class Collection:
                     name,
                 )
 
+    def _report_damage(self, index: str, key: str) -> None:
+        if index not in self._damaged:
+            self._damaged.add(index)
+            log.warning(
+                'the index "%s" does not match the record %s, which was written outside the '
+                "collection or with another index function; drop the index and backfill it",
+                index,
+                key,
+            )
+
     async def _prepare_entries(
         self, txn: Transaction, schema: Schema, key: str, old: Entry | None, data: bytes | None
-    ) -> list[Violation]:
-        """Add the changes of a record's index entries to a transaction."""
+    ) -> tuple[list[Violation], list[str]]:
+        """Add the changes of a record's index entries to a transaction.
+
+        Return the violations, and the ready indexes that lack an entry for the old value.
+        """
         layout, owner = self._layout, self._layout.owner(key)
-        before: list[str] = []
+        before: dict[str, str] = {}  # the name of each entry's index
         after: dict[str, Index] = {}
         for index in layout.maintained(schema):
             try:
-                before += [] if old is None else layout.entry_keys(key, old.value or b"", index)
+                keys = [] if old is None else layout.entry_keys(key, old.value or b"", index)
+                before |= dict.fromkeys(keys, index.name)
             except Exception:
                 # A record that stops the backfill has no entries, and must remain correctable.
                 if schema[index.name]["state"] == READY:
@@ -173,11 +190,13 @@ class Collection:
         owned = {each for each, entry in entries.items() if entry.value == owner}
         txn.writes += [effects.delete(each) for each in obsolete if each in owned]
         txn.writes += [effects.put(each, owner) for each in after if each not in entries]
-        return [
+        violations = [
             layout.violation(index, key, entries[each])
             for each, index in after.items()
             if each in entries and each not in owned
         ]
+        lacking = [name for each, name in before.items() if each not in owned]
+        return violations, [name for name in lacking if schema[name]["state"] == READY]
 
     async def _scan(
         self, name: str | None, bounds: tuple[str, str]
@@ -185,23 +204,28 @@ class Collection:
         index = None if name is None else await self._ready_index(name)
         after, more = None, True
         while more:
-            entries, more, _ = await read_page(self._client, bounds, PAGE_RECORDS, after)
+            entries, more, revision = await read_page(self._client, bounds, PAGE_RECORDS, after)
             after = entries[-1].key if entries else None
-            for record in entries if index is None else await self._read_records(index, entries):
+            if index is not None:
+                entries = await self._read_records(index, entries, revision)
+            for record in entries:
                 yield self._layout.record(record)
 
-    async def _read_records(self, index: Index, entries: list[Entry]) -> list[Entry]:
+    async def _read_records(self, index: Index, entries: list[Entry], revision: int) -> list[Entry]:
         """Read the records of index entries, except those that no longer have their entry."""
         layout = self._layout
         keys = {entry.key: layout.record_key(entry) for entry in entries}
         records = await read_keys(self._client, dict.fromkeys(keys.values()))
         await self._ready_index(index.name)  # a drop may have deleted entries of this page
-        return [
-            records[key]
-            for entry_key, key in keys.items()
-            if key in records
-            and entry_key in layout.entry_keys(key, records[key].value or b"", index)
-        ]
+        found = []
+        for entry_key, key in keys.items():
+            if (record := records.get(key)) is None:
+                continue
+            if entry_key in layout.entry_keys(key, record.value or b"", index):
+                found.append(record)
+            elif record.mod_revision <= revision:  # It has not changed since the entries were read.
+                self._report_damage(index.name, key)
+        return found
 
     async def _ready_index(self, name: str) -> Index:
         index = self._layout.index(name)

@@ -19,6 +19,7 @@ import trio
 from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.core.net.network import TcpNetwork
 from cluster.features.forwarding import plan
+from cluster.features.forwarding.conflicts import ConflictDetector
 from cluster.features.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
 from hooks.configuration.definition import group_name
 from tremula.client import Client, ClientOptions
@@ -57,6 +58,7 @@ class Forwarder:
         self._wall_ms = wall_ms
         self._page_keys = page_keys
         self._relayed: dict[str, RateLimitedCounters[str]] = {}  # earlier clusters, by handler
+        self._conflicts: dict[str, ConflictDetector] = {}  # by handler
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the attempt's deliveries that the target does not have yet."""
@@ -77,11 +79,25 @@ class Forwarder:
         await self._report_second_routes(context, client, target_id)
         if prefix is not None:
             await _mirror(context, prefix, target, target_id, self._wall_ms, self._page_keys)
+            if not copies_all:  # The copy has replaced these deliveries.
+                self._report_conflicts(context, prefix, position, target_id)
             return
         await target.apply_items(
             plan.publish_item(each, context.cluster_id, target_id, settings["target_topic"])
             for each in plan.unforwarded(context.deliveries, target.position)
         )
+
+    def _report_conflicts(
+        self, context: HookContext, prefix: str, start: ForwardPosition, target_id: str
+    ) -> None:
+        detector = self._conflicts.setdefault(context.handler, ConflictDetector())
+        processed = plan.unforwarded(context.deliveries, start)
+        changes = [each for each in processed if plan.is_mirrored(each, prefix)]
+        for key in detector.record(changes, target_id, self._wall_ms()):
+            context.log.warning(
+                "both clusters changed a key concurrently, and may now differ: write it again",
+                conflicting_key=key,
+            )
 
     async def _report_second_routes(
         self, context: HookContext, client: Client, target_id: str

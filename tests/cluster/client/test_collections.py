@@ -299,3 +299,16 @@ async def test_a_write_reports_a_unique_index_without_a_backfill(
         for number in (1, 2):
             await users.put(number, {"email": "a"})
     assert caplog.text.count("allows duplicates") == 1
+
+
+@pytest.mark.parametrize("reads", [True, False])
+async def test_a_plain_put_is_reported(reads: bool, caplog: pytest.LogCaptureFixture) -> None:
+    """A reader finds the old entry, and a writer misses the new one."""
+    async with _client() as client:
+        users = client.collection("u", [EMAIL])
+        for email in "aab":
+            await users.put(1, {"email": email})
+        assert not caplog.messages
+        await client.put(users.records.pack(1), '{"email": "c"}')
+        await (users.lookup("email", "b") if reads else users.delete(1))
+    assert caplog.text.count('"email" does not match') == 1
