@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
+from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
 import tremula
+from tests.real.processes import RealCluster
 from tremula import Effect, JobContext, Rejected, compare, job, submit
 from tremula.testing import FakeCluster
 
@@ -149,3 +151,21 @@ def test_no_exception_leaves_a_job_running(fake_cluster: FakeCluster) -> None:
     with pytest.raises(TimeoutError):
         asyncio.run(time_out())
     assert [each.state for each in fake_cluster.jobs()] == ["dead", "dead", "dead", "ready"]
+
+
+@pytest.mark.slow
+async def test_a_connected_trio_client_moves_or_warns(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A subscription's position means nothing in another cluster, so its client stays."""
+    async with RealCluster(tmp_path, "a") as real, real.client() as idle, real.client() as busy:
+        await idle.publish("t", "1")
+        async with busy.subscribe("t", start="earliest") as events:
+            await anext(events)
+            with FakeCluster() as fake:
+                await idle.put("a", "1")
+                assert len(fake.effects()) == 1
+                assert not caplog.messages
+                assert [await busy.get("a"), await busy.get("a")] == [None, None]
+        assert await idle.get("a") is None
+    assert caplog.text.count("does not use the cluster of this test") == 1

@@ -163,6 +163,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     ) -> None:
         """Start a request, and call `done(result or TremulaError)` exactly once. Hot path."""
         name, args, trace = self._apply_view(name, args, trace)
+        if self.dispatcher.connector.redirection is not None:
+            self.dispatcher.follow_redirection()
         self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
 
     def _apply_view(

@@ -69,6 +69,7 @@ class Connector:
         self.affinity = Affinity()
         self.attempt_started_at = inf
         self._followed: Endpoint | None = None  # the last value of `affinity` that was acted on
+        self._missed_redirection: Endpoint | None = None  # the last one that was reported
         self._got_response = False  # `problem` is what a server responded
         self._position = 0  # of the next endpoint
         self._failures = 0  # consecutive ones
@@ -100,6 +101,16 @@ class Connector:
     def overload_error(self) -> Overloaded | None:
         """The error of a reachable node that is at its connection limit, if any."""
         return next(iter(self._overloaded.values()), None)
+
+    def report_missed_redirection(self) -> None:
+        """Warn, once for each test, that a call does not go to the test's cluster."""
+        if self.redirection is not None and self.redirection is not self._missed_redirection:
+            self._missed_redirection = self.redirection
+            log.warning(
+                "a busy client stays connected to %s:%d, and does not use the cluster of this test;"
+                " start its subscriptions and workers inside the test",
+                *self.endpoint,
+            )
 
     def begin_attempt(self, now: float) -> Endpoint:
         """Return the endpoint to dial. Renew the token first. Raises Unauthorized without one."""

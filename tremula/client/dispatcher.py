@@ -193,8 +193,22 @@ class Dispatcher:
 
     def follow(self) -> None:
         """Move to the node of the client's other connections, unless calls are in flight."""
-        if self.connector.should_follow and self.link is not None and not self.link.pending:
-            self.link.session.close("the client has moved to another endpoint")
+        if self.connector.should_follow and self.link is not None:
+            if self.link.pending:
+                self.connector.report_missed_redirection()
+            else:
+                self.link.session.close("the client has moved to another endpoint")
+
+    def follow_redirection(self) -> None:
+        """Move to the cluster of a test, unless calls or subscriptions depend on this link."""
+        link = self.link
+        if link is None or not self.connector.should_follow:
+            return
+        if link.pending or self._subscriptions:
+            self.connector.report_missed_redirection()
+        else:
+            self.link = None  # New calls wait for the next link, and for its session.
+            link.session.close("the client has moved to the cluster of a test")
 
     def subscribe(self, subscription: Resumable) -> None:
         """Keep a subscription open across links."""

@@ -65,6 +65,8 @@ class TrioDriver:
             is_waiting = False  # Cancelled: discard the response.
             return trio.lowlevel.Abort.SUCCEEDED
 
+        if self._connector.redirection is not None:
+            self.dispatcher.follow_redirection()
         name, args, timeout_ms, trace, identity = request
         self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
         if results:
@@ -74,6 +76,8 @@ class TrioDriver:
 
     async def request_all(self, requests: Sequence[Request]) -> list[Any]:
         """See `Driver`."""
+        if self._connector.redirection is not None:
+            self.dispatcher.follow_redirection()
         results: list[CallbackResult[object]] = []
         for name, args, timeout_ms, trace, identity in requests:
             results.append(CallbackResult())
