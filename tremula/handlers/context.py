@@ -138,7 +138,7 @@ class HookContext:
         if self.job is None:
             return True
         self.job.report(f"{text}\n" if text else "", percent)
-        return not self.job.is_cancelled  # in a step, `cancelled` may wait for the cluster
+        return not self.cancelled
 
     @property
     def cancelled(self) -> bool:

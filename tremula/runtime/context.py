@@ -85,7 +85,10 @@ class JobContext(HookContext):
         return step is not None and step.cancelled
 
     def progress(self, percent: int | None = None, text: str = "") -> bool:
-        """Report progress and add a line to the log, without waiting. Return False if cancelled."""
+        """Report progress and add a line to the log, without waiting. Return False if cancelled.
+
+        In a step of a sync workflow, this asks the cluster once a second, as `cancelled` does.
+        """
         is_active = HookContext.progress(self, percent, text)
         return cast(bool, _Ready(is_active)) if self._is_async else is_active
 

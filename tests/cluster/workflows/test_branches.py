@@ -449,3 +449,27 @@ async def test_a_timer_that_fires_while_a_wait_is_recorded_is_not_lost(endpoint:
 
     async with working(endpoint, flow) as client:
         await (await client.start_workflow(flow)).wait(timeout=LONG)
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_progress_returns_the_cancellation(endpoint: str, is_sync: bool) -> None:
+    """The step has no other way to end."""
+    reports: list[int] = []
+
+    def export(job: tremula.JobContext) -> None:
+        while job.progress(1):
+            reports.append(1)
+            time.sleep(0.01)  # sleep: a slow step
+
+    def sync_flow(run: BlockingRun) -> None:
+        run.step("export", export, run.context)
+
+    async def async_flow(run: Run) -> None:
+        await run.step("export", export, run.context)
+
+    flow = workflow(f"progress-cancel-{is_sync:d}")(sync_flow if is_sync else async_flow)
+    async with working(endpoint, flow) as client:
+        handle = await client.start_workflow(flow)
+        await until(lambda: reports)
+        await handle.cancel()
+        await fails(handle, "cancelled")
