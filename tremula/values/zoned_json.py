@@ -31,7 +31,7 @@ class PlainTime(str):
 def dumps(value: object) -> str:
     """Return compact JSON. Raises TypeError or ValueError. Hot path."""
     text = _dump(value)
-    return _dump_parts(value) if ']"' in text and _has_exact_time(value) else text
+    return _dump_parts(value) if ']"' in text and has_exact_time(value) else text
 
 
 def loads(text: str | bytes) -> Any:
@@ -68,11 +68,12 @@ def _dump(value: object) -> str:
     return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
-def _has_exact_time(value: object) -> bool:
+def has_exact_time(value: object) -> bool:
+    """Whether JSON data contains a time with a suffix."""
     if isinstance(value, dict):
         value = [*value, *value.values()]
     if isinstance(value, list):
-        return any(map(_has_exact_time, value))
+        return any(map(has_exact_time, value))
     return type(value) is ExactTime
 
 

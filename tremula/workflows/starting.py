@@ -171,6 +171,8 @@ def signal_workflow(target: Target, id: str, name: str, value: object = None) ->
 
 
 def signal_job(queue: str, run: int | str, name: str, value: object) -> Effect:
-    data, content_type = encode_payload(encode_input(None, value))
+    payload = encode_input(None, value)
+    typed_json.report_lost_zones(value, payload, f'the signal "{name}"')
+    data, content_type = encode_payload(payload)
     content_type = content_type or "application/octet-stream"
     return Effect("workflow.signal", (queue, name, data, content_type, None, run))

@@ -19,6 +19,7 @@ from typing_extensions import TypedDict
 from tests.cluster.workflows.test_typed_json import REPEATED, Login, Size, T, store_and_restore
 from tremula import Effect, put
 from tremula.values.typed_json import decode, encode, encode_as_own_type
+from tremula.workflows.starting import signal_job
 
 
 class Retry(BaseModel):
@@ -188,3 +189,31 @@ def test_a_record_for_an_unknown_reader_is_checked_against_its_class() -> None:
     assert encode_as_own_type(Plain("misannotated")) == {"some_number": "misannotated"}
     with pytest.raises(TypeError, match="masks a SecretStr"):
         encode_as_own_type(Login(password="secret"))
+
+
+def test_unset_fields_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """A reader that excludes unset fields would clear the email."""
+
+    class UserPatch(BaseModel):
+        email: str | None = None
+        notify: bool = True
+
+    store_and_restore(UserPatch(email=None), UserPatch)
+    assert not caplog.messages
+    for _ in range(2):
+        store_and_restore([UserPatch(notify=False)], list[UserPatch])
+    assert caplog.text.count("unset fields of UserPatch") == 1
+
+
+def test_a_signal_reports_a_lost_zone(caplog: pytest.LogCaptureFixture) -> None:
+    """A model keeps it, and a fixed offset has none to lose."""
+
+    class Meeting(BaseModel):
+        at: datetime
+
+    for value in (Meeting(at=REPEATED), datetime.fromisoformat(REPEATED.isoformat()), b"", "a"):
+        signal_job("q", 1, "kept", value)
+    assert not caplog.messages
+    signal_job("q", 1, "bare", REPEATED)
+    signal_job("q", 1, "nested", {"at": REPEATED})
+    assert caplog.text.count("only the UTC offset") == 2

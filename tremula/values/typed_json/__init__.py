@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from tremula.values import zoned_json
-from tremula.values.typed_json.changes import Severity, ValueChanged, report
+from tremula.values.typed_json.changes import Severity, ValueChanged, report, warn_once
 from tremula.values.typed_json.comparison import find_changes
 from tremula.values.typed_json.decoding import decode
 from tremula.values.typed_json.encoding import encode, is_json
@@ -23,6 +23,7 @@ __all__ = [
     "encode_as",
     "encode_as_own_type",
     "is_json",
+    "report_lost_zones",
 ]
 
 
@@ -49,6 +50,18 @@ def encode_as_own_type(value: Any) -> Any:
     except (TypeError, ValueError):
         # A reader that asks for this class gets the error, and others can use the data.
         return encode(value)
+
+
+def report_lost_zones(value: Any, data: Any, subject: str) -> None:
+    """Warn if `data`, the stored form of a value, has only the offsets of its times.
+
+    Adding the zones would break the untyped readers of older workers.
+    """
+    has_zones = zoned_json.has_exact_time
+    if data is not value and has_zones(encode(value, exact_times=True)) and not has_zones(data):
+        warn_once(
+            f"{subject} keeps only the UTC offset of a time: use a dataclass to keep its zone"
+        )
 
 
 def _choose_notation(value: Any, plain: Any, hint: Any) -> tuple[Any, list[ValueChanged]]:

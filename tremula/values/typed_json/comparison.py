@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Any, Final
 
 from tremula.values.typed_json import hints, records, times
-from tremula.values.typed_json.changes import Severity, ValueChanged
+from tremula.values.typed_json.changes import Severity, ValueChanged, warn_once
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS
 from tremula.values.typed_json.places import KEYS, Part, Place, Root
 from tremula.values.zoned_json import PlainTime
@@ -128,12 +128,24 @@ def _compare_content(value: Any, restored: Any, place: Place) -> None:
 def _compare_records(value: Any, restored: Any, place: Place) -> None:
     fields = records.fields_of(value) | records.private_data_of(value)
     found = records.fields_of(restored) | records.private_data_of(restored)
+    if records.is_model(type(value)):
+        _report_unset_fields(value, fields)
     for name, item in fields.items():
         if item is not None and found.get(name) is None:
             part = Part(place, restored, name)
             place.changes.append(_change(part, f"it would be lost: {_ADVICE}"))
         else:
             _compare_part(item, found.get(name), place, restored, name)
+
+
+def _report_unset_fields(model: Any, fields: dict[str, Any]) -> None:
+    """Warn of a field that a partial update would clear. Other defaults are usually meant."""
+    unset = getattr(type(model), "model_fields", {}).keys() - getattr(model, "model_fields_set", ())
+    if any(name in fields and fields[name] is None for name in unset):
+        warn_once(
+            f"the unset fields of {_name(type(model))} arrive as set to None: if it is a partial"
+            " update, pass model_dump(exclude_unset=True)"
+        )
 
 
 def _compare_collections(value: Any, restored: Any, place: Place) -> None:
