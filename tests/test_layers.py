@@ -49,7 +49,7 @@ IO_MODULES = {
     "cluster/features/space": "defrag scans",
     "cluster/features/support": "report",
     "cluster/features/tracing": "sdk sockets",
-    "cluster/features/vetoes": "gate node_rules ordering rule_calls",
+    "cluster/features/vetoes": "gate node_rules ordering rule_calls unchecked_schedules",
     "cluster/features/webhooks": "admin node_plugin",
     "hooks": "system_ports worker_process",
     "hooks/attempts": "runner",

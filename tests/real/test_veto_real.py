@@ -250,3 +250,20 @@ async def test_a_forgotten_transform_is_reported(tmp_path: Path) -> None:
     async with RealCluster(tmp_path, "a", settings=settings) as cluster, cluster.client() as client:
         await until(lambda: is_allowed(client, "small/1", "TEXT"), "the code of the rules")
         await cluster.until_logged("a", "set transform = true")
+
+
+@pytest.mark.slow
+async def test_a_new_rule_reports_the_schedules_that_it_covers(tmp_path: Path) -> None:
+    """Adding one again, as the warning advises, evaluates the rule."""
+    async with RealCluster(tmp_path, "a") as cluster, cluster.client() as client:
+        order = put("orders/1", '{"total": 0}')
+        await client.schedules.add("reorder", "1h", order)
+        await client.schedules.add("unrelated", "1h", put("other", "1"))
+        await client.vetoes.set("totals", "json.total > 0", keys="orders/")
+        await cluster.until_logged("a", "existing schedules")
+        lines = cluster.nodes["a"].log().splitlines()
+        (line,) = [each for each in lines if "existing schedules" in each]
+        assert "reorder" in line
+        assert "unrelated" not in line
+        with pytest.raises(Vetoed):
+            await client.schedules.add("reorder", "1h", order)

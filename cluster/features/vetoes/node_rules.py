@@ -20,6 +20,7 @@ from cluster.features.vetoes.evaluation import Rules, Verdict
 from cluster.features.vetoes.gate import OwnRules, VetoGate
 from cluster.features.vetoes.operations import WITH_VERDICT, RuleCache
 from cluster.features.vetoes.rule_calls import RuleCaller
+from cluster.features.vetoes.unchecked_schedules import report_unchecked_schedules
 from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
 from hooks.attempts.runner import Runner
 from hooks.conditions import condition
@@ -74,7 +75,7 @@ class NodeVetoRules(OwnRules):
                 lambda topic: RequestReplyRunner(self._client, replies, topic),
             )
             self.has_undeclared = self._is_missing()
-            nursery.start_soon(self._warn_about_conditions)
+            nursery.start_soon(self._warn_about_new_rules)
             while True:
                 pause_s = await self._declare()
                 self._gate.refresh()
@@ -130,9 +131,13 @@ class NodeVetoRules(OwnRules):
         active = self._replica.machine.states[RuleCache].active
         return active.rules if active else ()
 
-    async def _warn_about_conditions(self) -> None:
-        """Warn once about each rule whose condition is unsupported, as it becomes active."""
+    async def _warn_about_new_rules(self) -> None:
+        """As a rule becomes active, warn of an unsupported condition and of unchecked schedules."""
+        rules = self._active()
         while True:
+            previous, rules = rules, self._active()
+            added = [rule for rule in rules if rule not in previous]
+            await report_unchecked_schedules(self._replica, added, self._log)
             known, self._warnings = self._warnings, {}
             for rule in self._active():
                 self._warnings[rule.require] = warning = condition.load_warning(rule.require)
