@@ -139,7 +139,7 @@ async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> No
             for handle in handles[::2]:
                 assert "the result is not kept" in (await handle.info())["log"]
                 assert (await client.get(f"repeated/{handle.id}")).value == b"1"
-            for flow in (jobs.repeats_in_children, jobs.repeats_in_steps):
+            for flow in (jobs.repeats_itself, jobs.repeats_in_children, jobs.repeats_in_steps):
                 run = await client.start_workflow(flow, 70_000)
                 with pytest.raises(JobFailed, match="cannot be stored"):
                     await run.wait(timeout=LONG)

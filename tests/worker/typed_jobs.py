@@ -100,6 +100,11 @@ def repeats_in_steps(run: BlockingRun, count: int) -> str:
     return min(results)
 
 
+@workflow("typed")
+def repeats_itself(run: BlockingRun, count: int) -> str:
+    return "x" * count
+
+
 @job("typed", retry_on=[KeyError], max_attempts=3, backoff="1h")
 def retries(job: JobContext) -> None:
     raise Retry("1ms") from ConnectionError("the bank is busy")

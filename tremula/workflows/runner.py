@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import outcome
 
 from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.limits.events import OLDER_RESULT_BYTES_MAX
 from tremula.runtime import results
 from tremula.tasks.callables import errors_in
 from tremula.values import typed_json, zoned_json
@@ -57,7 +58,7 @@ async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> 
     attempt = journal.attempt
     look_ahead = partial(dry_run.look_ahead, partial(_call_function, definition, job), journal)
     execution = Execution(journal, look_ahead, strict_replay=definition.strict_replay)
-    ended = await execution.run(partial(_complete, definition, job, execution))
+    ended = await execution.run(partial(_complete, definition, job, execution, journal))
     errors = list(errors_in(ended.error)) if isinstance(ended, outcome.Error) else []
     expected = (Exception, RunCancelled, attempt.runtime.cancelled_errors)
     if all(isinstance(each, expected) for each in errors):  # otherwise the attempt is stopping
@@ -70,7 +71,9 @@ async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> 
     return ended.unwrap()
 
 
-async def _complete(definition: Definition, job: LeasedRun, execution: Execution) -> Any:
+async def _complete(
+    definition: Definition, job: LeasedRun, execution: Execution, journal: Journal
+) -> Any:
     """Call the function, and return the result or the effects of its job."""
     returned = await _call_function(definition, job, execution)
     execution.attempt.check()  # the function may have swallowed Suspended
@@ -83,6 +86,12 @@ async def _complete(definition: Definition, job: LeasedRun, execution: Execution
     result, effects = results.split(returned, results.result_type(definition.function))
     if result is None:
         return effects or None
+    is_large = len(result.encode()) > OLDER_RESULT_BYTES_MAX
+    if is_large and not journal.begun.has_timers:  # both came with entry version 13
+        raise GiveUp(
+            f"the result cannot be stored: the limit is {OLDER_RESULT_BYTES_MAX} bytes until the"
+            " cluster's upgrade is confirmed"
+        )
     if effects:
         run = Run(execution, definition, job.name, job.context)
         await run.step("run.effects", lambda: effects, max_attempts=1)

@@ -7,6 +7,8 @@ import type { CallOptions, WriteOptions } from "./options.js";
 import { POLL_MS, type Transport } from "./transport.js";
 import { exact, fromField } from "./values.js";
 
+const DROPPED_RESULT_NOTE = "the result is not kept: ";
+
 export class JobHandle {
   readonly queue: string;
   readonly id: bigint;
@@ -50,6 +52,8 @@ export class JobHandle {
       const message = `job ${id} of queue "${queue}" is ${state}${error ? `: ${error}` : ""}`;
       throw new DefiniteError("job_failed", message, { queue, job: id, state, error });
     }
+    if (result === null && error?.startsWith(DROPPED_RESULT_NOTE))
+      this.#transport.warn(`job ${id} of queue "${queue}" has no result`, new Error(error));
     return encoding ? (fromField(result, encoding) as T) : parseJson<T>(result ?? "null");
   }
 

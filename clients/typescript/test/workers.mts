@@ -6,7 +6,8 @@ import { setTimeout } from "node:timers/promises";
 import { GiveUp, Retry, Snooze, complete, put } from "tremula-client";
 import { aborted, connect, definite, until, withGrants } from "./support.mjs";
 
-const client = connect();
+const warnings: string[] = [];
+const client = connect({ onWarning: (text) => warnings.push(text) });
 
 describe("workers", { concurrency: true }, () => {
   test("a job takes a rate, a backoff, debouncing and an expiry", async () => {
@@ -53,6 +54,7 @@ describe("workers", { concurrency: true }, () => {
     await assert.rejects(nested.wait(), /inside a value/);
     assert.equal(await large.wait(), "x".repeat(70_000));
     assert.equal(await huge.wait(), null);
+    assert.ok(warnings.includes(`job ${huge.id} of queue "mixed" has no result`));
     assert.match((await huge.info()).log, /not kept.*1048576/);
     for (const job of failing) {
       const message = RegExp((await job.info()).name);
