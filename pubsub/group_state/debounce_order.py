@@ -1,7 +1,7 @@
 """Run the versions of a debounced job one at a time, from the oldest (docs/adr/0075).
 
-Versions are the debounced jobs of a queue with the same unique key. A claim holds one that has no
-order key behind another, and checks it again when that one stops running, ends or moves.
+Versions are the debounced jobs of a queue with the same unique key. A claim holds one behind
+another, and checks it again when that one stops running, ends or moves.
 """
 
 from typing import Final
@@ -40,8 +40,15 @@ def release_behind(apply: Apply, group_id: int, job_id: int) -> None:
 
 def _version_ahead(apply: Apply, job_id: int) -> int | None:
     execute = apply.connection.execute
-    query = "SELECT group_id, unique_key, started_ms FROM jobs WHERE id = ?"
-    group_id, unique_key, started_ms = execute(query, (job_id,)).get
+    query = "SELECT group_id, unique_key, started_ms, order_key, leads FROM jobs WHERE id = ?"
+    group_id, unique_key, started_ms, order_key, leads = execute(query, (job_id,)).get
+    if order_key is not None:
+        # The key prevents an overlap. An older version would wait for ever behind a held leader.
+        query = (
+            f"{_UNFINISHED_VERSIONS} AND id < ? AND order_key = ? AND state IN ({READY}, {HELD})"
+            " ORDER BY id DESC LIMIT 1"
+        )
+        return None if leads else execute(query, (group_id, unique_key, job_id, order_key)).get
     query = f"{_UNFINISHED_VERSIONS} AND id < ? ORDER BY id DESC LIMIT 1"
     ahead: int | None = execute(query, (group_id, unique_key, job_id)).get
     if ahead is None and started_ms is not None:  # a newer one may have started while it was dead

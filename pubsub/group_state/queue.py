@@ -124,7 +124,7 @@ class Queue(CompetingGroup):
                     " CASE WHEN (SELECT cancel_ms FROM job_deadlines AS d"
                     f"  WHERE d.id = jobs.id AND kind = {deadlines.EXPIRY}) <= ? THEN 'expired'"
                     "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END,"
-                    f" order_key IS NULL AND {debounce_order.IS_DEBOUNCED}"
+                    f" {debounce_order.IS_DEBOUNCED}"
                     " FROM jobs LEFT JOIN job_ready_times USING(id)"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
                     (self._apply.steady_ms, self.id, priority, claims.jobs_left - leave),
@@ -149,7 +149,7 @@ class Queue(CompetingGroup):
                 self._hold_expired(job_id, order_key, limit_key)
                 continue
             if is_version and debounce_order.hold_if_behind(self._apply, job_id):
-                self.release_keys(None, limit_key)
+                self.release_keys(order_key, limit_key)
                 self._examined += _HOLD_COST
                 continue
             keyed = None

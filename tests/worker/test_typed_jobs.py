@@ -300,3 +300,12 @@ def test_mypy_checks_arguments_and_results(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", ROOT / ".mypy_cache/users"]
     done = subprocess.run([*command, examples], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_retry_of_a_dead_debounced_job_is_reported(client: Client) -> None:
+    """A newer version may have run, and may be deleted by now."""
+    handle = client.submit(jobs.fails.using(debounce="1ms"), "other")
+    failure_of(handle)
+    client.request("job.retry", ["typed", [handle.id]])
+    failures = failure_of(handle)["failures"]
+    assert ["old payload" in each["log"] for each in failures] == [False, True]

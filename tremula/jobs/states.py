@@ -14,6 +14,8 @@ NAMES: Final = ("scheduled", "ready", "held", "running", "completed", "dead", "c
 
 SUSPECT_HEADER: Final = "job-suspect"
 """A node adds this to a leased job that has lost a worker, and is dead if it loses another."""
+REVIVED_HEADER: Final = "job-revived"
+"""A node adds this to the first attempt of a debounced job that was dead."""
 STUCK_NOTE: Final = "still running in a call that cannot be interrupted"
 """A threaded worker writes this to a job's log, where `cluster doctor` finds it."""
 DROPPED_RESULT_NOTE: Final = "the result is not kept: "

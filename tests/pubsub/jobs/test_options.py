@@ -131,10 +131,13 @@ def submit_version(queue: Queue, **options: Any) -> int:
 
 
 @pytest.mark.parametrize("limit", [{}, {"concurrency_key": "c"}, {"rate_jobs": 1, "rate_ms": 10}])
-def test_debounced_versions_run_in_order_whatever_their_priority(limit: dict[str, Any]) -> None:
+@pytest.mark.parametrize("key", [{}, {"key": "k"}])
+def test_debounced_versions_run_in_order_whatever_their_priority(
+    limit: dict[str, Any], key: dict[str, str]
+) -> None:
     """One that waits keeps no slot or token from the others, also during their retries."""
     queue = Queue()
-    versions = [submit_version(queue, priority=number, **limit) for number in range(3)]
+    versions = [submit_version(queue, priority=number, **limit, **key) for number in range(3)]
     started: list[int] = []
     for _ in range(20):
         for job_id in queue.claim(9):
@@ -162,6 +165,22 @@ def test_a_version_starts_when_the_older_ones_are_gone() -> None:
     assert queue.claim(9) == []
     queue.settle(last, "later", 0)
     assert [queue.run(9), queue.run(9)] == [[dead], [last]]
+
+
+def test_a_held_version_does_not_block_its_key() -> None:
+    """Neither for an older one that waits for the key, nor for one that was dead."""
+    queue = Queue()
+    other = queue.submit(key="k")
+    assert queue.claim() == [other]
+    older, newer = (submit_version(queue, key="k", priority=number) for number in range(2))
+    assert queue.claim(9) == []
+    queue.settle(other, "ack")
+    assert queue.claim(9) == [older]
+    queue.settle(older, "dead", "no")
+    assert queue.claim(9) == [newer]
+    queue.driver.do("job.retry", "mail", [older])
+    queue.settle(newer, "later", 0)
+    assert [queue.run(9), queue.run(9)] == [[newer], [older]]
 
 
 def test_entry_version_12_applies_as_before() -> None:

@@ -39,7 +39,7 @@ from tremula.errors import (
 )
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import EventsLease, LeasedJobs, QueuedVerdict
-from tremula.jobs.states import SUSPECT_HEADER
+from tremula.jobs.states import REVIVED_HEADER, SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
@@ -498,7 +498,12 @@ class Jobs:
 
     def _job_of(self, delivery: Delivery) -> Job:
         cancelling = self._worker.in_flight[delivery] = trio.Event()
-        return Job(delivery, self._worker, cancelling, self)
+        job = Job(delivery, self._worker, cancelling, self)
+        if REVIVED_HEADER in delivery.event.headers:
+            warning = "this debounced job was dead, so its old payload may overwrite a newer one"
+            log.warning("%r: %s", job, warning, extra={"job_id": job.id})
+            job.output.add(f"{warning}\n")
+        return job
 
     def resize(self, concurrency: int) -> None:
         """Change the concurrency."""
