@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import signal
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
@@ -103,6 +104,11 @@ def repeats_in_steps(run: BlockingRun, count: int) -> str:
 @workflow("typed")
 def repeats_itself(run: BlockingRun, count: int) -> str:
     return "x" * count
+
+
+@job("typed")
+def sets_an_alarm(job: JobContext) -> int:
+    return signal.alarm(600)
 
 
 @job("typed", retry_on=[KeyError], max_attempts=3, backoff="1h")

@@ -14,6 +14,7 @@ from tremula.effects import Effect, WithEffects, are_effects, as_list
 from tremula.handlers.exceptions import GiveUp, Refused, Retry, Snooze, retry_delay_ms
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
+from tremula.runtime.alarms import cancel_alarm, watch_alarms
 from tremula.runtime.context import JobContext
 from tremula.runtime.logs import CURRENT_JOB, capture_logging, log
 from tremula.runtime.middleware import MIDDLEWARE
@@ -100,6 +101,7 @@ class _Attempt:
 
     def __enter__(self) -> Self:
         capture_logging()
+        watch_alarms()
         CURRENT_JOB.set(self._job)
         return self
 
@@ -129,6 +131,7 @@ class _Attempt:
             self._exit_middleware(error)
         finally:
             CURRENT_JOB.set(self._outer_job)
+            cancel_alarm(self._job)
         if self._job.decided and kind is not None and not is_stopped:
             self._keep_decision()
         return not is_stopped

@@ -273,8 +273,13 @@ class Job(metaclass=LeasedJobType):
 
     def report_nowait(self, report: Report | None) -> None:
         """Send what was taken from `output`, without waiting."""
-        if report is not None and not self.is_settled:
-            self._holder.report_nowait(self, *report)
+        if report is None:
+            return
+        percent, text = report
+        if not self.is_settled:
+            self._holder.report_nowait(self, percent, text)
+        elif text:
+            log.warning("%r has ended, so its log lacks: %s", self, text.rstrip())
 
     async def fail(
         self,

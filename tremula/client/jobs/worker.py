@@ -163,6 +163,8 @@ class Work:
             del self._by_key[job.key or job.id]
         if not job.is_settled:
             self._settle(attempt, outcome or _outcome_of_stop(attempt))
+        else:
+            job.report_nowait(job.output.take_all())
         if attempt in self._stuck:
             del self._stuck[attempt]
             self._resize()
