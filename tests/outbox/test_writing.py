@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
+from sqlalchemy import create_engine
 
 from cluster.gateway.arguments import effects_of
 from tests.outbox.support import (
@@ -224,3 +225,14 @@ def test_the_inbox_records_each_event_for_each_handler(url: str) -> None:
         assert [inbox.record(connection, batch, each) for each in batch.events] == [False, True]
         with pytest.raises(TypeError, match="pass each"):
             inbox.record(connection, batch)
+
+
+@only_sqlite
+def test_a_schema_map_is_reported(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The row still goes to the table on the search path."""
+    engine = create_engine(url, execution_options={"schema_translate_map": {None: "tenant"}})
+    with engine.begin() as connection:
+        outbox.publish(connection, "a", "")
+    engine.dispose()
+    assert status(url).backlog == 1
+    assert "schema_translate_map does not apply" in caplog.text

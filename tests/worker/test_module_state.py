@@ -48,14 +48,14 @@ class App:
         self._prefix = token_hex(4)
         self._queue = f"{self._prefix}default"
 
-    def start(self, source: str, *flags: str) -> WorkerProcess:
+    def start(self, source: str, *flags: str, settings: str = "") -> WorkerProcess:
         package = self._folder / "app"
         package.mkdir()
         (package / "__init__.py").touch()
         if self._kind == "django":
             source += AS_TASK
             (package / "models.py").write_text("from app import tasks")  # also in the supervisor
-            (package / "settings.py").write_text(SETTINGS.format(prefix=self._prefix))
+            (package / "settings.py").write_text(SETTINGS.format(prefix=self._prefix) + settings)
             command = ["-m", "django", "tremula_worker", "--settings=app.settings"]
         else:
             source += AS_JOB.format(queue=self._queue)
@@ -272,3 +272,15 @@ def test_a_library_does_not_prevent_forks(app: App, tmp_path: Path) -> None:
     second = app.run()
     assert first[:2] == second[:2]
     assert first[2] != second[2]
+
+
+@pytest.mark.parametrize("app", ["django"], indirect=True)
+def test_django_reports_what_its_processes_lose(app: App) -> None:
+    """Settings load before their files can be shared, and an aborted task sends no signal."""
+    source = "import os, signal\ndef work(stop): os.kill(os.getpid(), signal.Signals[stop])"
+    worker = app.start(source, settings="output = open('output', 'w')")
+    for count, stop in enumerate(["SIGKILL", "SIGUSR1"], 1):  # a timeout sends the latter
+        with pytest.raises(JobFailed):
+            app.run(stop)
+        worker.wait_for("task_finished is not sent", count)
+    assert "each import of the code empties output" in worker.log

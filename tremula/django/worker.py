@@ -42,6 +42,7 @@ from tremula.tasks.callables import errors_in
 from tremula.worker.settings import Handler, Program
 
 HAND_OVER_S: Final = 2
+NO_SIGNAL_NOTE: Final = "task_finished is not sent, even if this attempt was the last"
 _movers: Final = ThreadPoolExecutor(thread_name_prefix="tremula-mover")
 
 
@@ -160,6 +161,8 @@ class Worker:
         except (Stopped, asyncio.CancelledError, Snooze) as error:  # the job worker settles these
             _start_traceback_in_task(error, task)
             close = db.connections.close_all  # a stopped thread is not used again
+            if not isinstance(error, Snooze):
+                log.warning("task %s was stopped: %s", result.id, NO_SIGNAL_NOTE)
             raise
         except BaseException as error:
             _start_traceback_in_task(error, task)

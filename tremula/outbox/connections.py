@@ -2,11 +2,13 @@
 
 from collections.abc import Coroutine, Generator, Iterator
 from contextlib import closing, contextmanager
+from functools import cache
 from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
 from tremula.outbox.errors import CREATE_HINT, OutboxError, is_missing_table
 from tremula.outbox.statements import PREVENTS_TWO_PHASE
+from tremula.outbox.term import log
 from tremula.outbox.transactions import (
     DRIVER_DIALECTS,
     commits_immediately,
@@ -150,6 +152,8 @@ def _insert_sqlalchemy(target: Any, rows: _Insert) -> bool:
     elif not connection.in_transaction():
         connection.begin()  # as `execute` would; a listener may send the BEGIN
     _require_transaction(connection)  # with AUTOCOMMIT, `begin` and `rollback` do nothing
+    if (connection.get_execution_options().get("schema_translate_map") or {}).get(None):
+        _warn_of_schema_map(rows.into)
     dialect = connection.dialect.name
     is_two_phase = isinstance(connection.get_transaction(), TwoPhaseTransaction)
     may_notify = dialect == "postgresql" and not rows.skip_duplicates
@@ -161,6 +165,15 @@ def _insert_sqlalchemy(target: Any, rows: _Insert) -> bool:
     parameters = {f"v{number}": value for number, value in enumerate(rows.values, 1)}
     result = target.execute(text(rows.sql(dialect, ":v{}")), parameters, **route)
     return rows.has_inserted(dialect, result)
+
+
+@cache
+def _warn_of_schema_map(into: str) -> None:
+    """Following the map would move the rows of existing programs away from their relay."""
+    log.warning(
+        "schema_translate_map does not apply to %s: all schemas share the table on the search path",
+        into,
+    )
 
 
 def _require_transaction(connection: Any) -> None:

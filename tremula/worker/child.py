@@ -250,6 +250,8 @@ class Child:
             return Postponed()
         reason = self._fault or process_tree.describe_status(self._keeper.status)
         log.error("the process of %r died: %s", job, reason, extra={"job_id": job_id})
+        if self._settings.crash_note:
+            log.warning("%r: %s", job, self._settings.crash_note, extra={"job_id": job_id})
         return Failed(f"the job's process died: {reason}")
 
     # --- the runner's socket ---

@@ -96,6 +96,9 @@ class SharedFiles:
         self._is_importing = False
         _replace_open(self._open, self._open_normally)
         plain, compressed = written_files()
+        for file in (*plain, *compressed):
+            if _is_shareable(file) and file_id(file) in self.descriptors and "w" in file.mode:
+                log.warning('each import of the code empties %s: use the mode "a"', file.name)
         for real_id in {*map(file_id, plain + compressed)} - self._stand_ins.keys():
             self.descriptors.pop(real_id, None)  # it was opened anew, as by Django's settings
         flush(plain)

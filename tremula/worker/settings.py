@@ -57,6 +57,7 @@ class WorkerSettings:
     kill_memory: int | None = None
     reload: bool = False
     health: tuple[str, int] | None = None
+    crash_note: str = ""  # for the log: what else a crash means for this kind of job
 
 
 def add_process_options(parser: ArgumentParser) -> None:

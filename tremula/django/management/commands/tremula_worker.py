@@ -15,7 +15,7 @@ from tremula.client.jobs.options import Working
 from tremula.client.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.management.service import ServiceCommand, find_backend
-from tremula.django.worker import Worker, program_of, run_in_threads
+from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
 from tremula.runtime.logs import log, worker_log_handler
 from tremula.worker.settings import (
     WorkerError,
@@ -87,6 +87,7 @@ class Command(ServiceCommand):
             concurrency=options["concurrency"],
             grace_s=grace_s,
             drain_s=grace_s,
+            crash_note=NO_SIGNAL_NOTE,
             **process_options(options),
         )
         self._begin(workers, options)
