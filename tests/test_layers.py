@@ -75,7 +75,7 @@ IO_MODULES = {
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_timers base blocking on_asyncio on_trio trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime": "context logs tracebacks",
+    "tremula/runtime": "alarms context logs tracebacks",
     "tremula/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
@@ -131,6 +131,7 @@ READS_ENVIRONMENT = (
     "tremula/worker/template",  # passes it on to the worker's processes
     "tremula/worker/output_files.py",  # descriptors from the parent process
     "tremula/django/apps.py",  # the same
+    "tremula/worker/exit_functions.py",  # looks for the names of shared paths
 )
 
 
