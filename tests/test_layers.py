@@ -67,7 +67,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/handlers": "context decorators loop_choice",
-    "tremula/jobs": "definition",  # logs a warning
+    "tremula/jobs": "arguments definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_cluster fake_jobs fake_server fake_state fake_worker local_cluster"

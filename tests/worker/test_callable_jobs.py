@@ -10,6 +10,7 @@ import pytest
 from hooks.registry import Registry, marked
 from tremula import JobContext, job, submit
 from tremula.testing import FakeCluster
+from tremula.workflows.starting import start_child
 
 DAY = date(2027, 1, 15)
 define = job("q", name="f")
@@ -63,6 +64,7 @@ def test_an_untyped_job_reads_its_payload(
     function = supply(define(read)) if is_above else define(supply(read))
     for payload in ({"to": "ann"}, 7, None):
         assert result_of(fake_cluster, function, submit("q", "f", payload)) == [payload, "db"]
+        assert start_child(function, [payload], {}) == submit("q", "f", payload)
 
 
 @pytest.mark.parametrize("is_above", [False, True])
@@ -96,6 +98,49 @@ def test_a_typed_job_gets_both_kinds_of_arguments(
         function = supply(define(inner)) if is_above else define(supply(inner))
         for effect in (submit(function, DAY), submit(function, day=DAY)):
             assert result_of(fake_cluster, function, effect) == [2027, "db"]
+
+
+def test_optional_arguments_follow_a_supplied_one(fake_cluster: FakeCluster) -> None:
+    """Their number would also fit if the decorator supplied nothing."""
+
+    def report(job: JobContext, db, start: date, end: date | None = None):
+        return repr((start, end))
+
+    def send(job: JobContext, db: Mailer, to: str, copies: int = 1):
+        return repr((to, copies))
+
+    def twice(job: JobContext, db, cache, start: date, end: date | None = None):
+        return repr((start, end))
+
+    for inner, args in (report, (DAY, DAY)), (send, ("ann", 2)), (after_the_job(twice), (DAY, DAY)):
+        for function in (define(after_the_job(inner)), after_the_job(define(inner))):
+            assert result_of(fake_cluster, function, submit(function, *args)) == repr(args)
+
+
+def test_an_ambiguous_call_names_the_alternative(caplog: pytest.LogCaptureFixture) -> None:
+    """It keeps the meaning that it has for a decorator that supplies nothing."""
+
+    def unclear(job: JobContext, db, start: date, end: date | int = 0): ...
+
+    function = define(wraps(unclear)(lambda job, *args: partial(unclear, job, "db")(*args)))
+    with pytest.raises(TypeError, match='supplies "db", pass the arguments by keyword'):
+        submit(function, DAY, 2)
+    assert submit(function, DAY, DAY) == submit(function, db=DAY, start=DAY)
+    assert "by keyword" in caplog.text
+
+
+def test_a_wrapper_that_rearranges_its_arguments_supplies_none() -> None:
+    """Although its call has more of them than its signature."""
+
+    @define
+    def send(job, to): ...
+
+    @wraps(send)
+    def stripping(job, *args):
+        to, *args = args
+        return send(job, to.strip(), *args)
+
+    assert start_child(stripping, ["ann"], {}) == submit("q", "f", {"to": "ann"})
 
 
 def test_a_wrapper_without_keywords_gets_the_defaults_before_an_argument(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from inspect import Parameter
 from types import GenericAlias
 from typing import Any, Final, NamedTuple, Optional
@@ -93,9 +94,18 @@ class Arguments:
             return self._encode(self._signature.bind(*args, **kwargs).arguments)
         given = self._signature.bind_partial(*args, **kwargs).arguments
         shifted = self._skip_supplied(args, kwargs)
-        if shifted and not self._fits(given) and self._fits(shifted):
+        if not shifted or self._fits(given) or not self._fits(shifted):
+            return self._encode(given)
+        if any(name not in given for name in self._required):
             return self._encode(shifted)
-        return self._encode(given)
+        # The call is also complete for a decorator that supplies nothing.
+        advice = f'If a decorator supplies "{next(iter(given))}", pass the arguments by keyword'
+        try:
+            payload = self._encode(given)
+        except TypeError as error:
+            raise TypeError(f"{error}. {advice}") from None
+        _warn_of_lost_type(getattr(self._function, "__name__", "a job"), advice)
+        return payload
 
     def _encode(self, given: Mapping[str, object]) -> dict[str, Any]:
         payload = {}
@@ -114,9 +124,9 @@ class Arguments:
         unfilled = [
             each for each in parameters if each.kind in _POSITIONAL and each.name not in kwargs
         ]
-        supplied = sum(map(is_required, unfilled)) - len(args)
-        if not args or supplied <= 0:
+        if not 0 < len(args) < len(unfilled) or not is_required(unfilled[0]):
             return None
+        supplied = max(1, sum(map(is_required, unfilled)) - len(args))
         names = [each.name for each in unfilled[supplied:]]
         return {**dict(zip(names, args, strict=False)), **kwargs}
 
@@ -187,3 +197,14 @@ class Arguments:
                 hint = Optional[hint]  # noqa: UP045  # not every annotation supports `|`
             self._hints[name] = hint
         return self._hints[name]
+
+
+@lru_cache  # so that each is logged once
+def _warn_of_lost_type(function_name: str, advice: str) -> None:
+    import logging  # slow to import
+
+    logging.getLogger("tremula.jobs").warning(
+        "an argument of %s will arrive as plain JSON, because its parameter has no annotation. %s",
+        function_name,
+        advice,
+    )

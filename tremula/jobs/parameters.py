@@ -14,7 +14,7 @@ VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 def split_parameters(function: Callable[..., Any]) -> tuple[Parameter | None, list[Parameter]]:
     """Return the parameter for the context or the run, and those after it.
 
-    Those that a decorator's wrapper does not accept are left out, because it supplies them.
+    Those that a decorator's wrapper does not accept, or visibly supplies, are left out.
     """
     try:
         parameters = list(signature_of(function).parameters.values())
@@ -30,6 +30,11 @@ def split_parameters(function: Callable[..., Any]) -> tuple[Parameter | None, li
         has_other_names = len(accepted) > position + 1 + len(kept)
         if not has_other_names and all(each.kind not in VARIADIC for each in accepted.values()):
             others = kept
+    if others and is_decorated(function):
+        from tremula.jobs.wrappers import supplied_parameters  # few programs need it
+
+        supplied = supplied_parameters(function)
+        others = [each for each in others if each.name not in supplied]
     return context, others
 
 

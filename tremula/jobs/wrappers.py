@@ -1,0 +1,81 @@
+"""Read from a decorator's source which parameters it supplies, as in `function(job, db, *args)`.
+
+The signature of such a wrapper is the same as that of one that only passes its arguments on.
+Whatever is not certain counts as not supplied.
+"""
+
+import ast
+import inspect
+from contextlib import suppress
+from functools import lru_cache
+from inspect import Parameter
+from itertools import dropwhile
+from textwrap import dedent
+from types import CodeType, FunctionType
+from typing import Any
+
+from tremula.values.signatures import signature_of
+
+
+def supplied_parameters(function: Any) -> set[str]:
+    """Return the parameters that the wrappers around a function always fill themselves."""
+    wrapper = getattr(function, "__func__", function)
+    inner = getattr(wrapper, "__wrapped__", None)
+    if inner is None:
+        return set()
+    supplied = supplied_parameters(inner)
+    with suppress(OSError, SyntaxError, TypeError, ValueError):  # there is no source or signature
+        parameters = signature_of(inner).parameters.values()
+        unfilled = [each for each in parameters if each.name not in supplied]
+        by_call = [_supplied_by(call, wrapper, unfilled) for call in _calls_of(inner, wrapper)]
+        if by_call:
+            supplied |= set.intersection(*by_call)
+    return supplied
+
+
+@lru_cache
+def _nodes_of(code: CodeType) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(dedent(inspect.getsource(code)))))
+
+
+def _calls_of(inner: object, wrapper: object) -> list[ast.Call]:
+    """Return a wrapper's calls of the function, unless it may have rearranged its arguments."""
+    if not isinstance(wrapper, FunctionType):
+        return []
+    code = wrapper.__code__
+    own = inspect.getargs(code)
+    cells = zip(code.co_freevars, wrapper.__closure__ or (), strict=True)
+    names = {name for name, cell in cells if cell.cell_contents is inner}
+    calls = []
+    for node in _nodes_of(code):
+        match node:
+            case ast.Name(own.varargs | own.varkw, ast.Store()):
+                return []
+            case ast.Attribute(ast.Name(own.varkw)) | ast.Subscript(ast.Name(own.varkw)):
+                return []
+            case ast.Call(ast.Name(name)) if name in names:
+                calls.append(node)
+    return calls
+
+
+def _supplied_by(call: ast.Call, wrapper: FunctionType, parameters: list[Parameter]) -> set[str]:
+    code = wrapper.__code__
+    own = inspect.getargs(code)
+    passed = [ast.unparse(each) for each in call.args]
+    rest = f"*{own.varargs}"
+    forwarded = [each for each in passed if each in own.args or each.startswith("*")]
+    if forwarded != [*own.args[: code.co_argcount], rest]:
+        return set()
+    supplied = {each.arg for each in call.keywords if each.arg}
+    positional = [each for each in parameters if each.kind < Parameter.KEYWORD_ONLY]
+    # A gap must stay in the signature, so that the arguments after it are passed by keyword.
+    names = [each.name for each in reversed(positional)]
+    supplied -= set(dropwhile(supplied.__contains__, names))
+    # With `*args`, the function also accepts stored payloads that name the supplied parameter.
+    if all(each.kind is not Parameter.VAR_POSITIONAL for each in positional):
+        split = passed.index(rest)
+        pairs = list(zip(positional, passed[:split], strict=False))
+        if all(each.default is Parameter.empty for each in positional):
+            pairs += zip(reversed(positional), reversed(passed[split + 1 :]), strict=False)
+        supplied |= {each.name for each, source in pairs if source not in forwarded}
+    return supplied.difference(own.args)
