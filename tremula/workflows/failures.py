@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from itertools import dropwhile, takewhile
 from typing import Final
@@ -9,11 +10,13 @@ from typing import Final
 from tremula.handlers.exceptions import GiveUp, Snooze
 from tremula.lazy_imports import trio
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.runtime.tracebacks import error_text
 from tremula.tasks.callables import errors_in
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import RunCancelled, StepFailed
+from tremula.workflows.waits import withdraw
 
 _COMPENSATED: Final = ' ("{}" has run since, so only a forced retry repeats it)'
 
@@ -24,12 +27,20 @@ class CallHistory:
     def __init__(self) -> None:
         self._opened: list[Call] = []
         self._closed: dict[Call, int] = {}  # in order, with the number of calls opened by then
+        self.cancelled: list[Call] = []  # with their task, and only cleanup has begun since
 
     def opened(self, call: Call) -> None:
         self._opened.append(call)
+        if not call.is_cleanup:
+            self.cancelled.clear()
 
     def closed(self, call: Call) -> None:
         self._closed[call] = len(self._opened)
+        error = sys.exception()
+        if error is not call.handled_error:
+            cancellations = call.attempt.runtime.cancelled_errors
+            if any(isinstance(each, cancellations) for each in errors_in(error)):
+                self.cancelled.append(call)
 
     def culprits(self, errors: list[BaseException]) -> list[Call]:
         """Return the calls that have led to these errors, and those that they have interrupted."""
@@ -39,7 +50,7 @@ class CallHistory:
             since = dropwhile(lambda call: call.name not in failed, self._closed)
             return [call for call in since if call.name in failed or _is_interrupted(call)]
         latest: Iterator[Call] = reversed(self._closed)
-        if any(isinstance(cause, TimeoutError | trio.TooSlowError) for cause in causes):
+        if any(map(_is_timeout, causes)):
             latest = dropwhile(lambda call: not _is_interrupted(call), latest)
         return list(takewhile(_is_interrupted, latest))[::-1]
 
@@ -57,6 +68,18 @@ class CallHistory:
 
 def _is_interrupted(call: Call) -> bool:
     return call.entry is not None and call.entry.is_interrupted
+
+
+def _is_timeout(error: BaseException) -> bool:
+    return isinstance(error, TimeoutError | trio.TooSlowError)
+
+
+def _is_timeout_recorded(journal: Journal, cancelled: list[Call]) -> bool:
+    """Check whether every replay would cancel these calls again."""
+    if not (cancelled and journal.begun.has_timers):
+        return False
+    has_fired = any(map(journal.replay.was_received, journal.replay.timers.values()))
+    return has_fired or any(map(_is_interrupted, cancelled))
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -83,6 +106,12 @@ async def abort(journal: Journal, history: CallHistory, errors: list[BaseExcepti
         await attempt.send("workflow.abort", names)
 
     final = [str(each) for each in errors if isinstance(each, StepFailed | GiveUp)]
+    timeouts = [error_text(each) for each in errors if _is_timeout(each)]
+    if timeouts and _is_timeout_recorded(journal, history.cancelled):
+        final += timeouts
+        for call in history.cancelled:
+            if call.kind == "wait" and call.entry is not None and not call.entry.is_interrupted:
+                await withdraw(journal, call.name)
     if final:
         advice = "" if compensation is None else _COMPENSATED.format(compensation.name)
         raise attempt.give_up("; ".join(final) + advice)

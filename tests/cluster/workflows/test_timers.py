@@ -84,18 +84,36 @@ def test_a_polling_loop_does_not_fill_the_journal(monkeypatch: pytest.MonkeyPatc
     simulate(scenario)
 
 
-def test_a_retry_starts_the_fatal_timer_again() -> None:
-    """Otherwise the repeated wait would time out at once."""
+@pytest.mark.parametrize("form", ["fail_after", "timeout", "wait_for", "gather"])
+def test_an_uncaught_timeout_ends_the_run_until_a_retry(form: str) -> None:
+    """The retry starts the timer and the wait again."""
+    name = "uncaught" if form == "fail_after" else "uncaught_on_asyncio"
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            run = await client.start_workflow("timed/uncaught", max_attempts=1)
-            await cluster.advance("2h")
-            await fails(run, "TooSlowError")
-            await run.retry()
-            await cluster.advance("59m")
+            run = await client.start_workflow(f"timed/{name}", form)
+            for _ in range(2):
+                await cluster.advance("59m")
+                assert (await states(run))["signal go"] == "waiting"
+                await cluster.advance("61s")
+                assert (await run.info())["state"] == "dead"
+                await fails(run, "dead: (trio.TooSlowError|TimeoutError)")
+                assert (await states(run))["signal go"] in ("ready", "interrupted")
+                await run.retry()
             await run.signal("go")
             await run.wait()
+
+    simulate(scenario)
+
+
+def test_another_timeout_only_fails_the_attempt() -> None:
+    """Even after a timer has fired."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            run = await client.start_workflow("timed/failing_later")
+            await cluster.advance("61m")
+            assert (await run.info())["attempt"] > 1
 
     simulate(scenario)
 

@@ -129,6 +129,23 @@ async def uncaught(run: Run) -> None:
         await run.wait_for_signal("go")
 
 
+@workflow("timed", loop="asyncio")
+async def uncaught_on_asyncio(run: Run, form: str) -> None:
+    go = run.wait_for_signal("go")
+    if form == "wait_for":
+        await asyncio.wait_for(go, HOUR_S)
+    else:
+        async with asyncio.timeout(HOUR_S):
+            await (asyncio.gather(go, run.sleep("beside", "1m")) if form == "gather" else go)
+
+
+@workflow("timed", loop="asyncio")
+async def failing_later(run: Run) -> None:
+    await timeout(lambda: run.wait_for_signal("go"), HOUR_S)
+    await run.step("next", abs, 1)
+    raise TimeoutError
+
+
 @workflow("timed", loop="trio")
 async def cleaning(run: Run) -> None:
     with trio.move_on_after(HOUR_S):
