@@ -43,10 +43,12 @@ def _version_ahead(apply: Apply, job_id: int) -> int | None:
     query = "SELECT group_id, unique_key, started_ms, order_key, leads FROM jobs WHERE id = ?"
     group_id, unique_key, started_ms, order_key, leads = execute(query, (job_id,)).get
     if order_key is not None:
-        # The key prevents an overlap. An older version would wait for ever behind a held leader.
+        # The key prevents an overlap, and orders the jobs of one priority by their turns.
+        # An older version would wait for ever behind a held leader.
         query = (
             f"{_UNFINISHED_VERSIONS} AND id < ? AND order_key = ? AND state IN ({READY}, {HELD})"
-            " ORDER BY id DESC LIMIT 1"
+            " AND (SELECT own.priority != jobs.priority OR own.turn < jobs.turn"
+            " FROM jobs AS own WHERE own.id = ?3) ORDER BY id DESC LIMIT 1"
         )
         return None if leads else execute(query, (group_id, unique_key, job_id, order_key)).get
     query = f"{_UNFINISHED_VERSIONS} AND id < ? ORDER BY id DESC LIMIT 1"
