@@ -1,4 +1,4 @@
-"""The core-level stage, and the one fault specific to that level: rapid membership changes."""
+"""The core-level stage, and the faults specific to that level."""
 
 from __future__ import annotations
 
@@ -16,6 +16,14 @@ class CoreFaults(Faults):
     KINDS = (*Faults.KINDS, "hasty_changes", "late_timers")
 
     stage: CoreStage
+
+    def _transfer(self, random: Random, victim: str) -> None:
+        """Often freeze the target first, because other faults rarely make a transfer time out."""
+        leader = self.stage.leader()
+        if leader and (others := self.stage.others(leader)) and random.random() < 0.5:
+            victim = random.choice(others)
+            self._freeze(random, victim)
+        super()._transfer(random, victim)
 
     def _hasty_changes(self, random: Random, victim: str) -> None:
         self.play(self._change_hastily(random))

@@ -35,6 +35,7 @@ BEGIN = {
     "ReadsWithoutRounds": 6,
     "CommitsUnverified": 6,
     "a_bundle_is_split": 26,
+    "a_failed_transfer_gets_no_response": 11,
     "a_full_leader_drops_a_bundle": 5,
     "the_window_never_reopens": 12,
 }
