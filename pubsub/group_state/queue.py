@@ -29,6 +29,8 @@ LOWEST_FIRST_EVERY: Final = 10
 """One in this many jobs is taken from the lowest priority that has any."""
 INTERLEAVED_SINCE: Final = 11
 """Before this entry version, a batch started with its share of the lowest priority."""
+WOKEN_IN_ORDER_SINCE: Final = 13
+"""Before this entry version, the rest of a batch overtook a job that its claim had woken."""
 DELAY_FREES_KEY_SINCE: Final = 10
 """From this entry version, delaying any job wakes the next one of its key."""
 READY_TIME_SINCE: Final = 10
@@ -37,7 +39,7 @@ LOSS_EXPLAINED_SINCE: Final = 10
 """From this entry version, the error of a lost attempt names its likely causes."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
-_HOLD_COST: Final = 3  # for a rate or a debounced version, in scanned jobs
+_HOLD_COST: Final = 3  # for a rate, a debounced version or a woken job, in scanned jobs
 _KEYED: Final = ""
 """Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
 _TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
@@ -76,6 +78,11 @@ class Queue(CompetingGroup):
         claims = _Claims(jobs_left, bytes_max)
         if jobs_left > 0 and self._apply.version >= INTERLEAVED_SINCE:
             self._claim_interleaved(claims)
+            while claims.is_outdated:
+                # More jobs may wake, and each would waste the rest of a large read.
+                claims.is_outdated, claims.rows_max = False, 1
+                self._examined += _HOLD_COST
+                self._claim_interleaved(claims)
         elif jobs_left > 0:
             from_the_end = (
                 self._claimed + jobs_left
@@ -97,7 +104,7 @@ class Queue(CompetingGroup):
         if highest is not None and highest == next(self._priorities(is_reversed=True)):
             self._claim_from([highest], claims, 0)  # the usual case needs few queries
         leave = claims.jobs_left
-        while 0 < claims.jobs_left == leave:
+        while 0 < claims.jobs_left == leave and not claims.is_outdated:
             until_lowest = -(self._claimed + len(claims.events) + 1) % LOWEST_FIRST_EVERY
             leave = max(0, leave - (until_lowest or 1))
             self._claim_from(self._priorities(is_reversed=not until_lowest), claims, leave)
@@ -118,6 +125,7 @@ class Queue(CompetingGroup):
         execute = self._apply.connection.execute
         for priority in priorities:
             while claims.jobs_left > leave and self._examined < JOBS_SCANNED_MAX:
+                count = min(claims.jobs_left - leave, claims.rows_max)
                 rows: list[Any] = execute(
                     "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs, name,"
                     " coalesce(ready_ms, submitted_ms),"
@@ -127,12 +135,14 @@ class Queue(CompetingGroup):
                     f" {debounce_order.IS_DEBOUNCED}"
                     " FROM jobs LEFT JOIN job_ready_times USING(id)"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
-                    (self._apply.steady_ms, self.id, priority, claims.jobs_left - leave),
+                    (self._apply.steady_ms, self.id, priority, count),
                 ).fetchall()
                 if not rows:
                     break
                 self._examined += len(rows)
                 self._claim_some(rows, claims)
+                if claims.is_outdated:
+                    return
             if claims.jobs_left <= leave:
                 return
 
@@ -142,25 +152,28 @@ class Queue(CompetingGroup):
         queue = self.queue
         for *row, is_version in rows:
             job_id, attempt, size_bytes, order_key, limit_key, limit, name, ready_ms, check = row
+            if claims.is_outdated:
+                break
             if size_bytes > claims.bytes_left and claims.events:
                 claims.jobs_left = 0
                 break
             if check == "expired":
-                self._hold_expired(job_id, order_key, limit_key)
+                self._hold_expired(job_id)
+                self._pass_on_keys(claims, order_key, limit_key)
                 continue
             if is_version and debounce_order.hold_if_behind(self._apply, job_id):
-                self.release_keys(order_key, limit_key)
+                self._pass_on_keys(claims, order_key, limit_key)
                 self._examined += _HOLD_COST
                 continue
             keyed = None
             if order_key is not None or limit_key is not None:
                 blocking_key = self._blocking_key(job_id, order_key, limit_key, limit)
                 if blocking_key is not None:
-                    self._hold(job_id, blocking_key, limit_key)
+                    self._hold(claims, job_id, blocking_key, limit_key)
                     continue
                 keyed = _KEYED
             if check == "rate" and not rates.charge_or_hold(self._apply, job_id):
-                self.release_keys(None, limit_key)
+                self._pass_on_keys(claims, None, limit_key)
                 self._examined += _HOLD_COST
                 continue
             if keyed is None:
@@ -210,23 +223,28 @@ class Queue(CompetingGroup):
             )
         return int(execute(query, (self.id, limit_key)).get)
 
-    def _hold(self, job_id: int, key: str, limit_key: str | None) -> None:
+    def _hold(self, claims: _Claims, job_id: int, key: str, limit_key: str | None) -> None:
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
             (HELD, key, key[0] == "#", job_id),
         )
         if limit_key is not None and key[0] == "=":
-            self.release_keys(None, limit_key)  # this job cannot use its slot, so wake the next one
+            self._pass_on_keys(claims, None, limit_key)
 
-    def _hold_expired(self, job_id: int, order_key: str | None, limit_key: str | None) -> None:
+    def _hold_expired(self, job_id: int) -> None:
         """Set a job aside until the timer cancels it. After an outage, a claim can come first."""
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = 'expired' WHERE id = ?", (HELD, job_id)
         )
-        self.release_keys(order_key, limit_key)
 
-    def release_keys(self, order_key: str | None, limit_key: str | None) -> None:
-        """Make the next held job of each key ready, because the key may now be free."""
+    def _pass_on_keys(self, claims: _Claims, order_key: str | None, limit_key: str | None) -> None:
+        """Release the keys that a job cannot use, because this claim has held it."""
+        if self.release_keys(order_key, limit_key) and self._apply.version >= WOKEN_IN_ORDER_SINCE:
+            claims.is_outdated = True
+
+    def release_keys(self, order_key: str | None, limit_key: str | None) -> bool:
+        """Wake the next held job of each key, which may now be free. Return whether any woke."""
+        woken = 0
         for mark, key in (("=", order_key), ("#", limit_key)):
             if key is not None:
                 self._apply.connection.execute(
@@ -234,6 +252,8 @@ class Queue(CompetingGroup):
                     " WHERE group_id = ?2 AND held_by = ?3 ORDER BY priority, turn, id LIMIT 1)",
                     (READY, self.id, mark + key),
                 )
+                woken += self._apply.connection.changes()
+        return woken > 0
 
     # --- rate limit ---
 
@@ -537,12 +557,14 @@ def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:
 class _Claims:
     """The jobs that one fetch has claimed, and its remaining budget."""
 
-    __slots__ = ("bytes_left", "events", "jobs_left")
+    __slots__ = ("bytes_left", "events", "is_outdated", "jobs_left", "rows_max")
 
     def __init__(self, jobs_left: int, bytes_max: int) -> None:
         self.events: list[PendingFields] = []
         self.jobs_left = jobs_left
         self.bytes_left = bytes_max
+        self.rows_max = jobs_left  # read by one query
+        self.is_outdated = False  # a job woke, and may be ahead of the rows that were read
 
     def add(self, event: PendingFields) -> None:
         self.events.append(event)

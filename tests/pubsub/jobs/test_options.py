@@ -85,6 +85,30 @@ def test_an_expired_job_does_not_start_before_the_timer_fires() -> None:
     assert queue.state(expired) == "cancelled"
 
 
+@pytest.mark.parametrize("version", [12, 13])
+@pytest.mark.parametrize("option", ["key", "concurrency_key"])
+def test_the_job_behind_an_expired_one_keeps_its_place(option: str, version: int) -> None:
+    """The claim that wakes it has already read a later job. Old entries apply as before."""
+    queue = Queue(version)
+    key: dict[str, Any] = {option: "k"}
+    first, _, woken = (queue.submit(**key, expires_ms=ms) for ms in (None, 100, None))
+    assert queue.run(3) == [first]
+    later = queue.submit()
+    queue.driver.wall_ms += 100
+    assert queue.claim(3) == ([woken, later] if version == 13 else [later, woken])
+
+
+def test_the_job_behind_an_expired_one_keeps_its_priority() -> None:
+    """The claim that wakes it has already passed that priority."""
+    queue = Queue()
+    first, _, woken = (queue.submit(key="k", expires_ms=ms) for ms in (None, 100, None))
+    assert queue.run(3) == [first]
+    queue.driver.do("job.change", "mail", [woken], {"priority": "high"})
+    queue.submit()
+    queue.driver.wall_ms += 100
+    assert queue.claim() == [woken]
+
+
 def test_only_a_deadline_interrupts_an_attempt() -> None:
     """An expired job is not retried, except by an operator."""
     queue = Queue()
