@@ -378,6 +378,8 @@ class JobFailed(DefiniteError):
 
     def message(self) -> str:
         why = f": {self.error}" if self.error else ""
+        if self.state == "cancelled" and not why:  # the cluster does not record which
+            why = " (on request, or replaced by a newer job through debounce or if_exists)"
         return f'job {self.job} of queue "{self.queue}" is {self.state}{why}'
 
 
@@ -441,6 +443,15 @@ class Timeout(OutcomeUnknown):
     kind = "timeout"
     timeout_ms: int
     _template = "no answer within {timeout_ms} ms; the request may still happen"
+    _awaited = ""  # the job whose end the caller waited for, if any
+
+    def message(self) -> str:
+        if not self._awaited:
+            return super().message()
+        return (
+            f"stopped waiting for {self._awaited} after {self.timeout_ms} ms; it may still be"
+            " waiting or running. Wait again, or see its state with info()"
+        )
 
 
 @dataclass(eq=False)

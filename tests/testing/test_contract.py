@@ -166,10 +166,13 @@ def test_duplicates(
     cluster: Cluster, name: str, first: Any, second: Any, states: list[str]
 ) -> None:
     """The second job has the unique key of the first."""
-    cluster.client.submit(name, "a", unique_key="k", **first)
+    older = cluster.client.submit(name, "a", unique_key="k", **first)
     handle = cluster.client.submit(name, "a", unique_key="k", **second)
     assert handle.is_new == (len(states) == 2)
     assert [row["state"] for row in cluster.client.queue(name).list()] == states
+    if states[0] == "cancelled":
+        with pytest.raises(JobFailed, match="replaced by a newer job"):
+            older.wait()
 
 
 def test_details_and_cancellation(cluster: Cluster, name: str) -> None:

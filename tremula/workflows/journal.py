@@ -107,13 +107,14 @@ class Journal:
         del self.receipts[: len(taken)]
         return taken
 
-    def warn(self, name: str, text: str) -> None:
+    def warn(self, name: str, text: str, *, is_logged: bool = True) -> None:
         """Show a warning about an entry in the log and in the timeline, once."""
         entry = self.entries[name]
         text = shorten(text, WARNING_BYTES_MAX)
         if entry.warning != text:
             entry.warning = text
-            log.warning('"%s" of run %d: %s', name, self.attempt.job_id, text)
+            if is_logged:
+                log.warning('"%s" of run %d: %s', name, self.attempt.job_id, text)
             self._warnings.append((name, text))
 
     @property

@@ -23,11 +23,13 @@ from tremula.workflows.waits import SleepCall
 SHORTEST_S: Final = 0.075  # a shorter timer would fire by itself in the middle of a replay
 TICKS_MAX: Final = 100  # timers of one journal that lead to no call, as in a polling loop
 _CLOCK_ERROR_S: Final = 0.01
+_LONG_MS: Final = 30 * 60_000  # a shorter timer rarely spans a deploy, and costs little to repeat
 
 _UNNAMED_WARNING: Final = (
     "a timer of asyncio or trio is matched by its duration, so a deploy that changes the duration"
     " starts it again. A wait's timeout= and run.sleep are matched by name"
 )
+_warned_queues: Final[set[str]] = set()
 
 
 class DueTimer(NamedTuple):
@@ -149,7 +151,14 @@ class Timers:
             remaining_ms = ceil((timer.due_at - self._runtime.now()) * 1000)
             await self._sleep(name, max(0, remaining_ms)).start()
             if name.endswith("#1"):  # once for each duration
-                self._journal.warn(name, _UNNAMED_WARNING)
+                self._warn_of_deploys(name, remaining_ms)
+
+    def _warn_of_deploys(self, name: str, remaining_ms: int) -> None:
+        queue = self._journal.attempt.queue
+        is_logged = remaining_ms > _LONG_MS and queue not in _warned_queues
+        if is_logged:
+            _warned_queues.add(queue)
+        self._journal.warn(name, _UNNAMED_WARNING, is_logged=is_logged)
 
     def _sleep(self, name: str, duration_ms: int = 0) -> SleepCall:
         call = SleepCall(self._journal, name, duration_ms=duration_ms)

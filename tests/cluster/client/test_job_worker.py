@@ -270,6 +270,7 @@ def test_a_function_that_holds_the_gil_is_named_as_the_cause(
     with pytest.raises(JobFailed, match=r"worker_lost.*GIL.*`lease` \(now 500ms\)"):
         client.submit("gil", "hold").wait()
     until_sync(lambda: "cluster queue set gil --lease" in caplog.text)
+    assert "To allow for such pauses" in caplog.text
 
 
 def test_a_worker_runs_under_asyncio(endpoint: Endpoint) -> None:

@@ -190,7 +190,7 @@ def test_invalid_input_is_explained(client: blocking.BlockingClient) -> None:
         client.submit("wrong", "any", b"x" * (1 << 20) + b"x")
     with pytest.raises(Rejected, match="no queue"):
         client.queue("wrong").info()
-    with pytest.raises(Timeout):
+    with pytest.raises(Timeout, match=r'waiting for job \d+ of queue "slow" after 50 ms'):
         client.submit("slow", "any").wait(timeout="50ms")
 
 

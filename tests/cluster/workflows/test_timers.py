@@ -201,6 +201,21 @@ async def test_a_timer_that_has_fired_survives_a_deploy(endpoint: str, change: s
         assert await handle.wait(timeout=LONG) is True
 
 
+async def test_only_the_first_long_timer_is_logged(
+    endpoint: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A correct program must not fill the log."""
+
+    @workflow("logged-timers")
+    async def flow(run: Run, seconds: int) -> None:
+        await timed_flows.fail_after(partial(run.wait_for_signal, "go"), seconds)
+
+    async with working(endpoint, flow) as client:
+        for seconds, warnings in (600, 0), (HOUR_S, 1), (HOUR_S, 1):
+            await suspended(await client.start_workflow(flow, seconds))
+            assert caplog.text.count("matched by its duration") == warnings
+
+
 @pytest.mark.slow
 async def test_timers_do_not_count_as_waits(endpoint: str) -> None:
     """Each of the most waits that a run may have can have timers."""

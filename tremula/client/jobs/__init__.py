@@ -28,7 +28,7 @@ from tremula.client import effects
 from tremula.client.jobs.options import Functions, Working
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
 from tremula.effects import Effect
-from tremula.errors import JobFailed, Malformed
+from tremula.errors import JobFailed, Malformed, Timeout
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.jobs.functions import Submittable, shows_first_overload
 from tremula.lazy_imports import trio
@@ -116,13 +116,17 @@ class JobHandle(Generic[Result_co]):
         Raises JobFailed if the job is dead or cancelled, and Timeout. If its result could not be
         stored, that raises JobFailed too for an annotated function, and otherwise logs a warning.
         """
-        found = await wait_for(
-            self._requesting,
-            "job.wait",
-            [self.queue, self.id],
-            lambda answer: answer is not None,
-            wait,
-        )
+        try:
+            found = await wait_for(
+                self._requesting,
+                "job.wait",
+                [self.queue, self.id],
+                lambda answer: answer is not None,
+                wait,
+            )
+        except Timeout as error:
+            error._awaited = f'job {self.id} of queue "{self.queue}"'
+            raise
         if found["state"] != COMPLETED:
             raise JobFailed(self.queue, self.id, found["state"], found["error"])
         from tremula.jobs.states import dropped_result_note

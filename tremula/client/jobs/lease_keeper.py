@@ -108,9 +108,9 @@ class JobLeaseKeeper:
     def _log_stall(self, stall_s: float) -> None:
         queue = self._queue
         log.warning(
-            "the worker for queue %s could not renew its leases for %.1f s, because a function "
-            "held the GIL or the process was suspended. Jobs are lost and run again if that "
-            "outlasts the queue's `lease` of %s. Run such code in a subprocess, or raise the "
+            "the worker for queue %s could not renew its leases for %.1f s, because its process "
+            "was suspended, or code in it held the GIL. Jobs are lost and run again if that "
+            "outlasts the queue's `lease` of %s. To allow for such pauses, raise the "
             "setting: cluster queue set %s --lease %s",
             queue, stall_s, format_duration(round(self._worker.lease_s * 1000)),
             queue, format_duration(round(stall_s * 3 + 0.5) * 1000),
