@@ -97,7 +97,8 @@ CONSUMER_MUTANTS = [
         "the cap's reports", pinned=RETAINED,
     ),
     Mutant(
-        edit("losses_are_not_added_up", LossCounter.store, "events + ?2", "?2"),
+        edit("losses_are_not_added_up", LossCounter.store,
+             "_ADD_SQL", "_ADD_SQL.replace('events + ?2', '?2')"),
         "lost to the cap", pinned=RETAINED,
     ),
 ]  # fmt: skip
