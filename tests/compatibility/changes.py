@@ -7,7 +7,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-EXAMPLES: Final = re.compile(r"""["'](README\.md|clients|configs|docs|examples)["'/]""")
+EXAMPLES: Final = re.compile(r'/ "(README\.md|clients|configs|docs|examples)["/]')
 """A module with such a path may run examples, which can have changed."""
 TEST_MODULE: Final = re.compile(r"\btests(?:\.\w+)+")
 

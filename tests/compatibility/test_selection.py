@@ -13,7 +13,7 @@ RELEASE = {
     "tests/conftest.py": "from cluster.core import Machine\ndef machine(): return Machine()",
     "tests/a/helper.py": "from pubsub import log\ndef peek(): log\ndef wait(): pass",
     "tests/a/test_alone.py": 'FOLDER = "project"',
-    "tests/b/test_example.py": 'PATH = "examples/shop"',
+    "tests/b/test_example.py": 'PATH = ROOT / "examples/shop"',
     "tests/b/test_other.py": "",
     "tests/b/test_mixed.py": """
 from tests.a.helper import peek, wait
