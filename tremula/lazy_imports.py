@@ -2,7 +2,7 @@
 
 A program that only makes requests must not import trio: that would double its start-up time, and it
 fails under gevent. Modules that such a program loads take `trio` from here, and use it only inside
-functions and in annotations that are not evaluated.
+functions and in annotations that are not evaluated. Python 3.15 evaluates those of a dataclass.
 
 A fork waits until no other thread is importing for Tremula. The child would inherit half a module,
 and its lock, which no thread there would ever release.

@@ -1,7 +1,7 @@
 """`Retry` in the Celery guide, in hooks and in loops. test_typed_jobs.py covers the workers."""
 
+import importlib.util
 import re
-import runpy
 import sys
 from pathlib import Path
 
@@ -23,9 +23,12 @@ def test_the_celery_guide_charges_once(tmp_path: Path) -> None:
             raise outages.pop()
 
     (tmp_path / "orders.py").write_text(example)
-    pay = runpy.run_path(
-        str(tmp_path / "orders.py"), {"reserve": reserve, "charge": charges.append}
-    )["pay"]
+    spec = importlib.util.spec_from_file_location("orders", tmp_path / "orders.py")
+    orders = importlib.util.module_from_spec(spec)
+    orders.reserve = reserve
+    orders.charge = charges.append
+    spec.loader.exec_module(orders)
+    pay = orders.pay
     with FakeCluster() as cluster:
         handle = cluster.client.submit(pay, 7)
         while cluster.run_jobs(pay, scheduled=True, raise_errors=False):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.handlers.delivery import Delivery, Exchange
-from tremula.lazy_imports import trio
 from tremula.tasks.callables import ON_ASYNCIO
+
+if TYPE_CHECKING:
+    import trio
 
 DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
 

@@ -72,8 +72,10 @@ def _run_trio(main: Callable[[], Awaitable[None]]) -> None:
     """Exit if the loop fails. The supervisor then settles the jobs, and replaces this process."""
     try:
         trio.run(main)
-    except BaseException:
-        log.exception("the trio event loop has failed")
+    except BaseException as error:
+        # Formatting a traceback may need an import, which fails if descriptors have run out.
+        log.error("the trio event loop has failed: %r", error)
+        log.exception("its traceback follows")
     finally:
         os._exit(1)
 
