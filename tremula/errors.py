@@ -555,9 +555,13 @@ def unwrap_single(error: BaseException) -> BaseException:
 
 def explain(error: BaseException) -> str:
     """Describe an exception in one line. Return an empty string for a cancellation."""
-    if isinstance(unwrap_single(error), Exception):
-        return "".join(format_exception_only(unwrap_single(error))).strip()
-    return ""
+    cause = unwrap_single(error)
+    if not isinstance(cause, Exception):
+        return ""
+    try:
+        return "".join(format_exception_only(cause)).strip()
+    except OSError:  # Python 3.15 imports a module here, and descriptors may have run out
+        return repr(cause)
 
 
 def field_names(error: type[TremulaError]) -> list[str]:
