@@ -183,7 +183,7 @@ def test_threads_and_compressed_files_are_finished(app: App, tmp_path: Path) -> 
     assert worker.stop() == 0
     with gzip.open(tmp_path / "output.gz", "rt") as lines:
         assert sorted(line[0] for line in lines) == [*"ABab"]
-    assert b"b" in bz2.decompress((tmp_path / "other.bz2").read_bytes())
+    assert sorted(bz2.decompress((tmp_path / "other.bz2").read_bytes())) == [*b"ab"]
     assert "corrupt" not in worker.log
     assert "Traceback" not in worker.log
 

@@ -130,7 +130,8 @@ class SharedFiles:
         end_streams(compressed)
         for descriptor in replaced:  # each runner's stream begins with the same content
             os.ftruncate(descriptor, 0)
-            os.lseek(descriptor, 0, os.SEEK_SET)
+            # A reload opens the file again, while the old runners still have streams to add.
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
         return list(self.descriptors.values())
 
     def _open(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
