@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import filecmp
 import os
 import shutil
 import subprocess
@@ -13,7 +12,7 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
-from tests.compatibility.changes import find_unchanged
+from tests.compatibility.changes import remove_unchanged
 from tests.compatibility.pruning import PACKAGES, Pruner
 from tests.real.previous_release import COMMITS, ENTRY_VERSION
 from tests.real.processes import ROOT
@@ -37,11 +36,12 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="tremula-release-") as folder:
         root = Path(folder)
         extract(root, options.release)
-        if options.skip_unchanged:
-            command += [f"--ignore={file}" for file in find_unchanged(root, changed_tests(root))]
         if options.release == EXCEPTIONS["release"]:
             apply_exceptions(root)
         prune_tests(root)
+        if options.skip_unchanged:
+            empty = remove_unchanged(root, ROOT, SCOPE["harness"])
+            command += [f"--ignore={file}" for file in empty]
         install_current_code(root)
         environment = {**os.environ, "PYTHONPATH": folder}
         return subprocess.run([*command, *arguments], cwd=root, env=environment).returncode
@@ -53,13 +53,6 @@ def extract(root: Path, commit: str) -> None:
         sys.exit(f"this repository lacks commit {commit}: run git fetch --unshallow")
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=root, check=True)
     (root / ".git").symlink_to(ROOT / ".git")  # its tests run still older releases
-
-
-def changed_tests(root: Path) -> list[str]:
-    """Return the release's files under tests/ that have been edited or deleted since."""
-    names = {str(file.relative_to(root)) for file in root.glob("tests/**/*") if file.is_file()}
-    _, edited, deleted = filecmp.cmpfiles(root, ROOT, names - {*SCOPE["harness"]}, shallow=False)
-    return edited + deleted
 
 
 def apply_exceptions(root: Path) -> None:

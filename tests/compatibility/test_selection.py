@@ -1,11 +1,12 @@
 """Which of a release's tests run against the current code."""
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
-from tests.compatibility.changes import find_unchanged
+from tests.compatibility.changes import find_unchanged, remove_unchanged
 from tests.compatibility.pruning import Pruner
 
 RELEASE = {
@@ -56,3 +57,21 @@ def test_a_change_brings_back_the_released_tests(
 ) -> None:
     """Tests of examples always run."""
     assert [file.stem for file in find_unchanged(root, [changed])] == unchanged
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "disabled"),
+    [
+        ("wait(Blocking())", "pass", ["attribute", "fixture", "helper", "import"]),
+        ("def test_public", "pytestmark = skip\ndef test_public", []),
+    ],
+)
+def test_an_edited_test_runs_as_it_was_released(
+    root: Path, tmp_path_factory: pytest.TempPathFactory, old: str, new: str, disabled: list[str]
+) -> None:
+    """The other tests of its module run only if the edit can affect them."""
+    name = "tests/b/test_mixed.py"
+    current = shutil.copytree(root, tmp_path_factory.mktemp("checkout") / "current")
+    (current / name).write_text(RELEASE[name].replace(old, new))
+    assert root / name not in remove_unchanged(root, current, harness=[])
+    assert re.findall(r"test_(\w+)\.__test__", (root / name).read_text()) == disabled
