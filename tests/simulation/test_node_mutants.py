@@ -10,6 +10,8 @@ import fcntl
 import os
 import re
 import tomllib
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -46,6 +48,7 @@ ALL = (
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
     *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS,
 )  # fmt: skip
+IN_CI = 2
 SINGLE_NODE_SEEDS = 6
 """Most bugs outside Raft also show on a single node, at a third of the cost."""
 SHORT_S = 1.5
@@ -64,8 +67,23 @@ class Run(NamedTuple):
 RECORDED = {name: Run(**run) for name, run in tomllib.loads(RUNS_FILE.read_text()).items()}
 
 
-@pytest.mark.slow
+def with_tiers(mutants: Iterable[Mutant]) -> Iterator[object]:
+    """Put the first few bugs of each selection of workloads in CI, and the rest in `full`."""
+    seen: Counter[object] = Counter()
+    for mutant in mutants:
+        workloads = mutant.pinned.get("workloads")
+        seen[workloads] += 1
+        tier = pytest.mark.slow if seen[workloads] <= IN_CI else pytest.mark.full
+        yield pytest.param(mutant, marks=tier)
+
+
 @pytest.mark.parametrize("mutant", ALL, ids=str)
+def test_a_planted_bug_fits_the_code(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Planting fails if the function or the line that it replaces has changed."""
+    mutant.plant(monkeypatch)
+
+
+@pytest.mark.parametrize("mutant", list(with_tiers(ALL)), ids=str)
 def test_a_planted_bug_is_caught(mutant: Mutant) -> None:
     """The intended check fails in the recorded run, or within `SEEDS_MAX` seeds."""
     run = find_cheap_run(mutant) or search_seeds(mutant)
