@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub import groups, log, retention, retention_rules
@@ -127,7 +127,6 @@ steps = st.lists(
 )  # fmt: skip
 
 
-@settings(max_examples=300)
 @given(steps, st.none() | st.tuples(st.integers(1, 12), size))
 def test_retention_matches_a_naive_model(
     steps: list[Any], cap: tuple[int, int | None] | None

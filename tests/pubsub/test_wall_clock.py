@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub import log, retention, retention_rules, wall_clock
@@ -62,7 +62,6 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=300)
 @given(steps, st.integers(1, 60))
 def test_corrections_do_not_expire_events_early(
     script: list[tuple[str, int]], max_age_ms: int

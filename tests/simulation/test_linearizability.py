@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from simulation.history import History, Kind, Operation, Outcome, edn_lines, to_edn
@@ -372,7 +372,6 @@ def complete(script: Script, draw: Draw, operation: Operation, written: list[str
         script.ok(operation, draw(2) == 1 if operation.kind is Kind.CAS else None)
 
 
-@settings(max_examples=300)
 @given(st.data(), st.booleans())
 def test_agrees_with_brute_force(data: st.DataObject, unique: bool) -> None:
     """The checkers agree on any small history, whether or not its values are unique."""

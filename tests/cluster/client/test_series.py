@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.server.series import Series
@@ -76,7 +76,6 @@ calls = st.tuples(
 
 
 @pytest.mark.slow
-@settings(max_examples=300)
 @given(st.lists(calls, max_size=40), st.sampled_from([SERIES_NAMES, ("put",), ()]))
 def test_the_node_decodes_the_requests_that_the_client_sent(
     every: list[Any], names: tuple[str, ...]

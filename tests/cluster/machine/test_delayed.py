@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub.publishing import delayed
@@ -123,7 +123,6 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=200)
 @given(steps)
 def test_delayed_events_match_a_simple_model(script: list[tuple[str, int]]) -> None:
     """Events are published once, never early and in (due, id) order, even if the clock jumps

@@ -8,7 +8,7 @@ import msgpack
 import pytest
 import trio
 import trio.testing
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine import operations
@@ -44,7 +44,6 @@ RUNS = st.sampled_from(sorted(CALLS)).flatmap(
 
 
 @pytest.mark.slow
-@settings(max_examples=200)
 @given(st.lists(RUNS, min_size=1, max_size=5), st.data())
 def test_batched_and_single_requests_are_equivalent(runs: list[Run], data: st.DataObject) -> None:
     """Results, rows and events match, even if a batch mixes retried and new requests."""

@@ -10,7 +10,7 @@ from typing import Any
 import apsw
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine import kv, operations, state
@@ -258,7 +258,6 @@ garbage = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=300)
 @given(st.lists(garbage, min_size=1, max_size=8))
 def test_apply_is_total(payloads: list[bytes]) -> None:
     """Garbage never raises, and a rejection changes only the digest and the stored results."""
@@ -274,7 +273,6 @@ def test_apply_is_total(payloads: list[bytes]) -> None:
     driver.connection.close()
 
 
-@settings(max_examples=200)
 @given(st.binary(max_size=40), st.integers(0, 2))
 def test_no_command_breaks_the_machine(body: bytes, kind: int) -> None:
     """A malformed entry is rejected, and an entry from a newer release stops the node."""

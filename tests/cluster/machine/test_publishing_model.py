@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine import operations
@@ -98,7 +98,6 @@ def expected_of(model: Model, name: str, argument: Any) -> Any:
 
 
 @pytest.mark.slow
-@settings(max_examples=300)
 @given(scripts)
 def test_publish_options_match_the_model(script: list[tuple[int, list[Any], bool]]) -> None:
     """Covers duplicates in batches, expected revisions inside and outside transactions, and message

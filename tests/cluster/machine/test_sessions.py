@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine import operations, sessions, state
@@ -256,7 +256,6 @@ def test_stored_results_are_bounded_in_bytes() -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=100)
 @given(
     st.lists(st.lists(st.integers(1, 40), min_size=1, max_size=8), max_size=20),
     st.sets(st.integers(0, 20)),

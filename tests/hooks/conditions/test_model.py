@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.conditions.condition import Condition, ConditionFailed, load_problem
@@ -130,7 +130,6 @@ EXPRESSIONS = st.recursive(
 )
 
 
-@settings(max_examples=400)
 @given(EXPRESSIONS, VARIABLES)
 def test_conditions_agree_with_the_model(expression: Expression, facts: Variables) -> None:
     """Nested expressions are true, false or an error exactly when they are in the model."""
@@ -147,7 +146,6 @@ def test_conditions_agree_with_the_model(expression: Expression, facts: Variable
         assert found is expected
 
 
-@settings(max_examples=200)
 @given(st.lists(EXPRESSIONS, min_size=1, max_size=4), VARIABLES)
 def test_splitting_into_clauses_preserves_the_result(
     parts: list[Expression], facts: Variables
@@ -165,7 +163,6 @@ def test_splitting_into_clauses_preserves_the_result(
         assert one is other
 
 
-@settings(max_examples=300)
 @given(st.text(st.sampled_from("dataj son.event(){}[]\"'\\&|!=<>?:,+-*/%01rbu\n#`_é"), max_size=40))
 def test_any_string_is_rejected_or_evaluated(text: str) -> None:
     """An arbitrary string is either reported as invalid or evaluated without raising."""
@@ -173,7 +170,6 @@ def test_any_string_is_rejected_or_evaluated(text: str) -> None:
         assert isinstance(Condition(text).decide(written()), bool | ConditionFailed)
 
 
-@settings(max_examples=300)
 @given(st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3), inner),

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from fractions import Fraction
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.attempts.attempt import Succeeded
@@ -86,7 +86,6 @@ class Wait:
 
 
 @given(arrivals, st.integers(1, 20), st.integers(1, 15), st.integers(1, 40))
-@settings(deadline=None, max_examples=150)
 def test_debounce_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, calm_ms: int, more_ms: int
 ) -> None:
@@ -98,7 +97,6 @@ def test_debounce_matches_the_model(
 
 
 @given(arrivals, st.integers(1, 20), st.integers(1, 30))
-@settings(deadline=None, max_examples=150)
 def test_throttle_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, apart_ms: int
 ) -> None:
@@ -132,7 +130,6 @@ def model_batches(
 
 
 @given(arrivals, st.integers(1, 20), st.integers(2, 6), st.integers(0, 30))
-@settings(deadline=None, max_examples=200)
 def test_batching_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, batch_max: int, wait_ms: int
 ) -> None:

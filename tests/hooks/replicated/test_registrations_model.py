@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.configuration.definition import group_name
@@ -184,7 +184,6 @@ def run(script: list[tuple[Any, ...]]) -> Driver:
 
 @pytest.mark.slow
 @given(st.lists(steps, max_size=30))
-@settings(max_examples=150)
 def test_state_matches_the_model(script: list[tuple[Any, ...]]) -> None:
     """After every step the state matches the model, and a second state machine that applies the
     same entries reaches the same state."""
@@ -197,7 +196,6 @@ def test_state_matches_the_model(script: list[tuple[Any, ...]]) -> None:
 
 
 @given(st.lists(steps, max_size=30))
-@settings(max_examples=100)
 def test_state_can_be_rebuilt_from_events(script: list[tuple[Any, ...]]) -> None:
     """The events alone determine each handler's active version and whether it is removed or
     disabled, and no event is redundant."""

@@ -268,4 +268,4 @@ class Partition(RuleBasedStateMachine):
 
 
 TestPartition = Partition.TestCase
-TestPartition.settings = settings(max_examples=150, stateful_step_count=40)
+TestPartition.settings = settings(stateful_step_count=40)

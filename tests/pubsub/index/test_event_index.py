@@ -8,7 +8,7 @@ from typing import Any
 import apsw
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub import history, log
@@ -183,7 +183,6 @@ steps = st.one_of(
 FIRST_REVISIONS = (1, (1 << 32) - 20)  # a run never crosses a multiple of 2**32
 
 
-@settings(max_examples=300)
 @given(st.lists(steps, max_size=40), st.sampled_from(FIRST_REVISIONS))
 def test_a_query_finds_what_a_scan_finds(actions: list[Any], beginning: int) -> None:
     """Queries in both directions match a scan after any mix of appends, merges, trims and

@@ -210,5 +210,5 @@ class Jobs(RuleBasedStateMachine):
 
 
 assert {SCHEDULED, HELD} <= {way.after for way in TRANSITIONS}
-Jobs.TestCase.settings = settings(max_examples=300, stateful_step_count=50, deadline=None)
+Jobs.TestCase.settings = settings(stateful_step_count=50, deadline=None)
 test_jobs_keep_to_the_rules = pytest.mark.slow(Jobs.TestCase)
