@@ -10,7 +10,7 @@ import apsw
 
 from hooks.system_ports import Spawn as Spawn
 from tremula.events.event import Event
-from tremula.handlers.context import Log
+from tremula.runtime.api.context import Log
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator

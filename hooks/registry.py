@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Protocol
 
-from tremula.handlers.context import ClientUnavailable, HookContext
-from tremula.handlers.decorators import MARK, Mark, hook, job, validate_function
-from tremula.handlers.exceptions import GiveUp, Snooze, Veto
 from tremula.jobs.definition import definition_of, is_job
 from tremula.jobs.parameters import is_decorated
-from tremula.runtime.routes import policy_of
+from tremula.runtime.api.context import ClientUnavailable, HookContext
+from tremula.runtime.api.decorators import MARK, Mark, hook, job, validate_function
+from tremula.runtime.api.exceptions import GiveUp, Snooze, Veto
+from tremula.runtime.loading.routes import policy_of
 from tremula.values.signatures import signature_of
 
 __all__ = [

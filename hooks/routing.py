@@ -11,7 +11,7 @@ from typing import NamedTuple
 from hooks.conditions.condition import Condition, ConditionFailed, condition
 from hooks.configuration.definition import HandlerDefinition
 from tremula.events.topics import compiled, is_reserved
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 
 class Verdict(StrEnum):

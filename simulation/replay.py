@@ -12,7 +12,7 @@ from simulation.core.world import World as CoreWorld
 from simulation.node.world import World as NodeWorld
 from simulation.timeline import page
 from simulation.trace import Trace, columns
-from tremula.tasks.callables import errors_in
+from tremula.runtime.tasks.callables import errors_in
 
 World = CoreWorld | NodeWorld
 LEVELS = ("core", "node")

@@ -66,7 +66,8 @@ IO_MODULES = {
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
     "tremula": "lazy_imports pytest_plugin",
-    "tremula/handlers": "context decorators loop_choice",
+    "tremula/runtime/api": "context decorators",
+    "tremula/runtime/loading": "loop_choice",
     "tremula/jobs": "arguments definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
@@ -75,14 +76,15 @@ IO_MODULES = {
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_timers base blocking on_asyncio on_trio trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime": "alarms context logs tracebacks",
-    "tremula/tasks": "asyncio_thread callables callback_result signal_handlers",
+    "tremula/runtime/calls": "alarms context logs tracebacks",
+    "tremula/runtime/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
     "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
     "cluster/core/security/", "tremula/client/", "tremula/django/", "tremula/net/",
-    "tremula/processes/", "tremula/worker/",
+    "tremula/runtime/processes/", "tremula/runtime/queues/", "tremula/runtime/runner/",
+    "tremula/runtime/supervisor/", "tremula/worker/",
 )  # fmt: skip
 PURE_IN_IO_FOLDERS = (
     "tremula/client/call.py",
@@ -124,14 +126,15 @@ READS_ENVIRONMENT = (
     "cluster/cli/",
     "tremula/client/environment.py",
     "tremula/testing/",
-    "tremula/handlers/loop_choice.py",
+    "tremula/runtime/loading/loop_choice.py",
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
-    "tremula/processes/keeper_main.py",
-    "tremula/worker/template",  # passes it on to the worker's processes
-    "tremula/worker/output_files.py",  # descriptors from the parent process
+    "tremula/runtime/processes/keeper_main.py",
+    "tremula/runtime/supervisor/template",  # passes it on to the worker's processes
+    "tremula/runtime/runner/template_main.py",
+    "tremula/runtime/runner/output_files.py",  # descriptors from the parent process
     "tremula/django/apps.py",  # the same
-    "tremula/worker/exit_functions.py",  # looks for the names of shared paths
+    "tremula/runtime/runner/exit_functions.py",  # looks for the names of shared paths
 )
 
 

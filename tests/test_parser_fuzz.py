@@ -30,9 +30,9 @@ from hooks.schedules.firing import next_times
 from hooks.webhooks import templating
 from tests.hooks.workbench import write_event
 from tremula.events import topics
-from tremula.handlers.delivery import to_delivery
-from tremula.handlers.exceptions import Refused
 from tremula.limits.events import INTEGER_MAX
+from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.api.exceptions import Refused
 from tremula.values import exact_json
 from tremula.values.arguments import is_count
 from tremula.values.units import format_duration, parse_duration, parse_seconds

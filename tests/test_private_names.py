@@ -49,7 +49,7 @@ def test_a_change_in_asyncio_is_reported(
     [
         (ON_TRIO, "trio.lowlevel.Task._cancel_status"),
         (ON_TRIO, "trio._core._run.CancelStatus._scope"),
-        ("tremula.worker.leftovers", "trio._core._thread_cache.WorkerThread._handle_job"),
+        ("tremula.runtime.runner.leftovers", "trio._core._thread_cache.WorkerThread._handle_job"),
         ("cluster.core.net.socket_callbacks", "trio._core._run.GLOBAL_RUN_CONTEXT"),
         ("simulation.node.determinism", "trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING"),
         ("simulation.testing.virtual_loop", "asyncio.tasks._GatheringFuture"),

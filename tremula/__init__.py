@@ -77,13 +77,13 @@ if TYPE_CHECKING:
         VersionMismatch,
         Vetoed,
     )
-    from tremula.handlers.context import HookContext
-    from tremula.handlers.decorators import hook, job, on_shutdown, on_startup
-    from tremula.handlers.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
-    from tremula.runtime.context import JobContext
-    from tremula.runtime.middleware import job_middleware
+    from tremula.runtime.api.context import HookContext
+    from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
+    from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
+    from tremula.runtime.calls.context import JobContext
+    from tremula.runtime.calls.middleware import job_middleware
     from tremula.version import VERSION as __version__
     from tremula.workflows.blocking_run import BlockingRun
     from tremula.workflows.decorator import workflow
@@ -211,13 +211,13 @@ _NAMES_BY_MODULE = {
     "tremula.client.indexes": "Index Record UniqueViolation",
     "tremula.client.tuples": "Subspace pack unpack",
     "tremula.effects": "Effect compare delete publish publish_later put respond submit txn",
-    "tremula.handlers.context": "HookContext",
-    "tremula.handlers.decorators": "hook job on_shutdown on_startup",
-    "tremula.handlers.exceptions": "GiveUp Retry Snooze Stopped Veto",
+    "tremula.runtime.api.context": "HookContext",
+    "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
+    "tremula.runtime.api.exceptions": "GiveUp Retry Snooze Stopped Veto",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
-    "tremula.runtime.context": "JobContext",
-    "tremula.runtime.middleware": "job_middleware",
+    "tremula.runtime.calls.context": "JobContext",
+    "tremula.runtime.calls.middleware": "job_middleware",
     "tremula.workflows.decorator": "workflow",
     "tremula.workflows.blocking_run": "BlockingRun",
     "tremula.workflows.run": "Run",

@@ -15,8 +15,8 @@ from typing import Final
 from cluster.bench.workload import HANDLED
 from tremula import effects
 from tremula.effects import Effect
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 HANDLER: Final = "bench"
 WEBHOOK: Final = "bench-webhook"

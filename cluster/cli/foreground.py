@@ -17,7 +17,7 @@ import typer
 from cluster.cli.kept_command import KeptCommand
 from cluster.cli.output import Output
 from cluster.cli.session import unwrap_error
-from tremula.processes.keeper_main import FORWARDED
+from tremula.runtime.processes.keeper_main import FORWARDED
 
 CommandLine = Annotated[list[str], typer.Argument(help="The command and its arguments, after --.")]
 

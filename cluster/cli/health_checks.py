@@ -15,7 +15,7 @@ import typer
 from hooks.processes.command import Command
 from tremula.net.address import parse_address
 from tremula.net.connecting import open_stream
-from tremula.processes.process_tree import describe_status
+from tremula.runtime.processes.process_tree import describe_status
 
 Probe = Callable[[], Awaitable[str | None]]
 

@@ -1,4 +1,4 @@
-"""Run a command under a lease, through a keeper process (see `tremula.processes.keeper_main`)."""
+"""Run a command under a lease, through a keeper (see `tremula.runtime.processes.keeper_main`)."""
 
 import errno
 import os
@@ -17,15 +17,15 @@ import trio
 
 from cluster.cli.outcome import Exit, Failure
 from hooks.processes.command import Command
-from tremula.processes import keeper_main
-from tremula.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_variable
+from tremula.runtime.processes import keeper_main
+from tremula.runtime.processes.process_tree import KILL_WAIT_S, POLL_S, Process, read_variable
 
 # The keeper starts quickly without site-packages and tremula/__init__.py, and ignores the user's
 # PYTHON* variables.
 _KEEPER: Final = (
     sys.executable, "-I", "-S", "-c",
     "import sys; package = sys.modules['tremula'] = type(sys)('tremula'); "
-    f"package.__path__ = [{str(Path(keeper_main.__file__).parents[1])!r}]; "
+    f"package.__path__ = [{str(Path(keeper_main.__file__).parents[2])!r}]; "
     f"from {keeper_main.__name__} import main; main()",
 )  # fmt: skip
 # Shares of the margin before a lease's deadline. A running wrapper acts first, at the full margin.

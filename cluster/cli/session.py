@@ -21,7 +21,7 @@ from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
 from tremula.client import Client, ClientOptions, Endpoint, environment, open_trio_client
 from tremula.errors import unwrap_single
-from tremula.tasks import tracing
+from tremula.runtime.tasks import tracing
 from tremula.values.traceparent import normalized
 
 Endpoints = Annotated[

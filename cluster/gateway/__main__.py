@@ -38,7 +38,7 @@ from cluster.gateway.nodes import Names, Nodes
 from tremula.net.address import Address, parse_address
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext
-from tremula.tasks.callables import errors_in
+from tremula.runtime.tasks.callables import errors_in
 
 NICENESS: Final = 5
 OOM_SCORE_ADJUSTMENT: Final = "500"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cluster.gateway.headers import headers_of
-from tremula.tasks.tracing import Span
+from tremula.runtime.tasks.tracing import Span
 from tremula.values.traceparent import normalized
 
 TRACEPARENT = b"traceparent"

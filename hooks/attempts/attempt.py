@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from hooks.configuration.definition import HandlerDefinition
 from tremula.effects import Effect
-from tremula.handlers.delivery import Delivery, Exchange
+from tremula.runtime.api.delivery import Delivery, Exchange
 
 
 class FailureKind(StrEnum):

@@ -15,8 +15,8 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
 from tremula.effects import Effect
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery
 from tremula.limits.events import NAME_BYTES_MAX
+from tremula.runtime.api.delivery import Delivery
 
 EVENT_TYPE: Final = "application/vnd.tremula.event"
 

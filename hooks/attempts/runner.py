@@ -8,8 +8,8 @@ import trio
 
 from hooks.attempts.attempt import Attempt, Outcome
 from hooks.configuration.definition import HandlerDefinition
-from tremula.handlers.delivery import Delivery
 from tremula.jobs.definition import Policy
+from tremula.runtime.api.delivery import Delivery
 
 OnEnd = Callable[[Outcome | None], None]
 """Called once with an attempt's outcome, or with None if the attempt was stopped."""

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from hooks.attempts.attempt import Failed, Outcome, Postponed
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from tremula.handlers.delivery import Delivery
-from tremula.tasks.tracing import Span
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.tasks.tracing import Span
 from tremula.values.traceparent import normalized
 
 

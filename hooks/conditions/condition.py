@@ -32,7 +32,7 @@ from hooks.limits import (
     CONDITIONS_CACHED_MAX,
     REGEX_WEIGHT_MAX,
 )
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.encoding import shorten
 
 _STRING_SCAN_DISCOUNT: Final = 4  # converting and comparing strings takes about 2 ns per unit

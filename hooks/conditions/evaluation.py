@@ -9,7 +9,7 @@ from typing import Any
 
 from hooks.conditions.condition import Condition, ConditionFailed, condition
 from hooks.conditions.schema import schema, schema_problem
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 
 class Kind(IntEnum):

@@ -17,7 +17,7 @@ from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.variables import TooCostly
 from hooks.system_ports import Spawn
 from hooks.worker_process import WorkerProcess
-from tremula.handlers.context import Log
+from tremula.runtime.api.context import Log
 
 SLICE_S: Final = 0.005  # continuous evaluation in the event loop; heartbeats are 50 ms apart
 EVALUATION_CPU_S_MAX: Final = 10.0  # per evaluation in the worker; others wait meanwhile

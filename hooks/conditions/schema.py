@@ -18,7 +18,7 @@ from hooks.limits import (
     SCHEMAS_CACHED_MAX,
     SUBSCHEMAS_MAX,
 )
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 if TYPE_CHECKING:
     import jsonschema_rs

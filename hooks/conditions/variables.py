@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from hooks.conditions.clauses import EVENT_FIELDS, Read
 from hooks.limits import CONDITION_COST_MAX, CONDITION_VALUE_DEPTH_MAX
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 # The library's cost for a list item or map entry, in units of one string byte.
 ITEM_SIZE: Final = 128

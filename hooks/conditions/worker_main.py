@@ -18,7 +18,7 @@ import msgpack
 
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, Kind
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 WORKER_MEMORY_BYTES_MAX: Final = 1 << 30  # compiled patterns and one evaluation; enforced on Linux
 SCHEMA_RESULTS_KEPT_MAX: Final = 4_096  # less than 1 KiB each

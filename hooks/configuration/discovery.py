@@ -21,8 +21,8 @@ from hooks.configuration.toml_files import UnreadableFile, line_of, read_toml
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Function, Registry, is_marked, marked
 from tremula.events.topics import closest
-from tremula.handlers.decorators import CALLBACKS
-from tremula.handlers.references import imported_modules, namespace_of
+from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.loading.references import imported_modules, namespace_of
 from tremula.shadowing import find_user_spec, import_user_module
 from tremula.values.encoding import keep_tail
 

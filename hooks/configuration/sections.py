@@ -27,7 +27,7 @@ from hooks.outgoing.address_guard import networks
 from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, is_reserved
-from tremula.handlers.decorators import Loop
+from tremula.runtime.api.decorators import Loop
 
 ENTRY_POINTS_GROUP: Final = "tremula.hooks"
 ENTRY_POINT: Final = "entry point "  # precedes the name of an entry point in a `LoadProblem`

@@ -27,8 +27,8 @@ from pubsub import history
 from tremula.events.addressing import recipient
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, validate_pattern
-from tremula.handlers.context import DRY_RUN_TOKEN
-from tremula.handlers.delivery import Delivery, to_delivery
+from tremula.runtime.api.context import DRY_RUN_TOKEN
+from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.values.rejection import Rejection
 
 OPTIONS: Final = ("run", "policy", "limit")

@@ -41,8 +41,8 @@ from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, Verdict
 from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
 from tremula.events.topics import is_reserved
-from tremula.handlers.delivery import Delivery, to_delivery
 from tremula.limits.events import INTEGER_MAX
+from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.values.rejection import Rejection
 
 Published = Callable[[str, int], Awaitable[Sequence[Event]]]

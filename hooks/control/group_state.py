@@ -13,7 +13,7 @@ from pubsub import groups
 from pubsub.log import read_one
 from tremula.events.addressing import recipient
 from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
-from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
+from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 from tremula.values.rejection import Rejection
 
 FAILED: Final = SYSTEM_TOPICS[HOOK_FAILED]

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from hooks.control.stage import InFlight, Stage
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 _HOLD_REASONS = {
     HoldReason.DEBOUNCE: "debounce_ms: waiting for newer events of its key",

@@ -19,7 +19,7 @@ from hooks.webhooks.failure_state import count_failing
 from pubsub import groups, history
 from pubsub.consumer_groups import sleeping
 from tremula.events.topics import is_reserved
-from tremula.handlers.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
+from tremula.runtime.api.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from tremula.values.rejection import Rejection
 
 DEAD_LETTERS_LISTED_MAX: Final = 100

@@ -16,7 +16,7 @@ from typing import Any, Final
 from hooks.attempts import history
 from hooks.configuration.definition import HandlerDefinition
 from hooks.routing import Decision, Verdict
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 Row = dict[str, Any]
 

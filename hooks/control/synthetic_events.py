@@ -16,7 +16,7 @@ from hooks.execution.service import HookService
 from hooks.routing import Decision, Verdict
 from tremula.events.event import SYSTEM_TOPICS, Event
 from tremula.events.topics import did_you_mean, is_reserved, validate_topic
-from tremula.handlers.delivery import (
+from tremula.runtime.api.delivery import (
     JSON_TYPE,
     TRIGGER_HEADER,
     TRIGGER_TOPIC,

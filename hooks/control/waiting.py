@@ -31,7 +31,7 @@ from hooks.control.stage import (
 )
 from hooks.control.waiters import LOG, Waiters
 from hooks.execution.service import HookService
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection
 
 PENDING: Final = "pending"

@@ -25,8 +25,8 @@ from hooks.webhooks.failure_reports import FailureReporter
 from pubsub.log import read_one
 from tremula.events.event import ERASED_TEXT
 from tremula.groups.failures import Failure, with_failure
-from tremula.handlers.delivery import to_delivery, to_redelivery
-from tremula.tasks.tracing import Span
+from tremula.runtime.api.delivery import to_delivery, to_redelivery
+from tremula.runtime.tasks.tracing import Span
 from tremula.values.encoding import keep_tail
 
 _RECORD_OVERHEAD_BYTES: Final = 64  # the size allowed for a record's numeric fields

@@ -12,7 +12,7 @@ from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.conditions.variables import TooCostly
 from hooks.configuration.definition import HandlerDefinition
 from hooks.routing import Decision, Verdict
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 RESULTS_KEPT_MAX: Final = 4_096  # decisions that handlers will come back to; the oldest are dropped
 

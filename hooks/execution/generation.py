@@ -29,7 +29,7 @@ from hooks.ports import ClientFactory, ClusterPort, Spawn
 from hooks.processes.watchdog import Watchdog
 from hooks.registry import Registry
 from hooks.webhooks.loader import webhook_factory
-from tremula.handlers.context import Clients
+from tremula.runtime.api.context import Clients
 from tremula.values.encoding import keep_tail
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)

@@ -24,7 +24,7 @@ from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
 from tremula.groups.failures import Failure, to_wire
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.encoding import keep_tail
 
 

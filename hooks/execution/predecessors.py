@@ -20,7 +20,7 @@ from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 
 class Predecessors:

@@ -22,7 +22,7 @@ from pubsub.retention import compacted
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event
-from tremula.handlers.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
+from tremula.runtime.api.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
 
 SKIPPED_MAX: Final = 32  # events that the write path examines itself
 OFFERS_MAX: Final = 8_192  # pairs of an event and a handler that end a slice: about 30 ms

@@ -49,8 +49,8 @@ from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
 from pubsub.consumer_groups import idle_floors, sleeping
 from tremula.events.topics import Pattern
-from tremula.handlers.delivery import Delivery
 from tremula.limits.events import ADVANCED_GROUPS_MAX
+from tremula.runtime.api.delivery import Delivery
 
 HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
 """With so many webhooks, the handler host starts before the first event needs it. Its memory is

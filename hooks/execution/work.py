@@ -32,7 +32,7 @@ from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tremula.groups.assignment import partition_of
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.encoding import keep_tail
 
 DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]

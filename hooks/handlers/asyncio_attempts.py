@@ -7,9 +7,9 @@ from hooks.attempts.attempt import Outcome
 from hooks.handlers.inprocess import LOOP_ADVICE, outcome_of_error, outcome_of_result, timed_out
 from hooks.limits import HookLimits
 from hooks.registry import Function
-from tremula.handlers.context import HookContext
-from tremula.tasks.asyncio_thread import asyncio_loop
-from tremula.tasks.callables import ON_ASYNCIO, resolve
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.tasks.asyncio_thread import asyncio_loop
+from tremula.runtime.tasks.callables import ON_ASYNCIO, resolve
 
 
 class AsyncioAttempts:

@@ -8,10 +8,10 @@ import trio
 from hooks.handlers.inprocess import LOOP_ADVICE, failed
 from hooks.limits import HookLimits
 from hooks.registry import Function
-from tremula.handlers.decorators import CALLBACKS
-from tremula.handlers.loop_choice import choose_loop
-from tremula.handlers.references import References
-from tremula.tasks.callables import is_async, resolve
+from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.references import References
+from tremula.runtime.tasks.callables import is_async, resolve
 
 
 class Callbacks:
@@ -62,7 +62,9 @@ class Callbacks:
                 if loop == "trio":
                     await resolve(rest())
                 else:
-                    from tremula.tasks.asyncio_thread import run_in_asyncio  # slow to import
+                    from tremula.runtime.tasks.asyncio_thread import (
+                        run_in_asyncio,  # slow to import
+                    )
 
                     await run_in_asyncio(rest)
                 return None

@@ -30,8 +30,8 @@ from hooks.ports import ClusterPort, Spawn
 from hooks.replicated import registrations
 from hooks.templates.store import KEY, MEMBERS, PREFIX, Query, RenderError, Store, TooMuchData, View
 from pubsub import groups, history
-from tremula.handlers.delivery import Delivery
-from tremula.processes.process_tree import describe_status
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.processes.process_tree import describe_status
 from tremula.values.encoding import keep_tail, shorten
 
 ReportProblem = Callable[[str, str | None], None]

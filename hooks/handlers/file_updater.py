@@ -24,7 +24,7 @@ from hooks.processes.command import Command
 from hooks.system_ports import Spawn
 from hooks.templates.renderer import TemplateRenderer
 from hooks.templates.store import PREFIX, Query, RenderError, Store
-from tremula.processes.process_tree import describe_status
+from tremula.runtime.processes.process_tree import describe_status
 
 RELOAD_TIMEOUTS_MAX: Final = 3
 """Attempts per version of a file. Each one may interrupt a slow restart of a service."""

@@ -34,8 +34,8 @@ installation.
 
 from typing import Final
 
-from tremula.processes.frames import FrameReader as FrameReader
-from tremula.processes.frames import pack as pack
+from tremula.runtime.processes.frames import FrameReader as FrameReader
+from tremula.runtime.processes.frames import pack as pack
 
 VERSION: Final = 11
 

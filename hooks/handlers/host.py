@@ -29,9 +29,9 @@ from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.handlers.host_process import HostProcess, Interrupted, handler_id_of
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import ClientFactory, Spawn
-from tremula.handlers.context import Log
-from tremula.handlers.decorators import LOOP_VARIABLE, Loop
 from tremula.jobs.definition import Policy
+from tremula.runtime.api.context import Log
+from tremula.runtime.api.decorators import LOOP_VARIABLE, Loop
 
 
 class HostNotStarted(Exception):

@@ -42,14 +42,14 @@ from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.registry import Function, Registry
 from tremula.events.ancestry import ClusterId
-from tremula.handlers.context import Clients, HookContext, Origin
-from tremula.handlers.decorators import CALLBACKS, Loop
-from tremula.handlers.delivery import Delivery, Exchange
-from tremula.handlers.exceptions import TryAgain
-from tremula.handlers.loop_choice import choose_loop, project_loop
+from tremula.runtime.api.context import Clients, HookContext, Origin
+from tremula.runtime.api.decorators import CALLBACKS, Loop
+from tremula.runtime.api.delivery import Delivery, Exchange
+from tremula.runtime.api.exceptions import TryAgain
+from tremula.runtime.loading.loop_choice import choose_loop, project_loop
+from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.tasks.signal_handlers import replace_handler
 from tremula.shadowing import share_with_folders
-from tremula.tasks.callables import is_async
-from tremula.tasks.signal_handlers import replace_handler
 from tremula.values.encoding import keep_tail
 
 if TYPE_CHECKING:

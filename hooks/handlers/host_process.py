@@ -36,10 +36,10 @@ from hooks.processes.command import signal_group
 from hooks.registry import RegisteredFunction
 from tremula.effects import Effect
 from tremula.events.ancestry import ancestors_of
-from tremula.handlers.context import Log
-from tremula.processes.process_tree import describe_status
-from tremula.runtime.logs import format_line
-from tremula.tasks.callback_result import CallbackResult
+from tremula.runtime.api.context import Log
+from tremula.runtime.calls.logs import format_line
+from tremula.runtime.processes.process_tree import describe_status
+from tremula.runtime.tasks.callback_result import CallbackResult
 
 _READ_BYTES: Final = 64 * 1024
 _NO_MESSAGE: Final = "it exited without a message"

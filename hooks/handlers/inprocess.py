@@ -37,16 +37,16 @@ from hooks.handlers.output_capture import JobLog
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.registry import Function, Registry
 from tremula.effects import Effect
-from tremula.handlers.context import Clients, HookContext, Log
-from tremula.handlers.delivery import Delivery
-from tremula.handlers.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto, retry_delay_ms
 from tremula.jobs.definition import Policy
-from tremula.runtime import outcomes
-from tremula.runtime.attempt import await_job, call_job
-from tremula.runtime.context import JobContext
-from tremula.runtime.routes import policy_of
-from tremula.tasks import callables
-from tremula.tasks.callables import NotRun, call_blocking, is_async, is_wrong_loop, resolve
+from tremula.runtime.api.context import Clients, HookContext, Log
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.exceptions import GiveUp, Refused, Snooze, TryAgain, Veto, retry_delay_ms
+from tremula.runtime.calls import outcomes
+from tremula.runtime.calls.attempt import await_job, call_job
+from tremula.runtime.calls.context import JobContext
+from tremula.runtime.loading.routes import policy_of
+from tremula.runtime.tasks import callables
+from tremula.runtime.tasks.callables import NotRun, call_blocking, is_async, is_wrong_loop, resolve
 from tremula.values.encoding import keep_tail
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process

@@ -30,9 +30,14 @@ from typing import Any, Final
 import trio
 
 from hooks.handlers.shell import ATTEMPT_VARIABLE, HANDLER_VARIABLE, KEEP_VARIABLE
-from tremula.handlers.context import Log
-from tremula.processes import process_tree
-from tremula.processes.process_tree import GRACE_S, read_process, read_strings, read_variable
+from tremula.runtime.api.context import Log
+from tremula.runtime.processes import process_tree
+from tremula.runtime.processes.process_tree import (
+    GRACE_S,
+    read_process,
+    read_strings,
+    read_variable,
+)
 
 MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"
 _IDLE_SECONDS: Final = 5.0  # the scan interval when idle

@@ -13,8 +13,8 @@ import trio
 
 from hooks.attempts.attempt import JobOutput
 from hooks.limits import HookLimits
-from tremula.handlers.context import Log
-from tremula.runtime.logs import format_line
+from tremula.runtime.api.context import Log
+from tremula.runtime.calls.logs import format_line
 from tremula.values.encoding import shorten
 
 _READ_BYTES: Final = 64 * 1024

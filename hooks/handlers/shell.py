@@ -39,9 +39,9 @@ from hooks.ports import OnCommand, Spawn
 from hooks.processes.command import Command
 from hooks.processes.watchdog import Watchdog
 from tremula.events.ancestry import event_id
-from tremula.handlers.context import Log
-from tremula.processes.process_tree import describe_status
-from tremula.tasks import tracing
+from tremula.runtime.api.context import Log
+from tremula.runtime.processes.process_tree import describe_status
+from tremula.runtime.tasks import tracing
 from tremula.values import exact_json
 from tremula.values.encoding import keep_tail
 

@@ -24,7 +24,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from tremula.client.jobs.handle import Job
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
-from tremula.runtime import outcomes
+from tremula.runtime.calls import outcomes
 
 NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""

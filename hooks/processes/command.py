@@ -16,8 +16,8 @@ import trio
 
 from hooks.processes.watchdog import Watchdog
 from hooks.system_ports import Spawn
-from tremula.processes import process_tree
-from tremula.processes.process_tree import GRACE_S, ID_VARIABLE, Process, ProcessTree
+from tremula.runtime.processes import process_tree
+from tremula.runtime.processes.process_tree import GRACE_S, ID_VARIABLE, Process, ProcessTree
 
 _READ_BYTES: Final = 64 * 1024
 _PIPE_BYTES_MAX: Final = 1024 * 1024  # the most that Linux buffers in a pipe

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from hooks.system_ports import Spawn
-from tremula.processes import process_tree
+from tremula.runtime.processes import process_tree
 
 # A shell keeps the list, because it is much smaller than Python, which runs only if the input ends.
 _SCRIPT: Final = """

@@ -21,7 +21,7 @@ from pubsub.group_state.group_tables import truncate_error
 from tremula.events.addressing import recipient, redelivery_meta
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
 from tremula.events.event import HOOK_EXECUTED, HOOK_FAILED
-from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
+from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 from tremula.values.rejection import Rejection
 
 DEAD_LETTER: Final = "dead_letter"

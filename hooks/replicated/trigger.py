@@ -17,7 +17,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import compiled, did_you_mean, is_reserved, validate_topic
-from tremula.handlers.delivery import JSON_TYPE, TRIGGER_HEADER, TRIGGER_TOPIC
+from tremula.runtime.api.delivery import JSON_TYPE, TRIGGER_HEADER, TRIGGER_TOPIC
 from tremula.values.rejection import Rejection
 
 KEY_BYTES_MAX = 1024  # the same as for any key

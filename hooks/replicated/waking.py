@@ -12,7 +12,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import sleeping
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import topic_name
-from tremula.handlers.delivery import TRIGGER_TOPIC, to_delivery
+from tremula.runtime.api.delivery import TRIGGER_TOPIC, to_delivery
 
 _INDIRECT: Final = frozenset((*ADDRESSED, TRIGGER_TOPIC))
 """The topics of events whose data names their recipient."""

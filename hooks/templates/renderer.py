@@ -15,7 +15,7 @@ from hooks.limits import TEMPLATE_WORKERS_MAX, HookLimits
 from hooks.system_ports import Spawn
 from hooks.templates.store import Query, RenderError, Store, TooMuchData, View
 from hooks.worker_process import WorkerProcess
-from tremula.processes.process_tree import describe_status
+from tremula.runtime.processes.process_tree import describe_status
 
 _WORKER: Final = "hooks.templates.worker_main"
 _PASSES_MAX: Final = 5

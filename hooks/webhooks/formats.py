@@ -10,7 +10,7 @@ from hooks.configuration.webhook_settings import Form
 from hooks.webhooks import templating
 from tremula.events import cloudevents
 from tremula.events.ancestry import event_id
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 from tremula.values import exact_json
 
 _JSON: Final = "application/json"

@@ -14,8 +14,8 @@ from urllib.parse import quote
 
 from hooks.outgoing.http_client import Response
 from hooks.webhooks import signing
-from tremula.handlers.context import HookContext
-from tremula.handlers.delivery import Exchange
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import Exchange
 from tremula.values.encoding import shorten
 
 _CREDENTIAL_HEADERS: Final = ("authorization", "set-cookie")

@@ -18,8 +18,8 @@ from hooks.replicated import owners
 from hooks.webhooks import formats, request_record, secret_files, signing
 from hooks.webhooks.request_record import HIDDEN, Redactor
 from hooks.webhooks.verification import verification_problem
-from tremula.handlers.context import HookContext
-from tremula.handlers.exceptions import Refused, TryAgain
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.exceptions import Refused, TryAgain
 from tremula.values.encoding import shorten
 
 _CONTROL_HEADER: Final = "webhook-delivery"

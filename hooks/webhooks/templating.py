@@ -22,8 +22,8 @@ from hooks.conditions.variables import Variables
 from hooks.configuration.webhook_settings import BODY_BYTES_MAX
 from tremula.events import cloudevents
 from tremula.events.topics import closest
-from tremula.handlers.delivery import Delivery
-from tremula.handlers.exceptions import Refused
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.exceptions import Refused
 from tremula.values import exact_json
 from tremula.values.containers import containers_by_depth
 

@@ -18,7 +18,7 @@ from pubsub.retention_rules import protected_groups
 from simulation.violation import Violation
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.topics import compiled
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 _ROWS = """
 SELECT g.id, name, g.pattern, state, revision, g.token, coalesce(protected, 1)

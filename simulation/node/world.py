@@ -77,7 +77,7 @@ from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.events.event import Event
-from tremula.tasks.callables import errors_in
+from tremula.runtime.tasks.callables import errors_in
 
 DISK_ERRORS = (StorageFailed, CorruptLog, CorruptState, DataDirError, ForgottenEntries)
 """The only errors with which a node may exit when its disk is full, failing or corrupt."""

@@ -19,7 +19,7 @@ from tremula.client.client import Client
 from tremula.client.lifetime import Lifetime
 from tremula.client.link import Link
 from tremula.client.portal import Portal
-from tremula.handlers.context import Clients, Origin
+from tremula.runtime.api.context import Clients, Origin
 
 
 class _SameThreadPortal(Portal):

@@ -11,7 +11,7 @@ from typing import Any
 
 from hooks.registry import Function
 from simulation.testing.module_copies import is_mock
-from tremula.handlers.references import instructions, module_of
+from tremula.runtime.loading.references import instructions, module_of
 
 Callback = tuple[str, Function]  # with "startup" or "shutdown"
 

@@ -28,10 +28,10 @@ from simulation.testing.callbacks import Callback, preset_globals, without_faked
 from simulation.testing.module_copies import execute_copy
 from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import CALLBACKS
-from tremula.handlers.references import References
-from tremula.tasks.callables import is_wrong_loop
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.loading.references import References
+from tremula.runtime.tasks.callables import is_wrong_loop
 
 HookSource = ModuleType | str | Callable[..., Any]
 

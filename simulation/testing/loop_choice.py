@@ -5,10 +5,10 @@ from inspect import unwrap
 from types import CodeType
 from typing import Any
 
-from tremula.handlers.decorators import Loop
-from tremula.handlers.loop_choice import choose_loop
-from tremula.handlers.references import References
-from tremula.tasks.callables import is_async
+from tremula.runtime.api.decorators import Loop
+from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.references import References
+from tremula.runtime.tasks.callables import is_async
 
 
 def loop_used_by(function: Callable[..., Any], default: Loop) -> Loop:

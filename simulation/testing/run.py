@@ -45,11 +45,11 @@ from simulation.testing.programs import Main, Program
 from tremula.client import Client
 from tremula.errors import unwrap_single
 from tremula.events.event import Event
-from tremula.handlers.decorators import Loop
-from tremula.handlers.delivery import to_delivery
 from tremula.jobs.states import SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.tasks.callables import errors_in
+from tremula.runtime.api.decorators import Loop
+from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.tasks.callables import errors_in
 
 C = TypeVar("C")
 T = TypeVar("T")

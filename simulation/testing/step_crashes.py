@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from tremula.handlers.exceptions import Snooze
+from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import Entry
 from tremula.workflows.steps import StepCall

@@ -14,8 +14,8 @@ import trio
 import trio.lowlevel
 
 from tremula.effects import put
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 Function = Callable[[Any], Any]
 

@@ -19,8 +19,8 @@ from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import definition
 from tests.waiting import until
 from tremula.events.topics import Pattern
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 Body = Callable[[HookContext], Awaitable[Any]]
 

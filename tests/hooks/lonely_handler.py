@@ -1,7 +1,7 @@
 """A module with one handler."""
 
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 
 @hook()

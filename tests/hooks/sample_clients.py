@@ -4,11 +4,11 @@ from typing import Any
 
 import trio
 
-from tremula.handlers.context import Origin
+from tremula.runtime.api.context import Origin
 
 
 class SampleClients:
-    """A stand-in for the clients that a node provides; see `tremula.handlers.context.Clients`."""
+    """A stand-in for the clients of a node; see `tremula.runtime.api.context.Clients`."""
 
     def __init__(self, greeting: str) -> None:
         self._greeting = greeting

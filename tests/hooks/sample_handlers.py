@@ -16,9 +16,9 @@ import trio.lowlevel
 
 from tremula import effects
 from tremula.effects import Effect
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
-from tremula.handlers.exceptions import GiveUp
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
+from tremula.runtime.api.exceptions import GiveUp
 
 
 @hook("hooks.kv.*", priority=10)

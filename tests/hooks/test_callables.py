@@ -16,7 +16,7 @@ from tests.hooks import callable_kinds
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, RUNNABLE
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.effects import put
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.decorators import hook
 
 
 @pytest.fixture(params=["inline", "host"])

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tremula.events.event import Event
-from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
+from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
 from tremula.values import exact_json
 
 TOTAL = b'{"total":1}'

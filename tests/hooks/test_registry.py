@@ -12,8 +12,8 @@ from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import DECORATOR_KEYS
 from hooks.registry import Registry
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 
 def test_handlers_are_collected_in_source_order() -> None:

@@ -13,7 +13,7 @@ from hooks.routing import (
     topic_filter,
 )
 from tests.hooks.workbench import definition, write_event
-from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
+from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
 
 WRITE = to_delivery(write_event(7, "orders/1", b'{"total": 5}'))
 TRIGGERED = to_delivery(

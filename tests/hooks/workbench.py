@@ -8,7 +8,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import HookLimits
 from tremula.events.event import Event
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 CLUSTER_ID = "c1"
 TIGHT_LIMITS = HookLimits(

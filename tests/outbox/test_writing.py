@@ -21,9 +21,9 @@ from tests.outbox.support import (
 )
 from tremula import Client, Effect, HookContext, LimitExceeded, Malformed, effects, outbox
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery
 from tremula.outbox import inbox
 from tremula.outbox.rows import decode, encode
+from tremula.runtime.api.delivery import Delivery
 
 DJANGO_PROGRAM = """
 import sys

@@ -13,8 +13,8 @@ import trio.lowlevel
 
 from tremula import effects
 from tremula.effects import Effect
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_MS = 3_000

@@ -8,8 +8,8 @@ for single events and `recording_command.py` for batches.
 
 import os
 
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 
 @hook()

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import trio
 
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 TIMEOUT_MS = 2_000  # longer than an election, so a handler that blocked Raft would be noticed
 

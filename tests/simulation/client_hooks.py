@@ -1,7 +1,7 @@
 """Hooks that use their client, for test_hook_client."""
 
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 
 @hook("orders.placed", start="earliest")

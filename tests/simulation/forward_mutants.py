@@ -11,7 +11,7 @@ from cluster.features.forwarding.plan import ForwardPosition
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
 from tremula import effects
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 FORWARDS = {**QUIET, "safety_s": 6.0, "workloads": ("forwards",)}
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import trio
 
 from tremula.effects import Effect, put
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook, job
-from tremula.handlers.exceptions import GiveUp
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook, job
+from tremula.runtime.api.exceptions import GiveUp
 
 
 @hook("orders.placed", execution_mode="job", retry_count=5, start="earliest")

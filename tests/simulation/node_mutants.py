@@ -48,8 +48,8 @@ from tests.simulation import core_mutants
 from tests.simulation.mutant import Mutant, Plant, edit
 from tremula.events.addressing import ADDRESSED
 from tremula.groups.assignment import Partition, assign
-from tremula.handlers.delivery import Delivery
 from tremula.limits.events import DELAYED_PUBLISHED_MAX
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection
 
 

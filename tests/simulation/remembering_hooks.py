@@ -1,7 +1,7 @@
 """Hooks for test_plugin.py whose module state is separate for each run of each node."""
 
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 seen: list[str] = []
 

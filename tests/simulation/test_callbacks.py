@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trio
 
-from tremula.handlers.decorators import CALLBACKS
+from tremula.runtime.api.decorators import CALLBACKS
 from tremula.testing import Cluster, SimulatedCluster
 
 HEADER = "from tremula import hook, on_startup\n"

@@ -17,8 +17,8 @@ import trio
 from simulation.testing import Cluster, SimulatedCluster, expectations
 from tests.simulation import remembering_hooks
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs" / "examples"

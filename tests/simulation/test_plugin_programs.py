@@ -11,8 +11,8 @@ import trio
 
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import Client, LockLost
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 DOCS = Path(__file__).parents[2] / "docs"
 FAULTS: dict[str, Callable[[Cluster], None]] = {

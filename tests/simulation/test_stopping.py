@@ -8,8 +8,8 @@ from typing import Any
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 BUSY_S = 20.0
 GRACE_S = 3.0  # how long a supervisor waits before it kills the node

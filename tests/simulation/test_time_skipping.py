@@ -7,8 +7,8 @@ import trio
 
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import Client, publish
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook, job
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook, job
 
 HOUR_S = 3600
 

@@ -17,7 +17,7 @@ from simulation.testing.asyncio_clients import HandlerClients
 from simulation.testing.virtual_loop import VirtualLoop
 from simulation.workflows.case import Case
 from simulation.workflows.interpreter import workflows_for
-from tremula.tasks.callables import ON_ASYNCIO
+from tremula.runtime.tasks.callables import ON_ASYNCIO
 
 
 class AsyncioWorkflows(Workflows):

@@ -10,7 +10,7 @@ from typing import Self
 
 from tests.cleanup import kill_at_exit
 from tests.waiting import TIMEOUT_S, until_sync
-from tremula.processes.process_tree import list_processes, read_variable, send_signal
+from tremula.runtime.processes.process_tree import list_processes, read_variable, send_signal
 
 ROOT = Path(__file__).parents[2]
 SUPERVISED = ("-m", "tremula.worker")

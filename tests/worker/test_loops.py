@@ -7,7 +7,7 @@ from tests.waiting import TIMEOUT_S
 
 OUT_OF_DESCRIPTORS = """
 import resource, trio
-from tremula.worker.loops import Loops
+from tremula.runtime.runner.loops import Loops
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
 Loops().wait("trio", trio.sleep(0))

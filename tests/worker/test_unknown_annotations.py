@@ -10,7 +10,7 @@ import pytest
 
 from hooks.registry import Registry, marked
 from tremula import start_workflow, submit
-from tremula.runtime.results import result_type
+from tremula.runtime.calls.results import result_type
 from tremula.testing import FakeCluster
 from tremula.values.typed_json import decode
 

@@ -343,8 +343,8 @@ class BlockingClient(
 
         Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
-        from tremula.client.jobs import worker as job_worker
-        from tremula.client.jobs.threads import AsyncioAccess
+        from tremula.runtime.queues import worker as job_worker
+        from tremula.runtime.queues.threads import AsyncioAccess
 
         portal, client = self._resolve()
         stop = trio.Event()

@@ -62,7 +62,7 @@ from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.lazy_imports import trio
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
 from tremula.requests import PROPOSED, TRACED
-from tremula.tasks import tracing
+from tremula.runtime.tasks import tracing
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them

@@ -25,7 +25,7 @@ from tremula.client.drivers import REENTERED
 from tremula.client.options import ClientOptions
 from tremula.errors import Closed, TremulaError, explain, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.tasks import tracing
+from tremula.runtime.tasks import tracing
 
 if TYPE_CHECKING:
     from ssl import SSLContext

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 
-from tremula.tasks.signal_handlers import replace_handler, restore_handler
+from tremula.runtime.tasks.signal_handlers import replace_handler, restore_handler
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 SIGNAL_POLL_S = 0.25

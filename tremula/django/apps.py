@@ -8,10 +8,10 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import pre_migrate
 
 from tremula.django.tables import create_tables
-from tremula.worker import FILES_VARIABLE
+from tremula.runtime.runner import FILES_VARIABLE
 
 if FILES_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
-    from tremula.worker.output_files import shared_files
+    from tremula.runtime.runner.output_files import shared_files
 
     shared_files()
 

@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string, module_has_submodule
 
 from tremula.django.declarations import declares_task
 from tremula.django.framework import TASK_TYPES, base
-from tremula.runtime.logs import log
+from tremula.runtime.calls.logs import log
 
 
 def import_task_modules(allowed: Collection[str]) -> None:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, Unpack, cast
 
 from tremula.django.framework import TASK_TYPES, base
-from tremula.handlers.decorators import exception_classes
 from tremula.jobs.options import JobOptions, check_default_options, merge_job_options
+from tremula.runtime.api.decorators import exception_classes
 
 T = TypeVar("T")
 

@@ -20,9 +20,7 @@ from django.core.cache import caches
 from django.utils import timezone
 
 from tremula.client import open_trio_client
-from tremula.client.jobs.attempt import WorkerChannel
 from tremula.client.jobs.options import Working
-from tremula.client.jobs.worker import POLL_INTERVAL_S, UNKNOWN_NAME_DELAY_MS, on_stop_signal, work
 from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
@@ -31,15 +29,22 @@ from tremula.django.framework import signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
 from tremula.django.options import TaskContext, options_of, retry_on_of
 from tremula.errors import TremulaError
-from tremula.handlers.decorators import on_shutdown
-from tremula.handlers.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.jobs.definition import Policy, parse_policy
-from tremula.runtime.context import JobContext
-from tremula.runtime.logs import CURRENT_JOB, log
-from tremula.runtime.outcomes import POLICY_PREFIX, Failed
-from tremula.tasks.asyncio_thread import AsyncioTask
-from tremula.tasks.callables import errors_in
-from tremula.worker.settings import Handler, Program
+from tremula.runtime.api.decorators import on_shutdown
+from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
+from tremula.runtime.calls.context import JobContext
+from tremula.runtime.calls.logs import CURRENT_JOB, log
+from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
+from tremula.runtime.queues.attempt import WorkerChannel
+from tremula.runtime.queues.worker import (
+    POLL_INTERVAL_S,
+    UNKNOWN_NAME_DELAY_MS,
+    on_stop_signal,
+    work,
+)
+from tremula.runtime.supervisor.settings import Handler, Program
+from tremula.runtime.tasks.asyncio_thread import AsyncioTask
+from tremula.runtime.tasks.callables import errors_in
 
 HAND_OVER_S: Final = 2
 NO_SIGNAL_NOTE: Final = "task_finished is not sent, even if this attempt was the last"

@@ -14,7 +14,7 @@ from tremula.events.topics import Pattern, did_you_mean, validate_pattern
 VERSION: Final = 7  # incremented for every type or field added to the catalogue
 
 # A trigger is a separate event that names the topic it imitates (see
-# `tremula/handlers/delivery.py`). It is stored under its name instead of a code, because it
+# `tremula/runtime/api/delivery.py`). It is stored under its name instead of a code, because it
 # predates the codes for hook topics.
 TRIGGERED: Final = "hooks.hook.triggered"
 TRIGGERED_TOPIC_HEADER: Final = "triggered-topic"

@@ -13,7 +13,7 @@ from tremula.outbox.connections import insert
 from tremula.outbox.term import log
 
 if TYPE_CHECKING:
-    from tremula.handlers.context import HookContext
+    from tremula.runtime.api.context import HookContext
 
 
 class _Job(Protocol):

@@ -1,5 +1,13 @@
-"""The job runtime: call one function for one job, and return the outcome. Start at `attempt`.
+"""Load, supervise and call all user code: on nodes, in workers and in `client.work`.
 
-Nodes, threaded workers and supervised workers all use it. It needs no connection: they only
-decide where the call happens, how it is stopped, and how its outcome reaches the cluster.
+Each part imports only those below it (docs/adr/0074):
+
+    supervisor   starts, watches and replaces processes
+    runner       runs inside those processes
+    queues       claims and settles jobs, and has the threads of `client.work`
+    loading      imports modules, and chooses the function and its event loop
+    calls        decodes, applies middleware, calls the function, and builds the outcome
+    api          has the decorators, contexts and exceptions that user code imports
+    tasks        runs any kind of callable, on either event loop
+    processes    keeps a process and its descendants, also for commands
 """

@@ -13,9 +13,9 @@ from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.results import Event
 from tremula.effects import Effect
 from tremula.events.topics import Pattern
-from tremula.handlers.loop_choice import choose_loop
-from tremula.runtime.outcomes import Outcome
-from tremula.tasks.callables import is_async
+from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.tasks.callables import is_async
 from tremula.testing.fake_jobs import SubmittedJob
 from tremula.testing.fake_server import FakeServer
 from tremula.testing.fake_state import FakeState

@@ -11,7 +11,7 @@ from tremula.events.publisher import job_content
 from tremula.groups.failures import Failure
 from tremula.jobs.states import dropped_result_note, priority_of, rank_of
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
-from tremula.runtime.outcomes import Completed, Outcome, Postponed
+from tremula.runtime.calls.outcomes import Completed, Outcome, Postponed
 
 NOT_SUPPORTED: Final = "not_supported"
 _DEFAULT_ATTEMPTS: Final = 5  # of a queue

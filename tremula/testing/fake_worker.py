@@ -15,16 +15,16 @@ from tremula.client.asyncio import AsyncioClient
 from tremula.client.blocking import BlockingClient
 from tremula.effects import items
 from tremula.errors import DefiniteError
-from tremula.handlers.context import Origin
-from tremula.handlers.delivery import Delivery
 from tremula.jobs.functions import WORKFLOW
-from tremula.runtime.attempt import await_job, call_job
-from tremula.runtime.context import JobContext, attach
-from tremula.runtime.logs import WorkerLog
-from tremula.runtime.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
-from tremula.runtime.routes import Routes, policy_of
-from tremula.runtime.tracebacks import error_text
-from tremula.tasks.callables import ON_ASYNCIO, errors_in
+from tremula.runtime.api.context import Origin
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.attempt import await_job, call_job
+from tremula.runtime.calls.context import JobContext, attach
+from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
+from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.loading.routes import Routes, policy_of
+from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.testing.fake_jobs import (
     NOT_SUPPORTED,
     SubmittedJob,

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tremula.runtime.routes import checked_definition, policy_of
+from tremula.runtime.loading.routes import checked_definition, policy_of
 
 
 class Runnable(NamedTuple):

@@ -14,15 +14,13 @@ from types import ModuleType
 
 from tremula.client.environment import ConnectionSettings, load_endpoints, resolve_settings
 from tremula.errors import TremulaError
-from tremula.handlers.loop_choice import project_loop
 from tremula.jobs.definition import is_job
 from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.net.identity import CertificateError
-from tremula.runtime.logs import worker_log_handler
-from tremula.runtime.routes import checked_definition, policy_of
-from tremula.shadowing import import_user_module
-from tremula.values.units import parse_duration
-from tremula.worker.settings import (
+from tremula.runtime.calls.logs import worker_log_handler
+from tremula.runtime.loading.loop_choice import project_loop
+from tremula.runtime.loading.routes import checked_definition, policy_of
+from tremula.runtime.supervisor.settings import (
     Handler,
     Program,
     WorkerError,
@@ -32,6 +30,8 @@ from tremula.worker.settings import (
     positive,
     process_options,
 )
+from tremula.shadowing import import_user_module
+from tremula.values.units import parse_duration
 
 
 def main() -> None:
@@ -39,9 +39,9 @@ def main() -> None:
     options = parser.parse_args()
     if not hasattr(os, "fork"):
         parser.error("this system cannot fork: use client.work, or WSL")
-    from tremula.worker.pool import core_count
-    from tremula.worker.supervisor import supervise
-    from tremula.worker.template_main import take_role
+    from tremula.runtime.runner.template_main import take_role
+    from tremula.runtime.supervisor.pool import core_count
+    from tremula.runtime.supervisor.supervisor import supervise
 
     logging.basicConfig(level=options.log_level, handlers=[worker_log_handler()])
     connection = cache(partial(_connection, options.endpoints))

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from tremula import errors
 from tremula.effects import Effect
-from tremula.handlers.exceptions import Refused, Snooze
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
+from tremula.runtime.api.exceptions import Refused, Snooze
 from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import Suspended
 

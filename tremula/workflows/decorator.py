@@ -12,15 +12,15 @@ from typing import Any, Final, Protocol, TypeVar, cast, overload
 from tremula.effects import Effect
 from tremula.events import publisher
 from tremula.events.event import ERASED_TYPE, Event
-from tremula.handlers.context import ClientUnavailable, HookContext
-from tremula.handlers.decorators import hook, job
-from tremula.handlers.exceptions import GiveUp
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
 from tremula.jobs.parameters import is_decorated, split_parameters
 from tremula.lazy_imports import trio
-from tremula.runtime.context import JobContext
-from tremula.tasks.callables import is_async, validate_callable
+from tremula.runtime.api.context import ClientUnavailable, HookContext
+from tremula.runtime.api.decorators import hook, job
+from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.calls.context import JobContext
+from tremula.runtime.tasks.callables import is_async, validate_callable
 from tremula.values.units import Duration
 from tremula.workflows.pending import finish
 from tremula.workflows.runner import LeasedRun, run_attempt

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
 from tremula.effects import Effect
-from tremula.handlers.exceptions import Snooze
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
-from tremula.tasks.callables import errors_in
+from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.attempt import Attempt
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import CANCELLED

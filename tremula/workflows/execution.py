@@ -10,9 +10,9 @@ from typing import Any, Final, NoReturn
 from outcome import Outcome
 
 from tremula.effects import Effect
-from tremula.handlers.exceptions import Snooze
 from tremula.limits.workflows import RESTART_SOURCES_MAX
-from tremula.tasks.callables import errors_in
+from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows import deploys
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from itertools import dropwhile, takewhile
 from typing import Final
 
-from tremula.handlers.exceptions import GiveUp, Snooze
 from tremula.lazy_imports import trio
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
-from tremula.runtime.tracebacks import error_text
-from tremula.tasks.callables import errors_in
+from tremula.runtime.api.exceptions import GiveUp, Snooze
+from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED
 from tremula.workflows.journal import Journal

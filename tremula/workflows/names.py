@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-from tremula.handlers.exceptions import GiveUp
 from tremula.limits.events import NAME_BYTES_MAX
-from tremula.runtime.current_step import CURRENT_STEP
-from tremula.tasks.callables import errors_in
+from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.calls.current_step import CURRENT_STEP
+from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.attempt import Attempt
 from tremula.workflows.types import RunCancelled
 

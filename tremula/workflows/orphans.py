@@ -6,7 +6,7 @@ the compensation, so its branch is cancelled first.
 
 from __future__ import annotations
 
-from tremula.tasks.callables import errors_in
+from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows.calls import Call
 from tremula.workflows.open_calls import OpenCalls, Stage
 from tremula.workflows.runtimes.base import LoopRuntime, TaskRole

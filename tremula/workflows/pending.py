@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
-from tremula.handlers.exceptions import GiveUp
+from tremula.runtime.api.exceptions import GiveUp
 
 T = TypeVar("T")
 Pending = Coroutine[Any, Any, T]

@@ -12,8 +12,8 @@ from tremula.effects import Effect, Effects, as_list, submit
 from tremula.jobs.functions import P, Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.limits.workflows import STATUS_BYTES_MAX
-from tremula.runtime.current_step import CURRENT_STEP
-from tremula.runtime.results import limited_json, result_type
+from tremula.runtime.calls.current_step import CURRENT_STEP
+from tremula.runtime.calls.results import limited_json, result_type
 from tremula.values import typed_json
 from tremula.values.units import Duration, in_ms
 from tremula.workflows.children import ChildCall, ChildrenCall

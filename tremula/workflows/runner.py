@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import outcome
 
-from tremula.handlers.exceptions import GiveUp, Snooze
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX
-from tremula.runtime import results
-from tremula.tasks.callables import errors_in
+from tremula.runtime.api.exceptions import GiveUp, Snooze
+from tremula.runtime.calls import results
+from tremula.runtime.tasks.callables import errors_in
 from tremula.values import typed_json, zoned_json
 from tremula.workflows import dry_run, failures
 from tremula.workflows.attempt import Attempt

@@ -7,14 +7,14 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from tremula.handlers.exceptions import GiveUp, retry_delay_ms
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
-from tremula.runtime import results
-from tremula.runtime.current_step import CURRENT_STEP
-from tremula.tasks.callables import NotRun
-from tremula.tasks.tracing import Span
+from tremula.runtime.api.exceptions import GiveUp, retry_delay_ms
+from tremula.runtime.calls import results
+from tremula.runtime.calls.current_step import CURRENT_STEP
+from tremula.runtime.tasks.callables import NotRun
+from tremula.runtime.tasks.tracing import Span
 from tremula.values import zoned_json
 from tremula.values.encoding import shorten
 from tremula.workflows import fingerprints

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import outcome
 
-from tremula.handlers.exceptions import Snooze
+from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Protocol, Self, TypedDict, TypeVar
 from tremula.effects import WithEffects as WithEffects
 from tremula.events import publisher
 from tremula.events.event import Event
-from tremula.handlers.exceptions import GiveUp
-from tremula.runtime.current_step import CURRENT_STEP
+from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.values import typed_json
 from tremula.values.error_types import error_type_of
 from tremula.values.units import Duration

@@ -21,13 +21,13 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
-from tremula.client.jobs.attempt import MARGIN_S
 from tremula.client.jobs.handle import Job
 from tremula.errors import Rejected
-from tremula.handlers.exceptions import Snooze
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
-from tremula.processes.process_tree import GRACE_S, describe_status
-from tremula.tasks import tracing
+from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.processes.process_tree import GRACE_S, describe_status
+from tremula.runtime.queues.attempt import MARGIN_S
+from tremula.runtime.tasks import tracing
 from tremula.values import exact_json
 
 

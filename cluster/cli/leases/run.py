@@ -20,7 +20,7 @@ from tremula.client.call import is_permanent
 from tremula.client.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
 from tremula.client.leases.requests import ttl_of
 from tremula.errors import TremulaError
-from tremula.processes.process_tree import GRACE_S
+from tremula.runtime.processes.process_tree import GRACE_S
 from tremula.values.lease_ids import format_lease_id
 
 RETRY_S: Final = 1.0

@@ -17,7 +17,7 @@ from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello
 from tremula.errors import LeaderChanged, NotLeader, Rejected, TremulaError, from_wire
 from tremula.net.address import parse_address
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
 Request = Literal["add", "promote", "remove", "transfer", "move", "health", "confirm"]

@@ -25,7 +25,7 @@ from hooks.handlers.output_capture import OutputForwarder
 from hooks.ports import Spawn
 from hooks.processes.command import signal_group
 from tremula.net.address import Address
-from tremula.processes.process_tree import describe_status
+from tremula.runtime.processes.process_tree import describe_status
 
 START_TIMEOUT_S: Final = 30.0
 SILENCE_S_MAX: Final = 15.0

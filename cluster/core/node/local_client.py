@@ -19,7 +19,7 @@ from cluster.core.machine import operations
 from cluster.core.server.dispatch import Check, check_step
 from hooks.ports import Unavailable
 from tremula.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
-from tremula.tasks.callback_result import Done, await_callback
+from tremula.runtime.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
 
 SYSTEM: Final = "system"

@@ -64,7 +64,7 @@ from pubsub import history, retention
 from pubsub.log import Compacted
 from tremula.errors import TremulaError
 from tremula.requests.features import load_plugins
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 from tremula.version import VERSION
 
 

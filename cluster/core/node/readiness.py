@@ -15,7 +15,7 @@ import trio
 
 from cluster.core.raft.core import Core
 from cluster.core.raft.transport import Transport
-from tremula.tasks.callback_result import Done, await_callback
+from tremula.runtime.tasks.callback_result import Done, await_callback
 
 SETTLES_S: Final = 5.0
 """How long a node waits for voters beyond a majority, since one may be down permanently."""

@@ -33,7 +33,7 @@ from cluster.core.system.logs import NodeLog
 from pubsub.log import read_events
 from tremula.errors import Stopping
 from tremula.events.event import Event
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 
 SHARED_TERMS_EVENTS_MIN = 8
 _NOT_OPEN = "the node does not belong to a cluster yet"

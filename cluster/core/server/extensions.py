@@ -9,7 +9,7 @@ import apsw
 
 from cluster.core.access.rules import Args, Grants
 from tremula.limits.keys import SERIES_CALLS_MAX
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 
 T = TypeVar("T")
 

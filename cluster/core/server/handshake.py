@@ -20,7 +20,7 @@ from tremula import protocol
 from tremula.errors import Malformed, NoLeader, TremulaError
 from tremula.net.dialer import Session
 from tremula.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 
 LINGER_S: Final = 1.0  # how long a refused client may keep sending
 LINGER_QUIET_S: Final = 0.05  # its connection is closed after this much silence

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from cluster.core.server.caller import Caller
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 
 LARGE_BYTES: Final = 64 * 1024
 """A larger operation gets a log entry of its own (`Bounds` in cluster/core/raft/core.py)."""

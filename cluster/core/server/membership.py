@@ -13,7 +13,7 @@ from cluster.core.members.administration import Request
 from cluster.core.members.health import check_stop
 from cluster.core.server.node import ServedNode
 from tremula.errors import NotLeader, OutcomeUnknown, Rejected, TremulaError
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 
 HEALTH_POLL_INTERVAL_S = 0.02
 

@@ -19,7 +19,7 @@ from cluster.core.system.blocking import Blocking
 from pubsub.log import Compacted
 from tremula.errors import DiskFull, TremulaError
 from tremula.events.event import Event
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 
 
 class ServedNode(Protocol):

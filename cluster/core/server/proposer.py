@@ -29,8 +29,8 @@ from tremula.errors import Overloaded, Rejected, TremulaError
 from tremula.limits.events import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
 from tremula.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
 from tremula.requests import GUARDED, REQUESTS
-from tremula.tasks.callback_result import Done
-from tremula.tasks.tracing import Span
+from tremula.runtime.tasks.callback_result import Done
+from tremula.runtime.tasks.tracing import Span
 from tremula.values.rejection import Rejection
 from tremula.values.traceparent import normalized
 

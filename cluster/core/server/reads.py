@@ -25,7 +25,7 @@ from cluster.core.server.node import ServedNode
 from cluster.core.storage.storage import commit_in_steps
 from tremula.errors import TremulaError
 from tremula.requests import REQUESTS, Kind, Request
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 
 GET: Final = "get"
 GETS_PER_WRITE: Final = 32

@@ -13,7 +13,7 @@ from typing import Any
 
 from tremula.errors import PartlyApplied, TremulaError
 from tremula.requests import Request
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
 Args = list[Any]

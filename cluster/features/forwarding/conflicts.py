@@ -9,7 +9,7 @@ from typing import Final
 
 from cluster.features.forwarding import plan
 from tremula.events.event import KV_TTL_EXPIRED, SYSTEM_TOPICS
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 REMEMBERED_KEYS: Final = 10_000  # for each handler
 

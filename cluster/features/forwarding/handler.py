@@ -28,11 +28,11 @@ from tremula.client.connector import parse_endpoints
 from tremula.effects import compare, put
 from tremula.errors import Compacted, Rejected, TremulaError
 from tremula.events.ancestry import ancestors_of, origin_of
-from tremula.handlers.context import HookContext
-from tremula.handlers.exceptions import TryAgain
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext
 from tremula.net.tls import client_context
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.exceptions import TryAgain
 from tremula.values.encoding import decode_secret
 
 ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]

@@ -27,10 +27,10 @@ from tremula.events.event import (
     SYSTEM_TOPICS,
     Event,
 )
-from tremula.handlers.delivery import Delivery
-from tremula.handlers.exceptions import TryAgain
 from tremula.limits.keys import HEADERS_MAX, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX
 from tremula.protocol import INTERNAL_KEY_PREFIX, REPLY_UNTIL
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.exceptions import TryAgain
 
 POSITION_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""

@@ -20,7 +20,7 @@ from hooks.ports import Unavailable
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.requesting import Requesting
 from tremula.errors import Rejected, Timeout, TremulaError
-from tremula.tasks.callback_result import Done, await_callback
+from tremula.runtime.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
 from tremula.values.units import Duration
 

@@ -21,7 +21,7 @@ from hooks.conditions.variables import TooCostly
 from hooks.limits import VETO_NOTES_MAX
 from hooks.vetoes.rule import LOCAL_TYPES, Mode, OnFailure, Rule, Scope
 from hooks.vetoes.state import ActiveRules, Objection
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 Steps = Iterator[Evaluation | None]
 

@@ -66,7 +66,7 @@ from tremula.errors import (
 )
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.keys import SERIES_CALLS_MAX
-from tremula.tasks.callback_result import Done, await_callback
+from tremula.runtime.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
 
 VETO_EVALUATION_MS_MAX: Final = 30_000  # for all conditions and schemas of one request

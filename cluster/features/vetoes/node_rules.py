@@ -30,7 +30,7 @@ from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.rule import DEFINING_FIELDS, Rule, question_header
 from tremula.errors import Malformed
-from tremula.handlers.delivery import JSON_TYPE
+from tremula.runtime.api.delivery import JSON_TYPE
 from tremula.values import exact_json
 from tremula.values.rejection import Rejection
 

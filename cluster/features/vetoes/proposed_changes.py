@@ -27,9 +27,9 @@ from tremula.events.event import (
     SYSTEM_TOPICS,
     Event,
 )
-from tremula.handlers.delivery import Delivery
 from tremula.limits.keys import KEY_BYTES_MAX, TTL_MS_MAX
 from tremula.requests import REQUESTS
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.arguments import is_count
 
 NO_REVISION: Final = 0

@@ -27,7 +27,7 @@ from hooks.vetoes.rule import SUBSCRIBER, Rule
 from pubsub import history
 from tremula.effects import Effect
 from tremula.events.topics import Pattern
-from tremula.handlers.context import Log
+from tremula.runtime.api.context import Log
 from tremula.values.encoding import keep_tail
 
 _EXTERNAL: Final = (HandlerType.SHELL, HandlerType.WEBHOOK)

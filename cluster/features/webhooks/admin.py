@@ -44,7 +44,7 @@ from pubsub.group_state.group_tables import load_group
 from tremula.client.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from tremula.events.topics import validate_owner
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection, split_hint
 
 if TYPE_CHECKING:

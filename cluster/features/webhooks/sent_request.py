@@ -21,8 +21,8 @@ from pubsub.group_state import dead_letter_copies
 from pubsub.group_state.group_tables import load_group
 from tremula.errors import Rejected
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery, to_delivery
-from tremula.handlers.exceptions import Refused
+from tremula.runtime.api.delivery import Delivery, to_delivery
+from tremula.runtime.api.exceptions import Refused
 
 if TYPE_CHECKING:
     from cluster.core.node.node import Node

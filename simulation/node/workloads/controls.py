@@ -25,8 +25,8 @@ from tremula import effects
 from tremula.client import Client
 from tremula.effects import Effect
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 NUMBER = 5_200
 NAME = "controlled"

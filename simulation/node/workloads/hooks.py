@@ -27,8 +27,8 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 NAME = "recorder"
 GROUP = f"hook.{NAME}"

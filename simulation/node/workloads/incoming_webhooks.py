@@ -37,8 +37,8 @@ from simulation.violation import Violation
 from tremula.client import Client
 from tremula.effects import Effect, respond
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 NUMBER: Final = 1_200
 """The host of the gateways, chosen so that no other client has the same."""

@@ -25,12 +25,12 @@ from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.client.jobs import worker as job_worker
 from tremula.client.jobs.handle import Job
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import job
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import job
+from tremula.runtime.api.exceptions import GiveUp, Snooze
+from tremula.runtime.queues import worker as job_worker
 
 PRODUCER, WORKERS = 930, (931, 932)
 ON_NODES, ON_CLIENTS = "handled", "worked"

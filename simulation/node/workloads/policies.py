@@ -27,9 +27,9 @@ from tremula import effects
 from tremula.client import Client
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
-from tremula.handlers.exceptions import GiveUp
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
+from tremula.runtime.api.exceptions import GiveUp
 
 NUMBER: Final = 1_500
 POLICIES: Final[dict[str, dict[str, Any]]] = {

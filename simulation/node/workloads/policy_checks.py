@@ -18,7 +18,7 @@ from simulation.violation import Violation
 from tremula.client.hooks import Handled
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 TOPIC: Final = "shaped.event"
 PARTITIONS: Final = 2

@@ -43,8 +43,8 @@ from tremula.client.results import Reply
 from tremula.client.subscription import Subscription
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 NUMBER_FROM: Final = 1_100
 """Chosen so that no other client has the same host."""

@@ -23,8 +23,8 @@ from simulation.node.workloads.handler_checks import (
 from tremula import effects
 from tremula.effects import Effect
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 NODE_HANDLER = "everywhere"
 LEADER_HANDLER = "leading"

@@ -15,9 +15,9 @@ import trio
 from tremula import effects
 from tremula.effects import Effect
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook, job
-from tremula.handlers.exceptions import Veto
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook, job
+from tremula.runtime.api.exceptions import Veto
 
 CODE_KEY: Final = "veto/code"
 KEYS: Final = ("veto/k0", "veto/k1", "veto/k2", "veto/a", "veto/b", CODE_KEY, "unruled/a")

@@ -20,8 +20,8 @@ from hooks.webhooks.sending import Webhooks as Runner
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, challenge_response
-from tremula.handlers.context import HookContext
-from tremula.handlers.exceptions import Refused, TryAgain
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.exceptions import Refused, TryAgain
 
 TICK_S: Final = 0.1
 STALE_TICKS: Final = 4

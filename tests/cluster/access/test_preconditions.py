@@ -36,7 +36,7 @@ from tests.cluster.vetoes.test_stale_state import commit_elsewhere, through_gate
 from tests.hooks.webhooks.test_state import arguments as webhook_arguments
 from tremula.errors import DefiniteError, Vetoed
 from tremula.requests import REQUESTS
-from tremula.tasks.callback_result import Done
+from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
 NEED_NO_PRECONDITION = {

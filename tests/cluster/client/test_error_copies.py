@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from tremula.errors import REGISTRY, Rejected, field_names
-from tremula.handlers.exceptions import GiveUp, Snooze
+from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.workflows.types import StepFailed
 
 ERRORS = [kind(**{name: name for name in field_names(kind)}) for kind in REGISTRY.values()]

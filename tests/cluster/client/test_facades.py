@@ -373,8 +373,8 @@ def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
     imported = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     unused = {
         "asyncio", "pydantic", "uuid", "cluster", "hooks", "pubsub", "tremula.client.collection",
-        "tremula.client.competing", "tremula.client.partitioned", "tremula.handlers",
+        "tremula.client.competing", "tremula.client.partitioned", "tremula.runtime.api",
         "tremula.jobs.options", "tremula.outbox", "tremula.workflows", "ssl", "trio",
     }  # fmt: skip
     assert imported & unused == set()
-    assert sum(name.startswith("tremula") for name in imported) <= 105
+    assert sum(name.startswith("tremula") for name in imported) <= 106

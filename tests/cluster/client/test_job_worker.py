@@ -25,8 +25,8 @@ from tremula.client.blocking import BlockingClient, BlockingJob
 from tremula.client.connector import Endpoint
 from tremula.client.effects import put, submit
 from tremula.errors import Closed, JobFailed
-from tremula.handlers.decorators import hook
-from tremula.handlers.exceptions import GiveUp, Snooze, Stopped
+from tremula.runtime.api.decorators import hook
+from tremula.runtime.api.exceptions import GiveUp, Snooze, Stopped
 
 ROOT = Path(__file__).parents[3]
 

@@ -19,7 +19,7 @@ from pubsub import log, retention
 from pubsub.group_state import job_tables
 from tests.cluster.entries import Driver, put
 from tremula.events import publisher
-from tremula.handlers.delivery import Delivery, to_delivery, to_redelivery
+from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 
 SECRET = "s3cr3t"
 VALUE = SECRET.encode()

@@ -11,7 +11,7 @@ from cluster.features.forwarding.handler import TargetClients
 from tests.real.ports import HOST, free_ports
 from tests.real.processes import make_ca
 from tremula.errors import Closed
-from tremula.handlers.exceptions import TryAgain
+from tremula.runtime.api.exceptions import TryAgain
 
 
 @pytest.mark.parametrize(("renewed", "more"), [("token", "2"), ("ca.crt", "\n")])

@@ -18,9 +18,9 @@ from tremula.client.results import Entry
 from tremula.effects import Effect
 from tremula.events.ancestry import ClusterId
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery
 from tremula.limits.keys import HEADERS_MAX, PAYLOAD_BYTES_MAX
 from tremula.protocol import REPLY_UNTIL
+from tremula.runtime.api.delivery import Delivery
 
 NOW_MS = 1_700_000_000_000
 SEEDS = 50

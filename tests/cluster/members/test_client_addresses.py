@@ -3,9 +3,9 @@
 from cluster.core.members.client_addresses import NODES_MAX, ClientAddresses
 from cluster.core.raft.membership import Member
 from simulation.testing import Cluster, SimulatedCluster
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
 from tremula.net.address import parse_address
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 MEMBERS = [Member(name, f"uid-{name}", f"{name}.example:7471", "voter") for name in "abc"]
 

@@ -10,7 +10,7 @@ import trio
 from cluster.core.node.replica import Replica
 from simulation.testing import Cluster, SimulatedCluster
 from tremula import Client
-from tremula.handlers.decorators import hook, job
+from tremula.runtime.api.decorators import hook, job
 
 
 def replicas(cluster: Cluster) -> list[Replica]:

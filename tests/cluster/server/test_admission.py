@@ -29,7 +29,7 @@ from tremula.errors import (
 )
 from tremula.requests import REQUESTS, Kind
 from tremula.requests.grants import SCOPES
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 

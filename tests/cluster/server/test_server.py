@@ -15,7 +15,7 @@ from tests.cluster.fake_node import FakeNode
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, served
 from tests.waiting import until
 from tremula.requests import REQUESTS
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 

@@ -10,7 +10,7 @@ from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.server.test_admission import client_with
 from tests.cluster.vetoes.test_gate import rule
 from tremula.errors import Malformed, Vetoed
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 

@@ -18,7 +18,7 @@ from tests.cluster.vetoes.test_gate import rule, stored
 from tests.waiting import until
 from tremula.effects import delete, put
 from tremula.errors import Malformed, Vetoed
-from tremula.tasks.callback_result import await_callback
+from tremula.runtime.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock

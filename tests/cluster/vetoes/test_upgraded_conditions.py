@@ -10,8 +10,8 @@ from hooks.conditions import condition
 from simulation.testing import Cluster, SimulatedCluster
 from tremula.effects import put
 from tremula.errors import Malformed, Vetoed
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 UNSUPPORTED = 'duration(json.ttl) < duration("1d")'
 RULE = {"name": "ttl", "keys": "orders/", "require": UNSUPPORTED}

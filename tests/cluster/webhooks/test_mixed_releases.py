@@ -9,8 +9,8 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
 from tremula.errors import Malformed
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 WEBHOOK = {"url": "https://shop.invalid/", "pattern": "orders.new"}
 

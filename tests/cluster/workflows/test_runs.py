@@ -27,7 +27,7 @@ from tremula import (
     put,
     workflow,
 )
-from tremula.tasks import tracing
+from tremula.runtime.tasks import tracing
 
 EXAMPLE = Path(__file__).parents[3] / "examples/order_flow/order_flow.py"
 ON_NODE = """

@@ -8,7 +8,7 @@ import pytest
 from hooks.conditions.condition import Condition, ConditionFailed, condition, problem
 from tests.hooks.workbench import write_event
 from tremula.events.event import Event
-from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
+from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
 
 ORDER = {"total": 120, "main": "b", "items": [{"sku": "a", "n": 1}, {"sku": "b", "n": 2}]}
 

@@ -13,7 +13,7 @@ from hooks.conditions.schema import Schema, schema_problem
 from hooks.configuration.vetoes import parse_veto
 from hooks.limits import CONDITION_JSON_BYTES_MAX, SCHEMA_BYTES_MAX
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery
+from tremula.runtime.api.delivery import Delivery
 
 PRICE = {
     "type": "object",

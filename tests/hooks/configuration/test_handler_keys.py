@@ -16,7 +16,7 @@ from hooks.configuration.webhook_settings import Form, Template
 from hooks.limits import HookLimits
 from tests.hooks.workbench import write_event
 from tremula.events.topics import Pattern
-from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
+from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
 
 SHELL = {"name": "h", "pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"name": "h", "pattern": "hooks.kv.*", "type": "in_process", "handler_id": "f"}

@@ -10,7 +10,7 @@ from hooks.control import backtest
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
 from tests.waiting import until
 from tremula import effects
-from tremula.handlers.context import DRY_RUN_TOKEN, HookContext
+from tremula.runtime.api.context import DRY_RUN_TOKEN, HookContext
 from tremula.values.rejection import Rejection
 
 

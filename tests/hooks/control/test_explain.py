@@ -13,7 +13,7 @@ from hooks.execution.service import HookService
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
 from tests.waiting import until
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection
 
 

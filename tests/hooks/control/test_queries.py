@@ -10,7 +10,7 @@ from hooks.control import queries as control_queries
 from hooks.control.failing import FAILURES_MIN, failing_events
 from tests.hooks.fleet import returns_immediately, running_fleet
 from tests.waiting import until
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection
 
 

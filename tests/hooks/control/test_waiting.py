@@ -12,7 +12,7 @@ from hooks.control.waiters import Waiters
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet, takes_10_ms
 from tremula.events.addressing import REPLAYED
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection
 
 

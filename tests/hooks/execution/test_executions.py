@@ -14,9 +14,9 @@ from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tests.waiting import until
 from tremula.effects import put
 from tremula.events.publisher import payload
-from tremula.handlers.context import HookContext
-from tremula.handlers.delivery import to_delivery
 from tremula.limits.events import EXECUTED_MAX
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import to_delivery
 
 EXECUTED = "hooks.hook.executed"
 

@@ -10,7 +10,7 @@ from tests.hooks.fleet import Fleet, Node, running_fleet
 from tests.waiting import until
 from tremula import effects
 from tremula.effects import Effect
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 
 async def returns_refused_effect(context: HookContext) -> list[Effect]:

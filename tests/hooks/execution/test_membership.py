@@ -5,7 +5,7 @@ from trio.testing import MockClock
 
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.waiting import until
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 
 async def test_a_killed_node_is_taken_over_and_little_runs_again(clock: MockClock) -> None:

@@ -8,7 +8,7 @@ from tests.hooks.fleet import assert_in_order, running_fleet
 from tests.waiting import until
 from tremula import effects
 from tremula.effects import Effect
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection
 
 

@@ -8,8 +8,8 @@ from tests.hooks.fleet import returns_immediately, running_fleet
 from tremula.effects import put
 from tremula.events.addressing import REDRIVEN, REPLAYED
 from tremula.events.event import Event
-from tremula.handlers.context import HookContext
-from tremula.handlers.delivery import Delivery, to_redelivery
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import Delivery, to_redelivery
 
 
 def event(revision: int, topic: str, data: tuple[Any, ...], key: str | None = "k") -> Event:

@@ -16,7 +16,7 @@ from tests.hooks.fleet import (
 )
 from tests.hooks.workbench import definition
 from tests.waiting import until
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 
 async def writing(fleet: Fleet, events: int, keys: int = 50, pause: float = 0.002) -> None:

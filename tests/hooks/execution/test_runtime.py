@@ -22,8 +22,8 @@ from pubsub import groups
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.process_state import is_alive
 from tests.waiting import TIMEOUT_S, until
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 SAMPLES = "tests.hooks.sample_handlers"
 LIMITS = HookLimits(

@@ -12,7 +12,7 @@ from tests.hooks.fleet import (
     takes_10_ms,
 )
 from tests.waiting import until
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 
 def members(fleet: Fleet, handler: str) -> list[str]:

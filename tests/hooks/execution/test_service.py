@@ -7,7 +7,7 @@ from pubsub import groups
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.waiting import until
 from tremula.events.topics import Pattern
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 
 async def test_every_event_runs_once_in_the_cluster_in_order_per_key(clock: MockClock) -> None:

@@ -12,7 +12,7 @@ from hooks.execution.work import HandlerWork
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 GROUP = "hook.h"
 LIMITS = replace(TIGHT_LIMITS, unsettled_events_max=12)

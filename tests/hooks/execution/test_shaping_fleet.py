@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.waiting import until
-from tremula.handlers.context import HookContext
+from tremula.runtime.api.context import HookContext
 
 KEYS = [f"k{number}" for number in range(12)]
 

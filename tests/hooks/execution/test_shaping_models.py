@@ -15,7 +15,7 @@ from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import definition, write_event
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 Started = tuple[int, list[int], int]  # start time, revisions, number of coalesced events
 

@@ -9,7 +9,7 @@ from hooks.execution.work import HandlerWork
 from hooks.limits import DEFAULT_LIMITS
 from tests.hooks.webhooks.test_sending import webhook
 from tests.hooks.workbench import definition, write_event
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 WEBHOOK = webhook("https://example.com/")
 

@@ -16,7 +16,7 @@ from pubsub.consumer_groups import membership
 from tests.hooks.workbench import TIGHT_LIMITS, definition
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 from tremula.values.rejection import Rejection
 
 GROUP = "hook.h"

@@ -11,8 +11,8 @@ from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put, txn
-from tremula.handlers.delivery import to_delivery
 from tremula.limits.events import CHECKPOINT_STEPS_MAX
+from tremula.runtime.api.delivery import to_delivery
 
 GROUP = "hook.h"
 LIMITS = TIGHT_LIMITS

@@ -160,7 +160,7 @@ async def test_the_projects_loop_replaces_the_guess(tmp_path: Path) -> None:
 
 BREAKS_THE_LOOP = """
 import asyncio, os, trio
-from tremula.tasks.asyncio_thread import run_in_asyncio
+from tremula.runtime.tasks.asyncio_thread import run_in_asyncio
 async def close_selector():
     os.dup2(1, asyncio.get_running_loop()._selector.fileno())
     await asyncio.Event().wait()

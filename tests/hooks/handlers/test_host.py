@@ -18,7 +18,7 @@ from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until
 from tremula.effects import put
-from tremula.handlers.decorators import Loop
+from tremula.runtime.api.decorators import Loop
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 TIMED_OUT = Failed(FailureKind.TIMEOUT, "killed at its timeout: it did not return")

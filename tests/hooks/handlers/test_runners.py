@@ -19,7 +19,7 @@ from tests.hooks import sample_clients, sample_handlers
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S
 from tremula.effects import put
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 KINDS = ("inline", "host")

@@ -16,7 +16,7 @@ from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until
 from tremula.events.event import Event
-from tremula.handlers.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
+from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
 
 LIMITS = HookLimits(shell_grace_ms=200)
 

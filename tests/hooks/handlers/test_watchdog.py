@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from tests.waiting import until_sync
-from tremula.processes.process_tree import read_process
+from tremula.runtime.processes.process_tree import read_process
 
 PARENT = """
 import os, trio

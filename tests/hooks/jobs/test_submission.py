@@ -14,8 +14,8 @@ from pubsub.group_state.job_tables import event_of
 from tests.cluster.entries import Driver
 from tests.hooks.workbench import CLUSTER_ID, write_event
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery, to_delivery
 from tremula.limits.keys import HEADERS_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX
+from tremula.runtime.api.delivery import Delivery, to_delivery
 
 TABLE = {
     "name": "notify", "pattern": ">", "type": "shell", "command": "x", "execution_mode": "job",

@@ -12,7 +12,7 @@ from tests.hooks.replicated.test_registrations import define, policy, register
 from tests.hooks.workbench import CLUSTER_ID
 from tremula.events import publisher
 from tremula.events.event import Event
-from tremula.handlers.delivery import (
+from tremula.runtime.api.delivery import (
     TRIGGER_HEADER,
     TRIGGER_TOPIC,
     Delivery,

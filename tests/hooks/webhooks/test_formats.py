@@ -16,7 +16,7 @@ from hooks.webhooks.secret_files import BUILT_IN_TEMPLATES
 from tests.hooks.workbench import CLUSTER_ID, definition, write_event
 from tremula.events import cloudevents
 from tremula.events.event import Event
-from tremula.handlers.delivery import Delivery, to_delivery
+from tremula.runtime.api.delivery import Delivery, to_delivery
 
 HOSTILE = '<!channel> "}] {token} <at>all</at> *b* \n\u2028'
 

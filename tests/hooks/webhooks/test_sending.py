@@ -33,7 +33,7 @@ from hooks.webhooks.loader import webhook_factory
 from pubsub.groups import Assignment
 from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.workbench import ListLog, attempt, write_event
-from tremula.handlers.delivery import to_delivery
+from tremula.runtime.api.delivery import to_delivery
 
 SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
 EXAMPLES = Path(__file__).parents[3] / "configs" / "webhooks"

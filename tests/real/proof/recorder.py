@@ -9,8 +9,8 @@ import time
 from functools import lru_cache
 from pathlib import Path
 
-from tremula.handlers.context import HookContext
-from tremula.handlers.decorators import hook
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
 
 NAME = "recorder"
 

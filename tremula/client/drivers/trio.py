@@ -21,7 +21,7 @@ from tremula.client.link import Link
 from tremula.client.options import ClientOptions
 from tremula.errors import explain
 from tremula.net.dialer import Dialer, Session
-from tremula.tasks.callback_result import CallbackResult
+from tremula.runtime.tasks.callback_result import CallbackResult
 
 FALLBACK_POLL_S: Final = 0.02  # a new call may need the fallbacks earlier
 

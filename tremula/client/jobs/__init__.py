@@ -208,7 +208,7 @@ class JobHandle(Generic[Result_co]):
     def _report_dropped_result(self, note: str) -> None:
         if self.result_type is not Any:  # None would break the promise of its annotation
             raise JobFailed(self.queue, self.id, COMPLETED, note)
-        from tremula.runtime.logs import log  # slow to import
+        from tremula.runtime.calls.logs import log  # slow to import
 
         log.warning("%r is completed, but %s", self, note)
 
@@ -337,7 +337,7 @@ class Queueing(Requesting):
         effect = effects.submit(*args, **kwargs)
         result_type = Any
         if args and not isinstance(args[0], str):
-            from tremula.runtime import results
+            from tremula.runtime.calls import results
 
             result_type = raises_malformed(results.result_type)(args[0])
         job_id, is_new = await self.request(*effect)
@@ -393,7 +393,7 @@ class Queueing(Requesting):
         **options: Unpack[JobOptions],
     ) -> JobHandle:
         """Start a run of a workflow or of "QUEUE/NAME", or return the one that has this `id`."""
-        from tremula.runtime import results
+        from tremula.runtime.calls import results
         from tremula.workflows import starting
 
         effect = raises_malformed(starting.start_workflow)(target, input, id=id, **options)
@@ -411,7 +411,7 @@ class Queueing(Requesting):
     ) -> JobHandle[Any]: ...
     async def find_run(self, target: Any, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
         """Return the run of a workflow that has this `id`. Raises Rejected("unknown_job")."""
-        from tremula.runtime import results
+        from tremula.runtime.calls import results
         from tremula.workflows import starting
 
         key = raises_malformed(starting.unique_key_of)(target, id)
@@ -454,7 +454,7 @@ class Queueing(Requesting):
         an async client; the blocking client chooses by `loop=`, their code and TREMULA_LOOP.
         docs/guides/workers.md compares this with the supervised worker.
         """
-        from tremula.client.jobs import worker as job_worker
+        from tremula.runtime.queues import worker as job_worker
 
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
         with job_worker.on_stop_signal(lambda: token.run_sync_soon(stop.set)):

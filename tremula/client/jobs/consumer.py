@@ -43,7 +43,7 @@ from tremula.jobs.states import REVIVED_HEADER, SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
-from tremula.runtime.logs import warn_of_lost_output
+from tremula.runtime.calls.logs import warn_of_lost_output
 
 CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"

@@ -15,8 +15,8 @@ from tremula.client.proxy import (
     SharedMethod,
     wait_for_result,
 )
-from tremula.handlers.context import Log
-from tremula.runtime.context import LeasedJobType
+from tremula.runtime.api.context import Log
+from tremula.runtime.calls.context import LeasedJobType
 
 
 class JobFacade(Proxy[Job], metaclass=LeasedJobType):

@@ -21,20 +21,27 @@ from tremula.errors import Fenced, LimitExceeded, Malformed
 from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.groups.cursor import Verdict
-from tremula.handlers.context import Log
-from tremula.handlers.exceptions import GiveUp, Snooze, retry_delay_ms
 from tremula.jobs.options import JSON, as_json
 from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import JOB_OPTIONS
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
-from tremula.runtime.context import LeasedJobType
-from tremula.runtime.logs import CURRENT_JOB, WorkerLog
-from tremula.runtime.logs import log as log
-from tremula.runtime.outcomes import DONE, POLICY_PREFIX, Completed, Failed, Outcome, Postponed
-from tremula.runtime.results import without_result
-from tremula.runtime.tracebacks import error_text as error_text
-from tremula.tasks.tracing import Span
+from tremula.runtime.api.context import Log
+from tremula.runtime.api.exceptions import GiveUp, Snooze, retry_delay_ms
+from tremula.runtime.calls.context import LeasedJobType
+from tremula.runtime.calls.logs import CURRENT_JOB, WorkerLog
+from tremula.runtime.calls.logs import log as log
+from tremula.runtime.calls.outcomes import (
+    DONE,
+    POLICY_PREFIX,
+    Completed,
+    Failed,
+    Outcome,
+    Postponed,
+)
+from tremula.runtime.calls.results import without_result
+from tremula.runtime.calls.tracebacks import error_text as error_text
+from tremula.runtime.tasks.tracing import Span
 from tremula.values import zoned_json
 from tremula.values.traceparent import normalized
 from tremula.values.units import Duration

@@ -15,7 +15,7 @@ from tremula.errors import LimitExceeded, TremulaError
 from tremula.groups.cursor import Verdict
 from tremula.groups.lease import QueuedVerdict
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX
-from tremula.runtime.outcomes import Failed
+from tremula.runtime.calls.outcomes import Failed
 
 _ENVELOPE_BYTES: Final = 1024  # of a request, besides its result and effects
 

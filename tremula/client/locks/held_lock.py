@@ -29,7 +29,7 @@ from tremula.errors import (
 )
 from tremula.lazy_imports import trio
 from tremula.limits.keys import INTEGER_MAX, LOCK_VALUE_BYTES_MAX
-from tremula.tasks.callback_result import CallbackResult
+from tremula.runtime.tasks.callback_result import CallbackResult
 from tremula.values.lease_ids import format_lease_id
 
 MARGIN_SHARE: Final = 0.2

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import outcome
 
 from tremula.lazy_imports import trio
-from tremula.tasks.callables import NotRun, call_blocking
+from tremula.runtime.tasks.callables import NotRun, call_blocking
 from tremula.workflows.pending import finish
 from tremula.workflows.runtimes.base import Request, RunningStep, Runtime, start_thread
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from tremula.private_names import of_asyncio as introspection
-from tremula.tasks.callables import is_async, resolve
+from tremula.runtime.tasks.callables import is_async, resolve
 from tremula.workflows.runtimes import asyncio_timers
 from tremula.workflows.runtimes.base import (
     Branch,

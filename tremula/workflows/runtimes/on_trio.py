@@ -10,7 +10,7 @@ import trio
 from trio.lowlevel import Task
 
 from tremula.private_names import of_trio
-from tremula.tasks.callables import await_future, is_async, resolve
+from tremula.runtime.tasks.callables import await_future, is_async, resolve
 from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep, Timer
 from tremula.workflows.runtimes.trio_task_order import TaskOrder
 

@@ -28,9 +28,9 @@ from tremula.client.lifetime import Lifetime
 from tremula.client.options import ClientOptions
 from tremula.client.portal import Portal
 from tremula.client.publishing import Meta
-from tremula.handlers.context import ClientUnavailable, Origin
 from tremula.net.dialer import Dialer, Session
 from tremula.net.reloading import ReloadingContext
+from tremula.runtime.api.context import ClientUnavailable, Origin
 
 if TYPE_CHECKING:
     from cluster.core.config import NodeConfig

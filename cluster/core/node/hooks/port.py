@@ -34,9 +34,9 @@ from pubsub.consumer_groups import idle_floors
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.jobs.consumer import Jobs
 from tremula.events.event import Event
-from tremula.handlers.context import Clients
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
+from tremula.runtime.api.context import Clients
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
 DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts

@@ -16,8 +16,8 @@ from tremula.client.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
-from tremula.runtime.logs import log, worker_log_handler
-from tremula.worker.settings import (
+from tremula.runtime.calls.logs import log, worker_log_handler
+from tremula.runtime.supervisor.settings import (
     WorkerError,
     WorkerSettings,
     add_process_options,
@@ -75,9 +75,9 @@ class Command(ServiceCommand):
 
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
         # Windows cannot import these.
-        from tremula.worker.import_state import has_listener
-        from tremula.worker.supervisor import supervise
-        from tremula.worker.template_main import take_role
+        from tremula.runtime.runner.import_state import has_listener
+        from tremula.runtime.runner.template_main import take_role
+        from tremula.runtime.supervisor.supervisor import supervise
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
         program = program_of(workers, command, options["task"])

@@ -1,0 +1,227 @@
+"""The context that a handler is called with."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from tremula.events.ancestry import event_id
+from tremula.events.event import Event
+from tremula.runtime.api.delivery import Delivery, Exchange
+from tremula.runtime.tasks.callables import ON_ASYNCIO
+
+if TYPE_CHECKING:
+    import trio
+
+DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
+
+
+class Log(Protocol):
+    """A structured log: a fixed message with fields."""
+
+    def debug(self, message: str, /, **fields: object) -> None: ...
+    def info(self, message: str, /, **fields: object) -> None: ...
+    def warning(self, message: str, /, **fields: object) -> None: ...
+    def error(self, message: str, /, **fields: object) -> None: ...
+
+
+class Origin(NamedTuple):
+    """The cause of a handler's request, which is recorded in the resulting events."""
+
+    handler: str
+    correlation_id: int | str
+    causation_id: int  # the revision of the event being handled
+    hops: int  # the length of the chain of effects and requests that led here
+    traceparent: str | None
+
+
+class Clients(Protocol):
+    """Provides handlers with clients for their own node.
+
+    The `cluster` package defines the types.
+    """
+
+    def of_async(self, origin: Origin) -> Any:
+        """Return a trio client for the calling event loop."""
+
+    def of_asyncio(self, origin: Origin) -> Any:
+        """Return an asyncio client."""
+
+    def of_sync(self, origin: Origin) -> Any:
+        """Return a blocking client for a thread."""
+
+
+class JobChannel(Protocol):
+    """The channel between a running job function and its node or worker."""
+
+    @property
+    def is_cancelled(self) -> bool: ...
+
+    def report(self, text: str, percent: int | None) -> None:
+        """Report the job's progress and log text."""
+
+
+class ClientUnavailable(Exception):
+    """The handler runs in a place that provides no client."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HookContext:
+    """The argument of a handler: its events, and details of the current attempt."""
+
+    deliveries: tuple[Delivery, ...]  # more than one only for a batch handler
+    handler: str  # the handler's name
+    attempt: int  # the number of this attempt, from 1
+    fencing_token: int  # higher than any earlier owner's, for external systems to compare
+    cluster_id: str  # the ID of the cluster
+    log: Log  # a logger with fields, as in `log.info("reserving", order=7)`
+    coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
+    traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
+    scope: trio.CancelScope | None = None  # see `cancel_scope`
+    clients: Clients | None = None  # see `client`
+    job: JobChannel | None = None  # see `progress` and `cancelled`
+    # request records that a webhook adds
+    exchange: list[Exchange] = field(default_factory=list, repr=False)
+
+    @property
+    def delivery(self) -> Delivery:
+        return self.deliveries[-1]
+
+    @property
+    def event(self) -> Event:
+        """The event, or the newest event of a batch."""
+        return self.deliveries[-1].event
+
+    @property
+    def events(self) -> tuple[Event, ...]:
+        """All events of the batch in log order, or just the one event."""
+        return tuple(delivery.event for delivery in self.deliveries)
+
+    @property
+    def cancel_scope(self) -> trio.CancelScope:
+        """The cancel scope of a trio handler, with the attempt's deadline.
+
+        Extending the deadline has no effect, because the attempt is also stopped from outside. A
+        sync handler has no scope.
+        """
+        if ON_ASYNCIO.get():
+            raise RuntimeError('only trio has cancel scopes: use asyncio.timeout, or loop="trio"')
+        if self.scope is None:
+            raise RuntimeError("a sync handler has no cancel scope: nothing can cancel it")
+        return self.scope
+
+    @property
+    def client(self) -> Any:
+        """A client for this node: `tremula.AsyncioClient` or `tremula.TrioClient` if the handler is
+        async, else `tremula.Client`.
+
+        Its writes name the event as their cause, as effects do. Unlike effects, they are not
+        committed with the event's completion: they are repeated on a retry, and remain if the
+        attempt fails.
+        """
+        if self.clients is None:
+            raise ClientUnavailable(
+                "handlers have no client here: it comes with a node. Return effects, or give the"
+                " InlineRunner some clients"
+            )
+        if ON_ASYNCIO.get():
+            return self.clients.of_asyncio(self.origin)
+        if self.scope is None:
+            return self.clients.of_sync(self.origin)
+        return self.clients.of_async(self.origin)
+
+    def progress(self, percent: int | None = None, text: str = "") -> bool:
+        """Report a job's progress and add a line to its log, without waiting.
+
+        Return False if the job was cancelled. Outside a job this does nothing.
+        """
+        if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
+            raise ValueError(f"percent: an integer from 0 to 100, got {percent!r}")
+        if self.job is None:
+            return True
+        self.job.report(f"{text}\n" if text else "", percent)
+        return not self.cancelled
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job was cancelled.
+
+        An async function is cancelled automatically. A sync one that continues is killed after the
+        grace period.
+        """
+        return self.job is not None and self.job.is_cancelled
+
+    @property
+    def origin(self) -> Origin:
+        """The cause to record in the events that this attempt produces."""
+        event = self.event
+        correlation_id = event.correlation_id
+        return Origin(
+            handler=self.handler,
+            correlation_id=event.revision if correlation_id is None else correlation_id,
+            causation_id=event.revision,
+            hops=1 + max(delivery.event.hops for delivery in self.deliveries),
+            traceparent=self.traceparent or event.traceparent,
+        )
+
+    @property
+    def dry_run(self) -> bool:
+        """Whether this is a test run (`cluster hook test --run`).
+
+        Its effects are shown and discarded, but anything else that the handler does is real.
+        """
+        return self.fencing_token == DRY_RUN_TOKEN
+
+    @property
+    def topic(self) -> str:
+        """The event's topic. For a triggered event, this is the topic that it imitates."""
+        return self.delivery.topic
+
+    @property
+    def key(self) -> str | None:
+        """The event's key."""
+        return self.delivery.event.key
+
+    @property
+    def revision(self) -> int:
+        """The event's position in the log."""
+        return self.delivery.event.revision
+
+    @property
+    def triggered(self) -> bool:
+        """Whether the event was triggered manually, and not by a change."""
+        return self.delivery.triggered
+
+    @property
+    def replayed(self) -> bool:
+        """Whether the event is being delivered again, by a replay or a dead letter redrive."""
+        return self.delivery.replayed
+
+    @property
+    def event_id(self) -> str:
+        """An id that is the same for every attempt on every node, for deduplication elsewhere."""
+        return event_id(self.cluster_id, self.revision)
+
+    def content(self) -> Any:
+        """Return the data that was submitted, published or written to the key.
+
+        JSON is parsed, text is a string, and anything else is bytes. The result is None for a
+        deleted or expired key and for erased data (`event.is_erased`), and the event's fields for
+        any other system event.
+        """
+        return self.delivery.content()
+
+    def contents(self) -> list[Any]:
+        """Return the `content` of each event of a batch, in the order of `events`."""
+        return [delivery.content() for delivery in self.deliveries]
+
+    def payload(self) -> Any:
+        """Return the (newest) event's fields as plain values; see docs/reference/events.md.
+
+        For a job, return the submitted value or bytes.
+        """
+        return self.delivery.payload()
+
+    def payloads(self) -> list[dict[str, Any]]:
+        """Return the payloads of a batch, in the order of `events`."""
+        return [delivery.payload() for delivery in self.deliveries]

@@ -1,0 +1,289 @@
+"""The decorators for handlers, jobs and their callbacks.
+
+    @hook("hooks.kv.*", priority=10)
+    async def on_write(context: HookContext) -> list[Effect] | None: ...
+
+`@hook` only marks the function. There is no global registry, because one process may run many
+nodes. The code that loads a module collects its marked functions.
+"""
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from types import MethodType
+from typing import (
+    Any,
+    Concatenate,
+    Final,
+    Literal,
+    Never,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    cast,
+    get_args,
+    overload,
+)
+
+from tremula.effects import Effects, WithEffects
+from tremula.jobs.arguments import Arguments
+from tremula.jobs.definition import JobDefinition
+from tremula.jobs.functions import DEFINITION, JobFunction
+from tremula.jobs.options import JobOptions, check_default_options
+from tremula.runtime.tasks.callables import validate_callable
+from tremula.values.units import Duration, format_timedeltas
+
+Loop = Literal["asyncio", "trio"]
+
+LOOP: Final = "__tremula_loop__"
+LOOP_VARIABLE: Final = "TREMULA_LOOP"  # for functions that declare none; `[hooks] loop` sets it
+MARK: Final = "__tremula_hook__"
+_NON_OPTIONS: Final = ("pattern", "name", "loop", "unknown")  # among the parameters of `hook`
+_F = TypeVar("_F", bound=Callable[..., Any])
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_E = TypeVar("_E", bound=Effects | None)
+_L = TypeVar("_L", bound=list[Never])  # only list[Any], which would otherwise pass for effects
+_Errors = type[Exception] | Iterable[type[Exception]]
+_Async = Coroutine[Any, Any, _R]
+
+CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
+"""The callbacks in the order of their definition. This is global so that any helper module can have
+them: only handler hosts and the processes of a supervised worker run them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    pattern: object
+    name: object
+    options: dict[str, object]
+
+
+def hook(
+    pattern: str | None = None,
+    *,
+    name: str | None = None,
+    version: int | None = None,
+    filter: str | None = None,
+    scope: str | None = None,
+    selector: Mapping[str, str] | None = None,
+    partitions: int | None = None,
+    order_by: str | None = None,
+    start: str | int | None = None,
+    priority: int | None = None,
+    after: str | Sequence[str] | None = None,
+    concurrency: int | None = None,
+    rate_limit: str | None = None,
+    rate_limit_per_key: str | None = None,
+    debounce: Duration | None = None,
+    debounce_ms: int | None = None,
+    debounce_max: Duration | None = None,
+    debounce_ms_max: int | None = None,
+    throttle: Duration | None = None,
+    throttle_ms: int | None = None,
+    batch_max: int | None = None,
+    batch_wait: Duration | None = None,
+    batch_wait_ms: int | None = None,
+    timeout: Duration | None = None,
+    timeout_ms: int | None = None,
+    retry_count: int | None = None,
+    on_failure: str | None = None,
+    breaker_failures: int | None = None,
+    breaker_open: Duration | None = None,
+    breaker_open_ms: int | None = None,
+    report_executions: bool | None = None,
+    execution_mode: str | None = None,
+    queue: str | None = None,
+    job: str | None = None,
+    job_priority: str | None = None,
+    enabled: bool | None = None,
+    required: bool | None = None,
+    loop: Loop | None = None,
+    **unknown: Never,
+) -> Callable[[_F], _F]:
+    """Mark a sync or async function as a handler for topics that match `pattern`.
+
+    Without a pattern, the function runs only if a `[[hooks.handlers]]` table names it. The
+    arguments are the keys of that table (docs/guides/hooks.md), with the same defaults. They are
+    validated when the node starts. Unknown arguments are reported then too, because raising here
+    would keep the module's other handlers from loading.
+
+    `loop` overrides the project's loop (`[hooks] loop` or TREMULA_LOOP) for an async function.
+    """
+    given = dict(locals())
+    if callable(pattern):
+        raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
+    options = {k: v for k, v in given.items() if k not in _NON_OPTIONS and v is not None} | unknown
+
+    def mark(function: _F) -> _F:
+        setattr(function, MARK, Mark(pattern, name, format_timedeltas(options)))
+        setattr(function, LOOP, loop)
+        return function
+
+    return mark
+
+
+class JobSettings(JobOptions, total=False):
+    """The options of `@job`: these, and all `JobOptions` as the defaults of its jobs."""
+
+    name: str | None  # the job's name, by default the function's
+    loop: Loop | None  # "asyncio" or "trio", for an async function
+    version: int | None  # on nodes: the version of the handler's policy
+    scope: str | None  # on nodes: which of them run it (docs/guides/hooks.md)
+    selector: Mapping[str, str] | None  # with `scope="selector"`: the labels that a node needs
+    enabled: bool | None  # on nodes: whether the handler is enabled initially
+    required: bool | None  # on nodes: do not start if the function cannot load
+
+
+class JobDecorator(Protocol):
+    """The result of `job(...)`. It keeps the types of a function's arguments and result."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[_L]], /
+    ) -> JobFunction[_P, _L, _Async[_L]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _L], /
+    ) -> JobFunction[_P, _L, _L]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[_E]], /
+    ) -> JobFunction[_P, None, _Async[_E]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _E], /
+    ) -> JobFunction[_P, None, _E]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[WithEffects[_R]]], /
+    ) -> JobFunction[_P, _R, _Async[WithEffects[_R]]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _Async[_R]], /
+    ) -> JobFunction[_P, _R, _Async[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], WithEffects[_R]], /
+    ) -> JobFunction[_P, _R, WithEffects[_R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _P], _R], /
+    ) -> JobFunction[_P, _R, _R]: ...
+
+
+@overload
+def job(
+    queue: str,
+    names: str | None = None,
+    *,
+    retry_on: _Errors | None = None,
+    **options: Unpack[JobSettings],
+) -> JobDecorator: ...
+@overload
+def job(queue: str, *, pattern: str, **options: Any) -> JobDecorator: ...
+def job(
+    queue: str,
+    names: str | None = None,
+    *,
+    retry_on: _Errors | None = None,
+    **options: Any,
+) -> JobDecorator:
+    """Define a job: a sync or async function of a `JobContext` and typed arguments.
+
+    It gets the queue's jobs whose names match the pattern `names`, or by default its own name.
+    With `retry_on`, any other exception is not retried. `options` are the defaults of its
+    jobs. Without a `concurrency_key`, `concurrency` limits its attempts in each worker or node.
+    """
+    if callable(queue):
+        raise TypeError('@job needs a queue: @job("mail")')
+    retried = None if retry_on is None else exception_classes(retry_on)
+    defaults, for_handler = _split_options(options)
+
+    def define(function: Any) -> Any:
+        if isinstance(function, staticmethod | classmethod):  # they hand out the function inside
+            return type(function)(define(function.__func__))
+        if isinstance(function, MethodType):
+            function = _with_attributes(function)
+        hook(queue=queue, job=names, **for_handler)(function)
+        own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
+        _report_invalid_options(str(own_name), defaults)
+        definition = JobDefinition(
+            function=function,
+            queue=queue,
+            name=str(names or own_name),
+            arguments=Arguments(function),
+            options=defaults,
+            concurrency=for_handler.get("concurrency"),
+            retry_on=retried,
+        )
+        setattr(function, DEFINITION, definition)
+        if not hasattr(type(function), "using"):
+            function.using = definition.using
+        return function
+
+    return cast(JobDecorator, define)
+
+
+def _with_attributes(method: MethodType) -> Callable[..., Any]:
+    """Return an equivalent of a bound method that can be marked."""
+    function = partial(method)
+    vars(function).update(__name__=method.__name__, __module__=method.__module__)
+    return function
+
+
+def _report_invalid_options(name: str, defaults: Mapping[str, Any]) -> None:
+    """Do not raise, because the function can still run the jobs that are submitted by name."""
+    try:
+        check_default_options(defaults)
+    except (TypeError, ValueError) as error:
+        import logging  # slow to import
+
+        logging.getLogger("tremula.jobs").error("%s has an invalid option: %s", name, error)
+
+
+def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the defaults for submissions, and the arguments for `hook`. Both have the timeout."""
+    if "pattern" in options:  # it handles events, so `priority` and `debounce` are a handler's
+        return {}, dict(options)
+    defaults = {name: options[name] for name in options if name in JobOptions.__annotations__}
+    if defaults.get("concurrency_key") is None:
+        defaults.pop("concurrency", None)
+    only_for_jobs = defaults.keys() - {"timeout", "timeout_ms"}
+    return defaults, {name: options[name] for name in options if name not in only_for_jobs}
+
+
+def exception_classes(given: object) -> tuple[type[BaseException], ...]:
+    classes = tuple(given) if isinstance(given, Iterable) else (given,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
+        raise TypeError(f"retry_on: expected exception classes, such as [OSError], got {given!r}")
+    return classes
+
+
+def on_startup(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
+    """Call a sync or async function in each handler host or worker process, at its start."""
+    return _add_callback("startup", loop, function)
+
+
+def on_shutdown(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
+    """Call a sync or async function after a process's last attempt, on a reload or a clean stop."""
+    return _add_callback("shutdown", loop, function)
+
+
+def _add_callback(when: str, loop: Loop | None, function: Callable[[], object] | None) -> Any:
+    if function is None:
+        return partial(_add_callback, when, loop)
+    if loop is not None:
+        setattr(function, LOOP, loop)
+    if problem := validate_function(function):
+        raise TypeError(f"the function with @on_{when} {problem}")
+    CALLBACKS.append((when, function))
+    return function
+
+
+def validate_function(function: object) -> str | None:
+    """Return why a decorated function cannot run, or None."""
+    if (loop := getattr(function, LOOP, None)) not in (None, *get_args(Loop)):
+        return f'has loop={loop!r}: expected "asyncio" or "trio"'
+    return validate_callable(function)

@@ -1,0 +1,41 @@
+"""Describe the exception of a job without the frames that only called its function."""
+
+import os
+from pathlib import Path
+from traceback import TracebackException
+from types import FrameType, TracebackType
+from typing import Final
+
+from tremula.errors import Malformed
+from tremula.limits.events import ERROR_BYTES_MAX
+from tremula.values.encoding import shorten
+
+_OWN_FOLDER: Final = f"{Path(__file__).parents[2]}{os.sep}"
+_LAST_FRAMES: Final = 3
+
+
+def user_traceback(error: BaseException) -> TracebackType | None:
+    """Return the traceback from the first frame outside this package."""
+    entry = error.__traceback__
+    while entry is not None and _is_own(entry.tb_frame):
+        entry = entry.tb_next
+    return entry
+
+
+def _is_own(frame: FrameType) -> bool:
+    is_outcome = frame.f_globals.get("__name__") == "outcome._impl"  # re-raises a workflow's error
+    return is_outcome or frame.f_code.co_filename.startswith(_OWN_FOLDER)
+
+
+def error_text(error: str | BaseException) -> str:
+    """Format an error for storage: for an exception, its message and its first and last frames."""
+    if isinstance(error, BaseException):
+        details = TracebackException(type(error), error, user_traceback(error))
+        summary = "".join(details.format_exception_only()).strip()
+        frames = details.stack.format()
+        if len(frames) > 1 + _LAST_FRAMES:
+            frames[1:-_LAST_FRAMES] = ["  ...\n"]
+        error = f"{summary}\n{''.join(frames)}".rstrip()
+    if not isinstance(error, str):
+        raise Malformed(f"error: expected a string or an exception, got {error!r}")
+    return shorten(error, ERROR_BYTES_MAX)

@@ -1,0 +1,231 @@
+"""The executor of `client.work`: sync functions run in threads, async ones on an event loop.
+
+Stopping cancels an async function, and raises `Stopped` in a thread. Neither interrupts a call
+outside Python, so such an attempt is stuck until the call returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import copy_context
+from dataclasses import replace
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import trio
+
+from tremula.client.jobs.handle import Job
+from tremula.client.jobs.options import Function, Functions
+from tremula.client.requesting import Requesting
+from tremula.errors import Malformed
+from tremula.events.topics import did_you_mean
+from tremula.jobs.definition import Policy
+from tremula.runtime.api.decorators import Loop
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.attempt import await_job, call_job, log_failure
+from tremula.runtime.calls.context import JobContext, attach
+from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.outcomes import Failed, Outcome
+from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.loading.loop_choice import choose_loop, project_loop
+from tremula.runtime.loading.routes import Routes, checked_definition, policy_of
+from tremula.runtime.queues.attempt import Attempt
+from tremula.runtime.queues.clients import WorkerClients
+from tremula.runtime.queues.job_thread import JobInThread, JobThread
+from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
+
+if TYPE_CHECKING:  # slow to import
+    from asyncio import AbstractEventLoop
+
+FINAL_WAIT_S: Final = 0.75
+"""Time for a function to exit after it was stopped. After that, it counts as stuck."""
+_LOOP_ADVICE: Final = "Use open_asyncio_client for asyncio functions, or open_trio_client for trio."
+_OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "later": "postponed"}
+
+
+class AsyncioAccess(NamedTuple):
+    """The means for a blocking or asyncio client to run async functions."""
+
+    loop: AbstractEventLoop | None  # the program's own; without one, each function's is chosen
+    wrap: Callable[[Job], object]  # returns an `AsyncioJob`
+
+
+class _Route(NamedTuple):
+    function: Function
+    is_async: bool
+    policy: Policy
+    loop: Callable[[], Loop]
+
+
+class ThreadExecutor:
+    """Implements `Executor`."""
+
+    def __init__(
+        self, client: Requesting, functions: Functions, asyncio_access: AsyncioAccess | None
+    ) -> None:
+        self.functions: list[Function] = []
+        try:
+            self._find = self._route_all(functions)
+        except (TypeError, ValueError) as error:
+            raise Malformed(f"work: {error}") from None
+        project_loop()  # an invalid value must fail the worker, not its jobs
+        self._clients = WorkerClients(client.settings, lambda: client)
+        self._asyncio = asyncio_access
+        self._scopes: dict[Attempt, trio.CancelScope] = {}
+        self._idle: list[JobThread] = []
+
+    def _route_all(self, functions: Functions) -> Callable[[str], _Route | None]:
+        if isinstance(functions, Mapping) and functions:
+            by_name = {name: self._route(each) for name, each in functions.items()}
+            unknown = self._route(partial(_fail_unknown, list(by_name)))
+            return lambda name: by_name.get(name, unknown)
+        if isinstance(functions, list | tuple) and functions:
+            return Routes(
+                (checked_definition(each).name, self._route(each)) for each in functions
+            ).find
+        only = self._route(functions)
+        return lambda name: only
+
+    def _route(self, function: Any) -> _Route:
+        if not callable(function):
+            raise TypeError(
+                "expected a function, a list of functions with @job, or a mapping from job names"
+                " to functions"
+            )
+        if problem := validate_callable(function):
+            raise TypeError(f"{function!r} {problem}")
+        self.functions.append(function)
+        loop = cache(partial(choose_loop, function))
+        return _Route(function, is_async(function), policy_of(function), loop)
+
+    def policy_of(self, job: Job) -> Policy | None:
+        route = self._find(job.name)
+        return None if route is None else route.policy
+
+    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+        attempt.begin()
+        self._scopes[attempt] = trio.CancelScope()
+        nursery.start_soon(self._run_traced if attempt.job.traceparent else self._run, attempt)
+
+    def stop(self, attempt: Attempt) -> None:
+        self._scopes[attempt].cancel()
+
+    def close(self) -> None:
+        for thread in self._idle:
+            thread.end()
+        self._clients.close()
+
+    async def _run_traced(self, attempt: Attempt) -> None:
+        span = attempt.job.start_span()
+        assert span is not None, "the job has a traceparent"
+        try:
+            with span.as_current():
+                await self._run(attempt)
+        finally:
+            outcome = _OUTCOMES.get(attempt.job.verdict_name or "", "stopped")
+            span.end("error" if outcome == "failed" else None, {"tremula.outcome": outcome})
+
+    async def _run(self, attempt: Attempt) -> None:
+        route = self._find(attempt.job.name)
+        assert route is not None, "it has a policy"
+        context = self._context(attempt)
+        call = _Call()
+        outcome = None
+        try:
+            with self._scopes[attempt] as scope:
+                outcome = await self._call(route, attempt.job, context, scope, call)
+        except BaseException as error:  # it would end every worker that takes this job
+            if any(isinstance(each, trio.Cancelled) for each in errors_in(error)):
+                raise
+            outcome = Failed(error_text(error), cause=error)
+        finally:
+            del self._scopes[attempt]
+            if outcome is None and call.wait is not None:
+                with trio.move_on_after(FINAL_WAIT_S, shield=True) as final_wait:
+                    await call.wait()
+                attempt.is_stuck = final_wait.cancelled_caught
+        if attempt.is_stuck and call.wait is not None:
+            await call.wait()
+        if isinstance(outcome, Failed):
+            if outcome.cause is not None and not outcome.is_logged and is_wrong_loop(outcome.cause):
+                outcome.cause.add_note(_LOOP_ADVICE)
+                outcome = replace(outcome, error=error_text(outcome.cause))
+            log_failure(context, outcome)
+        attempt.end(outcome)
+
+    async def _call(
+        self, route: _Route, job: Job, context: JobContext, scope: trio.CancelScope, call: _Call
+    ) -> Outcome:
+        function = route.function
+        begun: Awaitable[Outcome] | None = None
+        if not route.is_async:
+            attach(context, leased=JobInThread(job))
+            thread = self._idle.pop() if self._idle else JobThread()
+            call.wait = thread.wait
+            returned = await thread.run(partial(copy_context().run, call_job, function, context))
+            call.wait = None
+            self._idle.append(thread)
+            if isinstance(returned, Outcome):
+                return returned
+            begun = returned
+        access = self._asyncio
+        if access is not None and access.loop is None and route.loop() == "trio":
+            access = None
+        async_job = job if access is None else access.wrap(job)
+        if begun is not None:
+            context.leased.become(async_job)
+        attach(context, leased=async_job, scope=None if access else scope)
+        if access is None:
+            return await (begun or await_job(function, context))
+        return await _await_on_asyncio(
+            lambda: begun or await_job(function, context), access.loop, call
+        )
+
+    def _context(self, attempt: Attempt) -> JobContext:
+        job = attempt.job
+        event = job.delivery.event
+        return JobContext(
+            deliveries=(Delivery(event, event.topic, False, is_job=True),),
+            handler=event.topic,
+            attempt=job.attempt,
+            fencing_token=job.fencing_token,
+            cluster_id=job.cluster_id,
+            log=WorkerLog(event.revision, attempt),
+            traceparent=job.traceparent,
+            clients=self._clients,
+            job=attempt,
+            queue=job.queue,
+        )
+
+
+class _Call:
+    """The part of an attempt that runs in another thread, and so may outlast a cancellation."""
+
+    wait: Callable[[], Awaitable[object]] | None = None
+
+
+async def _await_on_asyncio(
+    function: Callable[[], Awaitable[Outcome]], loop: AbstractEventLoop | None, call: _Call
+) -> Outcome:
+    from tremula.runtime.tasks.asyncio_thread import AsyncioTask  # slow to import
+
+    async def run() -> Outcome:
+        try:
+            return await function()
+        except KeyboardInterrupt as error:  # it would stop the program's loop
+            return Failed(error_text(error), cause=error)
+
+    task = AsyncioTask(run, loop)
+    call.wait = task.wait
+    try:
+        await task.wait()
+    except trio.Cancelled:
+        task.cancel()
+        raise
+    outcome: Outcome = task.result()
+    return outcome
+
+
+def _fail_unknown(names: list[str], job: Any) -> None:
+    hint = did_you_mean(job.name, names)
+    raise LookupError(f'this worker has no function for "{job.name}"{hint}')

@@ -1,0 +1,1 @@
+"""Start, watch and replace the processes that run user code. None of it runs here."""

@@ -1,0 +1,87 @@
+"""The supervisor's side of a keeper; `keeper_main` describes their messages."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import time
+from contextlib import suppress
+from math import inf
+
+import trio
+
+from tremula.runtime.processes import process_tree
+from tremula.runtime.runner.protocol import READ_BYTES
+
+
+class KeeperLink:
+    """The socket to one keeper. Times are on trio's clock."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.lease_until = inf
+        self.is_ending = False  # the runner has exited, or is being killed for its lease
+        self.to_monotonic = time.monotonic() - trio.current_time()
+        self._socket = connection
+        self._reports: dict[bytes, int] = {}
+
+    @property
+    def pid(self) -> int | None:
+        """The runner's process id, while it lives."""
+        return None if b"exited" in self._reports else self._reports.get(b"started")
+
+    @property
+    def status(self) -> int:
+        """The runner's exit status. If its keeper is killed, so is the runner."""
+        return self._reports.get(b"exited", -signal.SIGKILL)
+
+    @property
+    def has_expired(self) -> bool:
+        return b"expired" in self._reports
+
+    def set_lease(self, until: float) -> None:
+        """Have the processes killed at this time, unless it is changed before."""
+        if until != self.lease_until:
+            self.lease_until = until
+            self._send("lease", until, until)
+
+    def stop(self, kill_at: float = -inf) -> None:
+        """Have the processes terminated now, and killed at this time."""
+        self._send("stop", kill_at)
+
+    async def wait_ended(self) -> None:
+        """Wait until the runner and its descendants are gone. A cancellation kills them."""
+        with self._socket, suppress(ConnectionError):
+            await self._read_reports()
+        self.is_ending = True
+        if b"ended" not in self._reports:
+            await self._kill_session()
+
+    async def _read_reports(self) -> None:
+        rest = b""
+        while b"ended" not in self._reports:
+            await trio.lowlevel.wait_readable(self._socket)
+            data = self._socket.recv(READ_BYTES)
+            if not data:
+                return
+            *lines, rest = (rest + data).split(b"\n")
+            for word, number in map(bytes.split, lines):
+                self._reports[word] = int(number)
+            if self.has_expired or b"exited" in self._reports:
+                self.is_ending = True
+                self.stop()
+
+    def _send(self, word: str, *times: float) -> None:
+        now = trio.current_time()
+        numbers = " ".join(str(max(each, now) + self.to_monotonic) for each in times)
+        with suppress(OSError):  # It has exited.
+            self._socket.send(f"{word} {numbers}\n".encode())
+
+    async def _kill_session(self) -> None:
+        """Do the work of a keeper that was killed, as far as the processes can still be found."""
+        session = self._reports.get(b"started", -1)
+        tree = process_tree.ProcessTree(lambda process: process.session == session)
+        with trio.move_on_after(process_tree.KILL_WAIT_S):
+            while True:
+                if not tree.kill():
+                    return
+                await trio.sleep(process_tree.POLL_S)

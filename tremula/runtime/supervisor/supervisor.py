@@ -1,0 +1,229 @@
+"""The supervisor: load the code, work on its queues, reload, report health and drain."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import shutil
+import signal
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from importlib.util import cache_from_source
+from math import inf
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from tremula.client import open_trio_client
+from tremula.client.jobs.consumer import Jobs
+from tremula.errors import TremulaError
+from tremula.runtime.calls.logs import log
+from tremula.runtime.queues.worker import Work
+from tremula.runtime.runner.import_state import exclusive_exit_functions
+from tremula.runtime.runner.output_files import shared_files
+from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
+from tremula.runtime.supervisor.health import serve_health
+from tremula.runtime.supervisor.log_thread import log_in_thread
+from tremula.runtime.supervisor.pool import Pool
+from tremula.runtime.supervisor.settings import Program, WorkerError, WorkerSettings
+from tremula.runtime.supervisor.template import Template, linked_working_directory
+from tremula.runtime.tasks.callables import errors_in
+
+WATCH_INTERVAL_S: Final = 0.5
+SLOW_LOAD_S: Final = 10.0
+EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` has elapsed
+ECHO_S: Final = 0.25  # a wrapper script may pass on a signal that this process has received too
+
+
+def supervise(program: Program, settings: WorkerSettings) -> None:
+    """Work until SIGTERM or Ctrl-C, and drain. Raises WorkerError or TremulaError.
+
+    The program's command must call `take_role` before this.
+    """
+
+    async def main() -> None:
+        with trio.open_signal_receiver(*SUPERVISORS_SIGNALS) as signals:
+            async with trio.open_nursery() as nursery:
+                await _Supervisor(program, settings, nursery).run(signals)
+                nursery.cancel_scope.cancel()
+
+    try:
+        with log_in_thread():
+            trio.run(main)
+    except ExceptionGroup as group:  # several queues may fail for one reason
+        raise next(errors_in(group)) from None
+
+
+async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
+    with scope:
+        await trio.sleep(SLOW_LOAD_S)
+        log.warning("still waiting for the import of the code, or for an @on_startup function")
+
+
+def _with_subpackages(folders: Iterable[bytes]) -> set[Path]:
+    found: set[Path] = set()
+    pending = [Path(os.fsdecode(each)) for each in folders]
+    while pending:
+        folder = pending.pop().resolve()
+        if folder not in found:
+            found.add(folder)
+            with suppress(OSError):  # it is being removed
+                pending += [each.parent for each in folder.glob("*/__init__.py")]
+    return found
+
+
+class _Supervisor:
+    def __init__(self, program: Program, settings: WorkerSettings, nursery: trio.Nursery) -> None:
+        self._program = program
+        self._folder = linked_working_directory()
+        self._files = shared_files().share()  # Django has imported some of the code here too
+        self._temporary_folders: list[bytes] = []
+        self._settings = settings
+        self._nursery = nursery
+        self._pool = Pool(settings, nursery)
+        self._workers: dict[str, Work] = {}
+        self._stop = trio.Event()
+        self._error: TremulaError | None = None  # of the first queue that has failed
+        self._loading = trio.CancelScope()
+        self._closing = trio.CancelScope()  # the shut-down callbacks
+        self._closing_by = inf
+        self._is_reload_requested = False
+        self._sources: dict[Path, int] = {}  # the modification times that were last seen
+
+    async def run(self, signals: AsyncIterator[int]) -> None:
+        self._nursery.start_soon(self._obey, signals)
+        if self._settings.health is not None:
+            await self._nursery.start(serve_health, self._settings.health, self._problem)
+        try:
+            async with trio.open_nursery() as working:
+                with self._loading:
+                    await self._keep_loaded(working)
+            if exclusive_exit_functions():
+                atexit._run_exitfuncs()  # after the runners', they might overwrite what those save
+            self._closing.deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
+            with self._closing:
+                await self._pool.close()
+            self._pool.kill()
+            await self._pool.close()
+        finally:
+            if self._pool.template is not None:
+                self._pool.template.close()
+            for folder in self._temporary_folders:
+                shutil.rmtree(folder, ignore_errors=True)
+        if self._error is not None:
+            raise self._error
+
+    def _drain(self) -> None:
+        if not self._stop.is_set():
+            self._closing_by = trio.current_time() + self._settings.drain_s
+            self._stop.set()
+            self._loading.cancel()
+
+    async def _obey(self, signals: AsyncIterator[int]) -> None:
+        stopped_at = inf
+        async for number in signals:
+            now = trio.current_time()
+            if number == signal.SIGHUP:
+                self._is_reload_requested = True
+            elif stopped_at == inf:
+                log.info("waiting for the running jobs; a second signal returns them")
+                stopped_at = now
+                self._drain()
+            elif now > stopped_at + ECHO_S:
+                log.info("returning the running jobs to their queues")
+                self._closing_by = now
+                self._closing.deadline = min(self._closing.deadline, now + EXIT_S_MIN)
+                for worker in self._workers.values():
+                    worker.drain_s = 0
+
+    async def _keep_loaded(self, working: trio.Nursery) -> None:
+        """Load the code, and again whenever needed. A newer change abandons a load that hangs."""
+        await self._load(working)
+        while True:
+            await trio.sleep(WATCH_INTERVAL_S)
+            template = self._pool.template
+            assert template is not None, "it was loaded"
+            if self._has_new_code() or template.is_outdated or not template.is_alive:
+                async with trio.open_nursery() as reloading:
+                    reloading.start_soon(self._reload, working, reloading.cancel_scope)
+                    while not reloading.cancel_scope.cancel_called:
+                        await trio.sleep(WATCH_INTERVAL_S)
+                        if self._has_new_code():
+                            reloading.cancel_scope.cancel()
+
+    async def _reload(self, working: trio.Nursery, reloading: trio.CancelScope) -> None:
+        log.info("loading the code again")
+        current = self._source_times()
+        for path, _ in current.items() - self._sources.items():
+            with suppress(OSError):  # Python would miss a second change within one second
+                os.unlink(cache_from_source(path))
+        self._sources = current
+        self._is_reload_requested = False
+        try:
+            await self._load(working)
+        except (WorkerError, OSError) as error:
+            log.error("%s", error)
+        reloading.cancel()
+
+    def _has_new_code(self) -> bool:
+        return self._is_reload_requested or self._source_times() != self._sources
+
+    def _source_times(self) -> dict[Path, int]:
+        """Cover whole folders, because a function may import its neighbours only when it runs."""
+        times = {}
+        template = self._pool.template
+        folders = template.folders if template and self._settings.reload else ()
+        for folder in _with_subpackages(folders):
+            for path in folder.glob("*.py"):
+                with suppress(OSError):  # an editor is replacing it
+                    times[path] = path.stat().st_mtime_ns
+        return times
+
+    async def _load(self, working: trio.Nursery) -> None:
+        template = Template(self._program.command, self._folder, self._files)
+        warning = trio.CancelScope()
+        self._nursery.start_soon(_warn_of_slow_load, warning)
+        try:
+            await template.load()
+            self._temporary_folders += template.temporary_folders
+            await self._pool.switch_to(template)
+        except BaseException:
+            template.close()
+            raise
+        finally:
+            warning.cancel()
+        self._sources = self._source_times() | self._sources
+        for queue in template.routes.keys() - self._workers.keys():
+            await working.start(self._work, queue)
+        queues = ", ".join(template.routes)
+        log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)
+
+    async def _work(self, queue: str, task_status: trio.TaskStatus[None]) -> None:
+        settings = self._settings
+        endpoints, tls, options = self._program.connection_of(queue)
+        async with open_trio_client(endpoints, tls=tls, options=options) as client:
+            jobs = Jobs(client, queue, concurrency=settings.concurrency)
+            worker = Work(jobs, self._pool, grace_s=settings.grace_s, drain_s=settings.drain_s)
+            self._workers[queue] = worker
+            task_status.started()
+            try:
+                await worker.run(self._stop)
+            except TremulaError as error:  # the jobs of the other queues can still finish
+                log.error("the worker stops, because it cannot work on %s: %s", queue, error)
+                self._error = self._error or error
+                self._pool.kill_jobs_of(queue)
+                self._drain()
+
+    def _problem(self) -> str | None:
+        """Return why the worker cannot take jobs, or None."""
+        template = self._pool.template
+        if self._stop.is_set():
+            return "draining"
+        if template is None or not template.is_alive or not self._workers:
+            return "loading the code"
+        if not self._pool.can_start:
+            return "a process did not start"
+        if not all(worker.is_claiming for worker in self._workers.values()):
+            return "no contact with the cluster"
+        return None
