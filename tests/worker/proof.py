@@ -25,7 +25,7 @@ from tests.waiting import until
 from tests.worker import harmful_jobs
 from tests.worker.processes import SUPERVISED, WorkerProcess
 from tremula import TrioClient, submit
-from tremula.runtime.processes.process_tree import resident_bytes
+from tremula.runtime.processes.resources import resident_bytes
 
 HARMS: Final = ("hang", "spin", "segfault", "leak", "fork", "flood")
 FATAL: Final = {"hang": "no end", "spin": "no end", "fork": "no end", "segfault": "SIGSEGV"}

@@ -21,7 +21,7 @@ from tests.worker.harmful_jobs import act, act_async
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
 from tremula import Client, ClientOptions, JobFailed, open_client
 from tremula.runtime.processes.process_tree import read_strings, send_signal
-from tremula.runtime.supervisor.pool import core_count
+from tremula.runtime.processes.resources import core_count
 
 pytestmark = pytest.mark.slow
 LONG = "90s"

@@ -11,8 +11,10 @@ from tremula.django.tables import create_tables
 from tremula.runtime.runner import FILES_VARIABLE
 
 if FILES_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
+    from tremula.runtime.loading.saved_code import use_saved_code
     from tremula.runtime.runner.output_files import shared_files
 
+    use_saved_code()
     shared_files()
 
 

@@ -39,8 +39,8 @@ def main() -> None:
     options = parser.parse_args()
     if not hasattr(os, "fork"):
         parser.error("this system cannot fork: use client.work, or WSL")
+    from tremula.runtime.processes.resources import core_count
     from tremula.runtime.runner.template_main import take_role
-    from tremula.runtime.supervisor.pool import core_count
     from tremula.runtime.supervisor.supervisor import supervise
 
     logging.basicConfig(level=options.log_level, handlers=[worker_log_handler()])

@@ -150,12 +150,6 @@ def describe_status(status: int | None) -> str:
         return f"killed by signal {-status}"
 
 
-def resident_bytes(pid: int) -> int:
-    """Return the memory that a process occupies, or 0 if that is unknown."""
-    fields = b"".join(read_strings(pid, "statm")).split()
-    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
-
-
 def read_strings(pid: int, name: str) -> list[bytes]:
     """Read the `cmdline` or the initial `environ` of a process. Return [] if that fails."""
     try:

@@ -36,6 +36,8 @@ ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
 """Tells the worker's command to be another process than the supervisor: a role and descriptors."""
 TEMPLATE: Final = "template"
 RUNNER: Final = "runner"
+FORK: Final = b"."
+FORK_SAVED: Final = b"s"  # a runner that imports the code must use `saved_code`
 STOP_SIGNAL: Final = signal.SIGUSR1
 SUPERVISORS_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The other processes ignore these, which service managers and `pkill` send to all of them."""

@@ -19,6 +19,7 @@ from typing import NoReturn
 
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.references import imported_modules, is_user_file, namespace_of
+from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
 from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.processes.keeper_main import CAUGHT, Keeper
@@ -27,7 +28,7 @@ from tremula.runtime.runner import FILES_VARIABLE, generators, import_state
 from tremula.runtime.runner.cleanup import Cleanup
 from tremula.runtime.runner.live_objects import instances
 from tremula.runtime.runner.output_files import flush, shared_files
-from tremula.runtime.runner.protocol import ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
+from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
 from tremula.runtime.runner.runner import flush_output, run_jobs
 from tremula.runtime.supervisor.settings import Handler, Program
 from tremula.runtime.tasks.signal_handlers import replace_handler
@@ -46,6 +47,7 @@ def take_role(program: Program) -> None:
         os.set_inheritable(descriptor, False)
     process_tree.prctl(process_tree.SET_DEATH_SIGNAL, signal.SIGKILL)  # an import may hang
     if role == RUNNER:
+        use_saved_code()
         run_jobs(program, _load(program), Cleanup(is_template=False), *descriptors)
     _load_and_serve(program, descriptors[0])
 
@@ -65,6 +67,8 @@ def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
     flush_output()
     unforkable = import_state.unforkable_state(descriptor)
     obstacle = unforkable or import_state.exclusive_state()
+    if obstacle:
+        save_code([each.function.__module__ for each in handlers])
     with open(descriptor, "wb", closefd=False) as supervisor:
         supervisor.write(_describe(handlers, import_state.detach_temporary_folders()))
     process_tree.prctl(process_tree.SET_DEATH_SIGNAL, 0)
@@ -110,10 +114,15 @@ def _serve(descriptor: int, run: Run, *, only_once: bool = False) -> None:
     for number in SUPERVISORS_SIGNALS:
         replace_handler(number, lambda *_: None)
     try:
-        while descriptors := socket.recv_fds(supervisor, 1, 3)[1]:
+        while True:
+            request, descriptors, _, _ = socket.recv_fds(supervisor, 1, 3)
+            if not descriptors:
+                break
             if os.fork() == 0:
                 supervisor.close()
                 os.close(descriptor)
+                if request != FORK_SAVED:
+                    discard_saved_code()
                 _keep(run, *descriptors)
             for each in descriptors:
                 os.close(each)

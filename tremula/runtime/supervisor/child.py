@@ -6,10 +6,8 @@ left. The exception is an async job that obeys its cancellation and leaves nothi
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
-import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
@@ -23,6 +21,7 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
 from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import FrameReader, pack
+from tremula.runtime.processes.resources import memory_file, resident_bytes
 from tremula.runtime.queues.attempt import LOST, TIMEOUT, Attempt
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Board
@@ -74,7 +73,7 @@ class Child:
         connection, keepers_end = _socket_pair()
         self._keeper = KeeperLink(connection)
         self._runner, runners_end = _socket_pair()
-        with keepers_end, runners_end, _memory_file() as file:
+        with keepers_end, runners_end, memory_file("tremula-board") as file:
             file.truncate(Board.SIZE_BYTES)
             self._board = Board(file.fileno())
             template.fork([keepers_end.fileno(), runners_end.fileno(), file.fileno()])
@@ -144,11 +143,7 @@ class Child:
         limit = self._settings.kill_memory
         if now >= min([self._kill_at, *self._stopping.values()]):
             self.kill()
-        elif (
-            limit
-            and self._keeper.pid is not None
-            and process_tree.resident_bytes(self._keeper.pid) > limit
-        ):
+        elif limit and self._keeper.pid is not None and resident_bytes(self._keeper.pid) > limit:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
     async def run(self) -> None:
@@ -317,10 +312,3 @@ def _socket_pair() -> tuple[socket.socket, socket.socket]:
     ours.setblocking(False)
     theirs.setblocking(True)
     return ours, theirs
-
-
-def _memory_file() -> Any:
-    """Open an anonymous file. A container may have no writable folder."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("tremula-board"), "r+b")
-    return tempfile.TemporaryFile()

@@ -6,7 +6,6 @@ jobs share one for each core.
 
 from __future__ import annotations
 
-import os
 from typing import Final
 
 import trio
@@ -15,6 +14,7 @@ from tremula.client.jobs.handle import Job
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Postponed
+from tremula.runtime.processes.resources import core_count
 from tremula.runtime.queues.attempt import Attempt
 from tremula.runtime.queues.worker import POLL_INTERVAL_S
 from tremula.runtime.runner import protocol
@@ -26,12 +26,6 @@ SUSPECTS_MAX: Final = 10_000  # remembered ids of async jobs whose shared proces
 START_S_MIN: Final = 10.0
 START_FACTOR: Final = 5  # a later process may also take this many times as long as the first
 ISOLATED_MAX: Final = 8  # concurrent processes for such jobs
-
-
-def core_count() -> int:
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
 
 
 class Pool:

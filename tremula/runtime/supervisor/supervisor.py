@@ -19,6 +19,7 @@ from tremula.client import open_trio_client
 from tremula.client.jobs.consumer import Jobs
 from tremula.errors import TremulaError
 from tremula.runtime.calls.logs import log
+from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.queues.worker import Work
 from tremula.runtime.runner.import_state import exclusive_exit_functions
 from tremula.runtime.runner.output_files import shared_files
@@ -48,6 +49,8 @@ def supervise(program: Program, settings: WorkerSettings) -> None:
                 await _Supervisor(program, settings, nursery).run(signals)
                 nursery.cancel_scope.cancel()
 
+    if settings.kill_memory and not resident_bytes(os.getpid()):
+        log.error("--kill-memory has no effect: it needs /proc or ps. Use --max-memory instead")
     try:
         with log_in_thread():
             trio.run(main)
@@ -163,6 +166,8 @@ class _Supervisor:
         try:
             await self._load(working)
         except (WorkerError, OSError) as error:
+            assert self._pool.template is not None, "it was loaded"
+            self._pool.template.keep_code()
             log.error("%s", error)
         reloading.cancel()
 

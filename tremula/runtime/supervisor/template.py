@@ -58,6 +58,7 @@ class Template:
         self.has_starters = False
         self.folders: Sequence[bytes] = ()  # of the user's modules
         self.temporary_folders: Sequence[bytes] = ()  # to remove after the last runner
+        self._fork_request = protocol.FORK
         self._socket, theirs = socket.socketpair()
         theirs.setblocking(True)
         variables = {
@@ -104,10 +105,15 @@ class Template:
     def is_alive(self) -> bool:
         return self._process.poll() is None
 
+    def keep_code(self) -> None:
+        """Give new processes this template's code, because that on disk has failed to load."""
+        self._fork_request = protocol.FORK_SAVED
+        self.is_outdated = False
+
     def fork(self, descriptors: Sequence[int]) -> None:
         """Request a child. If that fails, the other ends of its sockets just close."""
         with suppress(OSError):
-            socket.send_fds(self._socket, [b"."], descriptors)
+            socket.send_fds(self._socket, [self._fork_request], descriptors)
 
     def close(self) -> None:
         """End the process. Its children continue."""
