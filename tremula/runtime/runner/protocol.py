@@ -25,8 +25,8 @@ from __future__ import annotations
 
 import mmap
 import signal
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from tremula.effects import Effect
 from tremula.runtime.calls import outcomes
@@ -45,6 +45,26 @@ FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects th
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
+
+
+RouteKey = tuple[str | None, str | None]
+"""A queue and the names of its jobs, or None and the id of a hook's function."""
+
+
+class Request(NamedTuple):
+    """All that a runner needs for one attempt, as msgpack values."""
+
+    route: RouteKey
+    handler: str  # the name that the context shows
+    deliveries: Sequence[Sequence[Any]]  # from `Delivery.to_wire`
+    attempt: int
+    token: int
+    cluster: tuple[str, Sequence[Any]]  # its id and its ancestors
+    timeout_ms: int | None  # None if the caller stops it in time
+    coalesced: int = 0
+    traceparent: str | None = None
+    queue: str | None = None  # if it runs a job
+    settings: Mapping[str, Any] | None = None  # of a node's built-in handler
 
 
 class Board:

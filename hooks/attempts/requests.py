@@ -1,0 +1,35 @@
+"""Describe an attempt to the process that runs it."""
+
+from hooks.attempts.attempt import Attempt
+from hooks.configuration.definition import BUILT_IN
+from hooks.configuration.python_settings import PythonSettings
+from tremula.events.ancestry import ancestors_of
+from tremula.runtime.runner.protocol import Request, RouteKey
+
+
+def built_in_route(handler_type: str) -> RouteKey:
+    return None, f"built-in:{handler_type}"
+
+
+def request_of(attempt: Attempt) -> Request:
+    """Hot path."""
+    handler = attempt.handler
+    if handler.type in BUILT_IN:
+        route = built_in_route(handler.type)
+        settings = attempt.settings()
+    else:
+        route = None, PythonSettings.of(handler.settings).handler_id
+        settings = None
+    return Request(
+        route=route,
+        handler=handler.name,
+        deliveries=[delivery.to_wire() for delivery in attempt.deliveries],
+        attempt=attempt.number,
+        token=attempt.token,
+        cluster=(attempt.cluster_id, ancestors_of(attempt.cluster_id)),
+        timeout_ms=handler.timeout_ms,
+        coalesced=attempt.coalesced,
+        traceparent=attempt.traceparent,
+        queue=handler.queue if attempt.is_job else None,
+        settings=settings,
+    )
