@@ -76,7 +76,7 @@ IO_MODULES = {
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_timers base blocking on_asyncio on_trio trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime/calls": "alarms context logs tracebacks",
+    "tremula/runtime/calls": "alarms context deadlines logs tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.

@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
     from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
     from tremula.runtime.calls.context import JobContext
-    from tremula.runtime.calls.middleware import job_middleware
+    from tremula.runtime.calls.middleware import hook_middleware, job_middleware
     from tremula.version import VERSION as __version__
     from tremula.workflows.blocking_run import BlockingRun
     from tremula.workflows.decorator import workflow
@@ -183,6 +183,7 @@ __all__ = [
     "effects",
     "errors",
     "hook",
+    "hook_middleware",
     "job",
     "job_middleware",
     "on_shutdown",
@@ -217,7 +218,7 @@ _NAMES_BY_MODULE = {
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
     "tremula.runtime.calls.context": "JobContext",
-    "tremula.runtime.calls.middleware": "job_middleware",
+    "tremula.runtime.calls.middleware": "hook_middleware job_middleware",
     "tremula.workflows.decorator": "workflow",
     "tremula.workflows.blocking_run": "BlockingRun",
     "tremula.workflows.run": "Run",

@@ -1,59 +1,10 @@
-"""The input and the outcome of one attempt to handle an event."""
+"""The input of one attempt to handle an event."""
 
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Any, Protocol
 
 from hooks.configuration.definition import HandlerDefinition
-from tremula.effects import Effect
-from tremula.runtime.api.delivery import Delivery, Exchange
-
-
-class FailureKind(StrEnum):
-    """How an attempt failed."""
-
-    ERROR = "error"  # it raised an exception or exited with an error code
-    TIMEOUT = "timeout"  # it exceeded its timeout
-    CRASH = "crash"  # it crashed its process
-    FILTER = "filter"  # its filter could not be evaluated
-
-
-@dataclass(frozen=True, slots=True)
-class Succeeded:
-    """The handler returned. Its effects are not committed yet."""
-
-    effects: tuple[Effect, ...] = ()
-    output: str = ""
-    result: str | bytes | None = None  # jobs only: JSON or bytes
-    exchange: Exchange | None = None  # webhooks only
-
-
-@dataclass(frozen=True, slots=True)
-class Failed:
-    """The attempt failed through its own fault."""
-
-    kind: FailureKind
-    error: str  # human-readable; limited to limits.error_bytes_max
-    final: bool = False  # a retry cannot succeed
-    output: str = ""  # the tail of a command's output, for the history
-    retry_after_ms: int | None = None  # the minimum delay before the next attempt
-    hold_handler_ms: int | None = None  # pause the whole handler this long; 0 means breaker_open_ms
-    exchange: Exchange | None = None  # webhooks only
-    did_not_run: bool = False  # the function returned its work instead of doing it
-    quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
-    retry_in_ms: int | None = None  # replaces the backoff
-    never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
-
-
-@dataclass(frozen=True, slots=True)
-class Postponed:
-    """The handler postponed its job. The attempt does not count."""
-
-    delay_ms: int
-    output: str = ""
-
-
-Outcome = Succeeded | Failed | Postponed
+from tremula.runtime.api.delivery import Delivery
 
 
 class CancelSignal(Protocol):

@@ -10,10 +10,11 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from hooks.attempts.attempt import Attempt, Failed, Outcome, Postponed
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.limits import HookLimits
 from tremula.events.event import ERASED_TEXT
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
 from tremula.values.encoding import keep_tail
 
 IDLE_HANDLERS_MAX: Final = 200

@@ -6,10 +6,11 @@ from typing import Protocol
 
 import trio
 
-from hooks.attempts.attempt import Attempt, Outcome
+from hooks.attempts.attempt import Attempt
 from hooks.configuration.definition import HandlerDefinition
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Outcome
 
 OnEnd = Callable[[Outcome | None], None]
 """Called once with an attempt's outcome, or with None if the attempt was stopped."""

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from hooks.attempts.attempt import Failed, Outcome, Postponed
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
 from tremula.runtime.tasks.tracing import Span
 from tremula.values.traceparent import normalized
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import trio
 
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.known_handlers import find_handler, publish_topics
@@ -29,6 +29,7 @@ from tremula.events.event import Event
 from tremula.events.topics import Pattern, validate_pattern
 from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery, to_delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
 from tremula.values.rejection import Rejection
 
 OPTIONS: Final = ("run", "policy", "limit")
@@ -189,7 +190,7 @@ async def dry_run_attempt(
         cluster_id=service.port.cluster_id,
     )
     outcome: Outcome = Failed(
-        FailureKind.TIMEOUT, "not attempted: the node is stopping its handlers"
+        "not attempted: the node is stopping its handlers", kind=FailureKind.TIMEOUT
     )
     # A runner enforces the timeout itself, unless it is replaced in the meantime.
     limits = service.limits

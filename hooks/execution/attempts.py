@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from hooks.attempts import spans
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.history import History
 from hooks.attempts.job_submission import submission
 from hooks.attempts.runner import Runner, Tasks
@@ -26,6 +26,7 @@ from pubsub.log import read_one
 from tremula.events.event import ERASED_TEXT
 from tremula.groups.failures import Failure, with_failure
 from tremula.runtime.api.delivery import to_delivery, to_redelivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed, Succeeded
 from tremula.runtime.tasks.tracing import Span
 from tremula.values.encoding import keep_tail
 
@@ -248,4 +249,4 @@ def _outside_pattern(attempt: Attempt) -> Failed | None:
     if all(handler.matches(each.topic) for each in attempt.deliveries if each.replayed):
         return None
     error = f'not sent: the event does not match the current pattern "{handler.pattern.text}"'
-    return Failed(FailureKind.FILTER, error, final=True, never_blocks=True)
+    return Failed(error, kind=FailureKind.FILTER, final=True, never_blocks=True)

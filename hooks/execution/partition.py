@@ -19,12 +19,12 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
-from hooks.attempts.attempt import Failed
 from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
 from tremula.groups.failures import Failure, to_wire
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
 
 

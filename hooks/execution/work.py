@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from hooks import routing
-from hooks.attempts.attempt import Failed, FailureKind, Outcome, Postponed
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure, OrderBy
@@ -33,6 +32,7 @@ from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
 from tremula.values.encoding import keep_tail
 
 DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]
@@ -392,7 +392,7 @@ class HandlerWork:
             return decision.matches, None
         self.metrics.filter_failures += 1
         error = keep_tail(f"filter: {decision.detail}", self._limits.error_bytes_max)
-        return True, Failed(FailureKind.FILTER, error, final=True)
+        return True, Failed(error, kind=FailureKind.FILTER, final=True)
 
     def _refilter(self, item: Item, now_ms: int) -> None:
         """Evaluate the current filter again for an event that blocks its key.

@@ -5,10 +5,10 @@ from math import inf
 
 import trio
 
-from hooks.handlers.inprocess import LOOP_ADVICE, failed
 from hooks.limits import HookLimits
 from hooks.registry import Function
 from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
 from tremula.runtime.loading.loop_choice import choose_loop
 from tremula.runtime.loading.references import References
 from tremula.runtime.tasks.callables import is_async, resolve
@@ -69,7 +69,7 @@ class Callbacks:
                     await run_in_asyncio(rest)
                 return None
         except (Exception, SystemExit) as error:
-            return f"callback {name} failed: {failed(error, self._limits, advice).error}"
+            return f"callback {name} failed: {with_loop_advice(failure_of(error), advice).error}"
         return (
             f"callback {name} timed out: shorten it, or raise [limits.hooks] host_callbacks_ms_max"
         )

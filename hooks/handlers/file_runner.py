@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
@@ -31,6 +31,7 @@ from hooks.replicated import registrations
 from hooks.templates.store import KEY, MEMBERS, PREFIX, Query, RenderError, Store, TooMuchData, View
 from pubsub import groups, history
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.processes.process_tree import describe_status
 from tremula.values.encoding import keep_tail, shorten
 
@@ -187,7 +188,7 @@ class FileRunner(Runner):
                 update = await self._updater.update(file, partial(self._audit, name, cause))
             except (RenderError, WriteError, CommandError) as error:
                 self._record_failure(name, error)
-                return Failed(FailureKind.ERROR, shorten(str(error), self._limits.error_bytes_max))
+                return Failed(shorten(str(error), self._limits.error_bytes_max))
         if self._errors.pop(name, None) is not None:
             self._report_problem(name, None)
         self._log_omissions(handler, update.rendering.omitted)

@@ -15,10 +15,8 @@ From the host to the node:
      files, start-up errors, whether it has callbacks]
     [STOPPED]                       the shut-down callbacks have ended
     [REFUSED, text]                 instead of READY: the modules failed to load
-    [DONE, id, effects, result, exchange]
-    [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run, quoted, retry_in_ms]
+    [DONE, id, outcome]
     [STUCK, id]                     a sync handler is past its timeout; only a kill stops it
-    [POSTPONED, id, delay_ms]
     [LOG, level, message, fields, id]
     [JOB_OUTPUT, id, text, percent or nil]    a job's progress
 
@@ -37,7 +35,7 @@ from typing import Final
 from tremula.runtime.processes.frames import FrameReader as FrameReader
 from tremula.runtime.processes.frames import pack as pack
 
-VERSION: Final = 11
+VERSION: Final = 12
 
 START: Final = 1
 RUN: Final = 2
@@ -46,10 +44,8 @@ STOP: Final = 4
 READY: Final = 10
 REFUSED: Final = 11
 DONE: Final = 12
-FAILED: Final = 13
 STUCK: Final = 14
 LOG: Final = 15
 LOADING: Final = 16
-POSTPONED: Final = 17
 JOB_OUTPUT: Final = 18
 STOPPED: Final = 19

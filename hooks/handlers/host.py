@@ -24,7 +24,7 @@ from typing import Final
 
 import trio
 
-from hooks.attempts.attempt import Attempt, Outcome
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.handlers.host_process import HostProcess, Interrupted, handler_id_of
 from hooks.limits import DEFAULT_LIMITS, HookLimits
@@ -32,6 +32,7 @@ from hooks.ports import ClientFactory, Spawn
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.decorators import LOOP_VARIABLE, Loop
+from tremula.runtime.calls.outcomes import Outcome
 
 
 class HostNotStarted(Exception):

@@ -26,26 +26,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from hooks.attempts.attempt import Outcome, Postponed, Succeeded
 from hooks.handlers import frames
 from hooks.handlers.callbacks import Callbacks
-from hooks.handlers.inprocess import (
-    async_call,
-    call_async,
-    call_sync,
-    context_class,
-    failed,
-    no_function,
-    resumed,
-)
+from hooks.handlers.inprocess import no_function
 from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.registry import Function, Registry
 from tremula.events.ancestry import ClusterId
 from tremula.runtime.api.context import Clients, HookContext, Origin
 from tremula.runtime.api.decorators import CALLBACKS, Loop
-from tremula.runtime.api.delivery import Delivery, Exchange
+from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import TryAgain
+from tremula.runtime.calls.attempt import call_async, call_sync
+from tremula.runtime.calls.context import JobContext, attach, context_class
+from tremula.runtime.calls.deadlines import Deadline
+from tremula.runtime.calls.failures import failure_of
+from tremula.runtime.calls.limits import within_limits
+from tremula.runtime.calls.outcomes import Outcome, outcome_to_wire
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
 from tremula.runtime.tasks.callables import is_async
 from tremula.runtime.tasks.signal_handlers import replace_handler
@@ -342,7 +339,7 @@ class _Server:
             if self._loops[handler_id] == "asyncio" and self._asyncio is None:
                 from hooks.handlers.asyncio_attempts import AsyncioAttempts  # slow to import
 
-                self._asyncio = AsyncioAttempts(self._limits, self._end_on_asyncio)
+                self._asyncio = AsyncioAttempts(self._end_on_asyncio)
             return self._loops[handler_id]
 
     def _dispatch(
@@ -379,16 +376,19 @@ class _Server:
             if message[0] == frames.RUN:
                 _, attempt_id, handler_id, name, *fields = message
                 function = self._registry.functions[handler_id]
-                context = self._context(attempt_id, name, None, fields)
-                function = async_call(function, context)
-                self._asyncio.start(function, attempt_id, context, fields[4], time.monotonic())
+                context = self._context(attempt_id, name, fields)
+                deadline = Deadline(fields[4], time.monotonic)
+                attempt = call_async(function, context, deadline.is_overdue)
+                self._asyncio.start(attempt, attempt_id, context, deadline)
             elif message[0] == frames.CANCEL:
                 self._asyncio.cancel(message[1])
 
-    def _end_on_asyncio(self, attempt_id: int, outcome: Outcome) -> None:
+    def _end_on_asyncio(self, attempt_id: int, context: HookContext, outcome: Outcome) -> None:
         assert self._asyncio is not None, "this is its loop"
         self._job_channels.pop(attempt_id, None)
-        self._results.add(self._pack_outcome(attempt_id, outcome), self._asyncio.loop.call_soon)
+        self._results.add(
+            self._pack_outcome(attempt_id, outcome, context), self._asyncio.loop.call_soon
+        )
 
     def _on_messages(self, nursery: trio.Nursery, messages: list[tuple[Any, ...]]) -> None:
         for message in messages:
@@ -422,61 +422,48 @@ class _Server:
         while self._starting:
             function, (_, attempt_id, _, name, *fields) = self._starting.popleft()
             self._ensure_task(nursery)
-            due = trio.current_time() + fields[4] / 1000
-            context = self._context(attempt_id, name, trio.CancelScope(deadline=due), fields)
-            if fields[-2] is None:  # it is not built in
-                function = async_call(function, context)
-            await self._run_async(function, attempt_id, context, fields[4])
+            context = self._context(attempt_id, name, fields)
+            deadline = Deadline(fields[4], time.monotonic)
+            attempt = call_async(function, context, deadline.is_overdue)
+            await self._run_async(attempt, attempt_id, context, deadline)
 
     async def _run_async(
-        self, function: Function, attempt_id: int, context: HookContext, timeout_ms: int
+        self, attempt: Awaitable[Outcome], attempt_id: int, context: HookContext, deadline: Deadline
     ) -> None:
-        self._scopes[attempt_id] = context.cancel_scope
-        outcome = await call_async(function, context, timeout_ms, self._limits)
+        self._scopes[attempt_id] = scope = trio.CancelScope()
+        attach(context, scope=scope)
+        if context.cancelled:
+            scope.cancel()
+        outcome = await deadline.under_trio(attempt, context)
         del self._scopes[attempt_id]
         self._job_channels.pop(attempt_id, None)
-        self._results.add(self._pack_outcome(attempt_id, outcome, context.exchange))
+        self._results.add(self._pack_outcome(attempt_id, outcome, context))
 
     def _run_sync(
         self, function: Function, attempt_id: int, handler_id: str, name: str, *fields: Any
     ) -> None:
-        context, started = self._context(attempt_id, name, None, fields), time.monotonic()
-        outcome = call_sync(function, context, self._limits)
+        context = self._context(attempt_id, name, fields)
+        deadline = Deadline(fields[4], time.monotonic)
+        try:
+            outcome = call_sync(function, context, deadline.is_overdue)
+        except BaseException as error:
+            outcome = failure_of(error)
         if not self._threads.end(attempt_id):
             self._job_channels.pop(attempt_id, None)
         elif isinstance(outcome, Outcome):
             self._job_channels.pop(attempt_id, None)
-            self._pipes.write_batched(self._pack_outcome(attempt_id, outcome))
+            self._pipes.write_batched(self._pack_outcome(attempt_id, outcome, context))
         elif self._loop_of(handler_id) == "asyncio" and self._asyncio is not None:
             self._asyncio.loop.call_soon_threadsafe(
-                self._asyncio.start, lambda _: outcome, attempt_id, context, fields[4], started
+                self._asyncio.start, outcome, attempt_id, context, deadline
             )
         else:
-            self._start_task(
-                partial(self._resume, outcome, attempt_id, context, fields[4], started)
-            )
+            self._start_task(partial(self._run_async, outcome, attempt_id, context, deadline))
 
-    async def _resume(
-        self,
-        awaitable: Awaitable[object],
-        attempt_id: int,
-        context: HookContext,
-        timeout_ms: int,
-        started: float,
-    ) -> None:
-        """Await what a sync handler returned, for the rest of its timeout."""
-        left_s = timeout_ms / 1000 - (time.monotonic() - started)
-        scope = trio.CancelScope(deadline=trio.current_time() + left_s)
-        if context.cancelled:
-            scope.cancel()
-        await self._run_async(resumed(awaitable, context, scope), attempt_id, context, timeout_ms)
-
-    def _context(
-        self, attempt_id: int, name: str, scope: trio.CancelScope | None, fields: Sequence[Any]
-    ) -> HookContext:
-        deliveries, attempt, token, cluster_id, _, coalesced, traceparent, _, queue = fields
+    def _context(self, attempt_id: int, name: str, fields: Sequence[Any]) -> HookContext:
+        deliveries, attempt, token, cluster_id, _, coalesced, traceparent, built_in, queue = fields
         deliveries = tuple(map(Delivery.from_wire, deliveries))
-        return context_class(deliveries[-1], queue)(
+        return context_class(deliveries[-1], None if built_in else queue)(
             deliveries=deliveries,
             handler=name,
             attempt=attempt,
@@ -485,27 +472,18 @@ class _Server:
             log=_PipeLog(self._pipes, name, attempt_id),
             coalesced=coalesced,
             traceparent=traceparent,
-            scope=scope,
             clients=self._clients,
             job=self._job_channels.get(attempt_id),
         )
 
     def _pack_outcome(
-        self, attempt_id: int, outcome: Outcome, exchange: Sequence[Exchange] = ()
+        self, attempt_id: int, outcome: Outcome, context: HookContext | None = None
     ) -> bytes:
-        last = exchange[-1] if exchange else None
-        if isinstance(outcome, Succeeded):
-            try:
-                effects = [effect.to_wire() for effect in outcome.effects]
-                return frames.pack(frames.DONE, attempt_id, effects, outcome.result, last)
-            except (ValueError, TypeError, OverflowError, RecursionError) as error:
-                outcome = failed(error, self._limits)
-        if isinstance(outcome, Postponed):
-            return frames.pack(frames.POSTPONED, attempt_id, outcome.delay_ms)
-        fields = (outcome.kind.value, outcome.error, outcome.final)
-        pauses = (outcome.retry_after_ms, outcome.hold_handler_ms)
-        rest = (last, outcome.did_not_run, outcome.quoted, outcome.retry_in_ms)
-        return frames.pack(frames.FAILED, attempt_id, *fields, *pauses, *rest)
+        try:
+            outcome = within_limits(outcome, self._limits, is_job=isinstance(context, JobContext))
+            return frames.pack(frames.DONE, attempt_id, outcome_to_wire(outcome))
+        except (ValueError, TypeError, OverflowError, RecursionError) as error:
+            return self._pack_outcome(attempt_id, failure_of(error))
 
 
 def main() -> None:

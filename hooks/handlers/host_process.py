@@ -15,15 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from hooks.attempts.attempt import (
-    Attempt,
-    Failed,
-    FailureKind,
-    JobOutput,
-    Outcome,
-    Postponed,
-    Succeeded,
-)
+from hooks.attempts.attempt import Attempt, JobOutput
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from hooks.configuration.sections import LoadProblem
@@ -34,10 +26,15 @@ from hooks.limits import HookLimits
 from hooks.ports import Spawn
 from hooks.processes.command import signal_group
 from hooks.registry import RegisteredFunction
-from tremula.effects import Effect
 from tremula.events.ancestry import ancestors_of
 from tremula.runtime.api.context import Log
 from tremula.runtime.calls.logs import format_line
+from tremula.runtime.calls.outcomes import (
+    Failed,
+    FailureKind,
+    Outcome,
+    outcome_from_wire,
+)
 from tremula.runtime.processes.process_tree import describe_status
 from tremula.runtime.tasks.callback_result import CallbackResult
 
@@ -265,11 +262,11 @@ class HostProcess:
             if attempt_id == self._blamed or (alone and self._overdue):
                 self._on_crash_blamed(call.handler_id)
                 text = "killed at its timeout: it did not return"
-                call.finish(Failed(FailureKind.TIMEOUT, text, output=call.output))
+                call.finish(Failed(text, kind=FailureKind.TIMEOUT, output=call.output))
             elif alone and self._blamed is None:
                 self._on_crash_blamed(call.handler_id)
                 text = f"the handler host died: {describe_status(status)}"
-                call.finish(Failed(FailureKind.CRASH, text, output=call.output))
+                call.finish(Failed(text, kind=FailureKind.CRASH, output=call.output))
             else:
                 call.finish(Interrupted(suspect=self._blamed is None and exited_unprompted))
         if exited_unprompted and self._problem is None:
@@ -297,14 +294,10 @@ class HostProcess:
     def _on_message(self, message: tuple[Any, ...]) -> None:
         kind = message[0]
         if kind == frames.DONE:
-            if call := self._calls.pop(message[1], None):
-                effects = tuple([Effect(name, tuple(args)) for name, args in message[2]])
-                call.finish(Succeeded(effects, call.output, message[3], message[4]))
-        elif kind == frames.FAILED:
-            if call := self._calls.pop(message[1], None):
-                failure, error, final, *rest = message[2:]
-                failed = Failed(FailureKind(failure), error, final, call.output, *rest)
-                call.finish(failed)
+            if call := self._calls.get(message[1]):
+                outcome = outcome_from_wire(message[2], call.output)
+                del self._calls[message[1]]
+                call.finish(outcome or Interrupted(suspect=False))
         elif kind == frames.STUCK:
             if message[1] in self._calls:
                 self._blamed = message[1]
@@ -314,9 +307,6 @@ class HostProcess:
             self._on_job_output(message[4], format_line(message[2], fields), None)
         elif kind == frames.JOB_OUTPUT:
             self._on_job_output(*message[1:])
-        elif kind == frames.POSTPONED:
-            if call := self._calls.pop(message[1], None):
-                call.finish(Postponed(message[2], call.output))
         elif kind == frames.LOADING:
             self._loading = f": it was at {message[1]}"
             self._problem = _NO_MESSAGE + self._loading

@@ -19,15 +19,7 @@ from typing import Final
 
 import trio
 
-from hooks.attempts.attempt import (
-    Attempt,
-    Failed,
-    FailureKind,
-    JobOutput,
-    Outcome,
-    Postponed,
-    Succeeded,
-)
+from hooks.attempts.attempt import Attempt, JobOutput
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import ShellRules
@@ -40,6 +32,7 @@ from hooks.processes.command import Command
 from hooks.processes.watchdog import Watchdog
 from tremula.events.ancestry import event_id
 from tremula.runtime.api.context import Log
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed, Succeeded
 from tremula.runtime.processes.process_tree import describe_status
 from tremula.runtime.tasks import tracing
 from tremula.values import exact_json
@@ -67,7 +60,7 @@ class ShellRunner(Runner):
     async def execute(self, attempt: Attempt) -> Outcome:
         settings = ShellSettings.of(attempt.handler.settings)
         if refusal := self.rules.refusal(settings):
-            return Failed(FailureKind.ERROR, refusal, final=True)
+            return Failed(refusal, final=True)
         started_at = trio.current_time()
         command = Command(
             [*ulimit_prefix(settings), *command_line(settings)],
@@ -169,7 +162,7 @@ class ShellRunner(Runner):
         stderr = errors.text().strip() if errors else ""
         text = f"{what}: {stderr}" if stderr else what
         error = keep_tail(text, self.limits.error_bytes_max)
-        return Failed(kind, error, final, output, quoted=stderr)
+        return Failed(error, kind=kind, final=final, output=output, quoted=stderr)
 
 
 def command_line(settings: ShellSettings) -> list[str]:

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from hooks.attempts import spans
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.history import History
 from hooks.attempts.job_submission import delivery_of
 from hooks.attempts.runner import Runner
@@ -24,7 +24,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from tremula.client.jobs.handle import Job
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
-from tremula.runtime.calls import outcomes
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 
 NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""
@@ -78,7 +78,7 @@ class JobAttempts:
         try:
             delivery, coalesced = delivery_of(job.delivery.event)
         except ValueError as error:
-            return Failed(FailureKind.ERROR, str(error), final=True)
+            return Failed(str(error), final=True)
         if job.timeout_ms is not None:
             handler = replace(handler, timeout_ms=job.timeout_ms)
         span = job.start_span()
@@ -118,9 +118,7 @@ class JobAttempts:
                 error=outcome.error,
             )
             policy = self._runners[handler.type].job_policy(attempt)
-            retry = outcomes.Failed(outcome.error, outcome.final, outcome.retry_in_ms)
-            retry = retry.under(policy, job.delivery.event, job.attempt)
-            outcome = replace(outcome, final=retry.is_final, retry_in_ms=retry.retry_in_ms)
+            outcome = outcome.under(policy, job.delivery.event, job.attempt)
         return outcome
 
     async def _report_outcome(
@@ -128,7 +126,7 @@ class JobAttempts:
     ) -> None:
         if isinstance(outcome, Succeeded):
             try:
-                await job._complete_encoded(outcomes.Completed(outcome.result, outcome.effects))
+                await job._complete_encoded(outcome)
             except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
                 await job.give_up(error)
                 raise Rejected("malformed", error.message()) from None

@@ -10,12 +10,12 @@ from typing import Final
 
 import trio
 
-from hooks.attempts.attempt import Failed, Outcome
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.limits import RECEIVER_ERROR_BYTES_MAX
 from hooks.ports import ClusterPort, Unavailable
 from hooks.webhooks.failure_state import is_failing
+from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.values.encoding import keep_tail
 
 REPORTS_PER_PERIOD: Final = 50

@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 import trio
 
-from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.attempts.runner import Runner
 from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
@@ -17,6 +16,7 @@ from tests.hooks.callable_kinds import NOT_RUN, REFUSED, RUNNABLE
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.effects import put
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
 
 @pytest.fixture(params=["inline", "host"])

@@ -5,10 +5,13 @@ from typing import Any
 import pytest
 
 from cluster.core.machine.registry import OPERATIONS
-from hooks.handlers.inprocess import check_effects
 from hooks.limits import HookLimits
-from tremula import effects
+from tremula import HookContext, effects
 from tremula.effects import Effect
+from tremula.runtime.calls.attempt import call_sync
+from tremula.runtime.calls.limits import within_limits
+from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 
 LIMITS = HookLimits(effects_per_event_max=2, effects_bytes_max=1000)
 
@@ -88,21 +91,34 @@ def test_invalid_argument_raises_in_the_handler(
         getattr(effects, name)(*arguments, **options)
 
 
+def outcome_of(returned: object) -> Outcome:
+    context = HookContext(
+        deliveries=(),
+        handler="h",
+        attempt=1,
+        fencing_token=1,
+        cluster_id="c",
+        log=WorkerLog(1, None),
+    )
+    outcome = call_sync(lambda _: returned, context)
+    assert isinstance(outcome, Outcome)
+    return within_limits(outcome, LIMITS)
+
+
 @pytest.mark.parametrize(
     "returned",
     [17, "put", {"put": 1}, [None], [effects.put("k", b"")] * 3, [effects.put("k", bytes(2000))]],
 )
 def test_invalid_return_value_is_rejected(returned: object) -> None:
     """A handler's return value is rejected if it is not made of effects or exceeds the limits."""
-    with pytest.raises((TypeError, ValueError)):
-        check_effects(returned, LIMITS)
+    assert isinstance(outcome_of(returned), Failed)
 
 
 def test_none_one_effect_and_lists_are_accepted() -> None:
     """`None` and `[]` mean no effects, and a single effect needs no list."""
-    assert check_effects(None, LIMITS) == check_effects([], LIMITS) == ()
+    assert outcome_of(None) == outcome_of([]) == Succeeded()
     single = effects.put("k", b"")
-    assert check_effects([single], LIMITS) == check_effects(single, LIMITS) == (single,)
+    assert outcome_of([single]) == outcome_of(single) == Succeeded((single,))
 
 
 def test_transaction_accepts_effects_and_raw_rows() -> None:

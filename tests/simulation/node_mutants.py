@@ -32,7 +32,6 @@ from cluster.core.members.address_book import AddressBook
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.core import Core
 from cluster.core.raft.sqlite_log import SqliteLog
-from hooks.attempts.attempt import Failed, Succeeded
 from hooks.execution.partition import Item, PartitionWork
 from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.service import HookService
@@ -50,6 +49,7 @@ from tremula.events.addressing import ADDRESSED
 from tremula.groups.assignment import Partition, assign
 from tremula.limits.events import DELAYED_PUBLISHED_MAX
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Succeeded
 from tremula.values.rejection import Rejection
 
 

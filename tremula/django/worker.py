@@ -33,7 +33,7 @@ from tremula.jobs.definition import Policy, parse_policy
 from tremula.runtime.api.decorators import on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
-from tremula.runtime.calls.logs import CURRENT_JOB, log
+from tremula.runtime.calls.logs import CURRENT, log
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
 from tremula.runtime.queues.attempt import WorkerChannel
 from tremula.runtime.queues.worker import (
@@ -70,8 +70,8 @@ class Worker:
 
     def run_task(self, _job: object) -> object:
         """The job function of this queue."""
-        job = CURRENT_JOB.get()
-        assert job is not None, "the runtime has set it"
+        job = CURRENT.get()
+        assert isinstance(job, JobContext), "the runtime has set it"
         payload = results.decode_payload(job.data)
         alias = str(payload.get("backend", self._backend.alias))
         if alias != self._backend.alias and alias in tremula_backends():
@@ -180,7 +180,7 @@ class Worker:
             results.add_error(result, failure)
             results.update(result, "FAILED", finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
-            return Failed(failure, is_final=True, cause=error, is_logged=True)
+            return Failed(failure, final=True, cause=error, is_logged=True)
         else:
             if job.decided or (job.leased is not None and job.leased.delivery.is_settled):
                 return None  # it has called `context.job.fail` or the like

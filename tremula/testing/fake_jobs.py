@@ -11,7 +11,7 @@ from tremula.events.publisher import job_content
 from tremula.groups.failures import Failure
 from tremula.jobs.states import dropped_result_note, priority_of, rank_of
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
-from tremula.runtime.calls.outcomes import Completed, Outcome, Postponed
+from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
 
 NOT_SUPPORTED: Final = "not_supported"
 _DEFAULT_ATTEMPTS: Final = 5  # of a queue
@@ -164,7 +164,7 @@ class FakeJobs:
 
     def settle(self, job: SubmittedJob, outcome: Outcome) -> None:
         """End the attempt of a running job."""
-        if isinstance(outcome, Completed):
+        if isinstance(outcome, Succeeded):
             self.update(job.id, state="completed", result=outcome.result, ended_ms=now_ms())
         elif isinstance(outcome, Postponed):
             self.update(job.id, state="scheduled", attempt=job.attempt - 1)
@@ -172,7 +172,7 @@ class FakeJobs:
             failure = Failure(job.attempt, job.started_ms, now_ms(), outcome.error)
             self.update(job.id, state="scheduled", failures=(*job.failures, failure))
             attempts_max = job.options.get("max_attempts") or _DEFAULT_ATTEMPTS
-            if outcome.is_final or job.attempt >= attempts_max:
+            if outcome.final or job.attempt >= attempts_max:
                 self.update(job.id, state="dead", ended_ms=now_ms())
 
     def _in(self, queue: str) -> list[SubmittedJob]:

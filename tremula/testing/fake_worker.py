@@ -18,10 +18,10 @@ from tremula.errors import DefiniteError
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Origin
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.attempt import await_job, call_job
+from tremula.runtime.calls.attempt import call_async, call_sync
 from tremula.runtime.calls.context import JobContext, attach
 from tremula.runtime.calls.logs import WorkerLog
-from tremula.runtime.calls.outcomes import POLICY_PREFIX, Completed, Failed, Outcome
+from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Outcome, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.routes import Routes, policy_of
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
@@ -78,14 +78,14 @@ class FakeAttempt:
                 stack.enter_context(patch("django.db.close_old_connections"))
                 stack.enter_context(patch("tremula.django.worker.checked_connections", nullcontext))
             try:
-                return call_job(self.function, self._context)
+                return call_sync(self.function, self._context)
             except BaseException as error:
                 return Failed(error_text(error), cause=error)
 
     async def finish(self, begun: Awaitable[Outcome] | None) -> Outcome:
         """Await an async function, or what `call` has returned, on the current loop."""
         try:
-            return await self._await(begun or await_job(self.function, self._context))
+            return await self._await(begun or call_async(self.function, self._context))
         except BaseException as error:
             if _is_caller_cancelled(error):
                 with self._state.lock:  # a worker that stops returns its job too
@@ -112,11 +112,11 @@ class FakeAttempt:
         """Commit the outcome together with its effects."""
         __tracebackhide__ = True
         with self._state.lock:
-            if isinstance(outcome, Completed) and outcome.effects:
+            if isinstance(outcome, Succeeded) and outcome.effects:
                 try:
                     self._state.apply_atomically(items(outcome.effects))
                 except DefiniteError as error:
-                    outcome = Failed(str(error), is_final=True, cause=error)
+                    outcome = Failed(str(error), final=True, cause=error)
             if isinstance(outcome, Failed):
                 raise_errors = raise_errors or any(map(_ends_the_test, errors_in(outcome.cause)))
                 event = self._context.delivery.event

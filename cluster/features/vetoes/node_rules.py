@@ -21,7 +21,7 @@ from cluster.features.vetoes.gate import OwnRules, VetoGate
 from cluster.features.vetoes.operations import WITH_VERDICT, RuleCache
 from cluster.features.vetoes.rule_calls import RuleCaller
 from cluster.features.vetoes.unchecked_schedules import report_unchecked_schedules
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
 from hooks.conditions import condition
 from hooks.conditions.evaluator import Evaluator
@@ -31,6 +31,7 @@ from hooks.vetoes import state as veto_state
 from hooks.vetoes.rule import DEFINING_FIELDS, Rule, question_header
 from tremula.errors import Malformed
 from tremula.runtime.api.delivery import JSON_TYPE
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 from tremula.values import exact_json
 from tremula.values.rejection import Rejection
 
@@ -207,11 +208,11 @@ class RequestReplyRunner(Runner):
         request = [self._topic, None, body, JSON_TYPE, headers, None, timeout_ms]
         request_id = await self._client.submit(WITH_VERDICT, [None, [], [], "emit", request])
         if isinstance(request_id, Rejection):
-            return Failed(FailureKind.ERROR, str(request_id))
+            return Failed(str(request_id))
         principal = self._client.principal
         reply = await self._replies.wait(request_id, principal, timeout_ms + EXPIRY_MARGIN_MS)
         if not reply:
-            return Failed(FailureKind.TIMEOUT, f"no reply on {self._topic}")
+            return Failed(f"no reply on {self._topic}", kind=FailureKind.TIMEOUT)
         await self._client.propose("reply.forget", [request_id], actor=principal)
         reason = bytes(reply[0]).decode(errors="replace").strip()
-        return Failed(FailureKind.ERROR, reason, final=True) if reason else Succeeded()
+        return Failed(reason, final=True) if reason else Succeeded()

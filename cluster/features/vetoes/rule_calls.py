@@ -17,7 +17,7 @@ from cluster.core.machine.machine import Machine
 from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.features.vetoes.evaluation import Rules, Verdict
 from cluster.features.vetoes.proposed_changes import Item, value_of
-from hooks.attempts.attempt import Attempt, Failed, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.shell_settings import ShellSettings
@@ -28,6 +28,7 @@ from pubsub import history
 from tremula.effects import Effect
 from tremula.events.topics import Pattern
 from tremula.runtime.api.context import Log
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.values.encoding import keep_tail
 
 _EXTERNAL: Final = (HandlerType.SHELL, HandlerType.WEBHOOK)

@@ -20,7 +20,6 @@ from cluster.core.machine.access.grants import Need, first_missing
 from cluster.features.handlers.requests import require_hook_service
 from cluster.features.webhooks import owner_settings
 from cluster.features.webhooks import queries as webhook_queries
-from hooks.attempts.attempt import Failed, Outcome
 from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
 from hooks.configuration.durations import translate, without_unit
@@ -45,6 +44,7 @@ from tremula.client.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from tremula.events.topics import validate_owner
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.values.rejection import Rejection, split_hint
 
 if TYPE_CHECKING:

@@ -32,7 +32,6 @@ from cluster.bench.workload import (
     Requests,
 )
 from cluster.cli.bench import choose_endpoints
-from hooks.attempts.attempt import Succeeded
 from hooks.handlers.inprocess import InlineRunner
 from hooks.registry import Registry
 from tests.hooks.workbench import ListLog, attempt, definition
@@ -40,6 +39,7 @@ from tremula.client import Client
 from tremula.client.call import Done
 from tremula.errors import Timeout
 from tremula.events.event import Event
+from tremula.runtime.calls.outcomes import Succeeded
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1, max_size=50), st.floats(0.1, 100.0))

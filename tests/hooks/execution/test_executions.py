@@ -5,7 +5,6 @@ from typing import Any
 
 from trio.testing import MockClock
 
-from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
 from tests.hooks.execution.test_shaping import FAILURE, one_partition, read, take_all
@@ -17,6 +16,7 @@ from tremula.events.publisher import payload
 from tremula.limits.events import EXECUTED_MAX
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.outcomes import Failed, Succeeded
 
 EXECUTED = "hooks.hook.executed"
 
@@ -39,7 +39,7 @@ def test_executions_are_recorded_in_the_checkpoint() -> None:
     work = one_partition(report_executions=True, retry_count=1, filter='event.key != "no"')
     read(work, (1, "a"), (2, "b"), (3, "no"))
     (first,), (second,) = take_all(work)
-    work.end([first], Failed(FailureKind.ERROR, "no use", final=True), 0, 0.0, 10)
+    work.end([first], Failed("no use", final=True), 0, 0.0, 10)
     work.end([second], FAILURE, 0, 0.0, 20)
     ((again,),) = take_all(work, 1_000)
     work.end([again], Succeeded(), 1_000, 0.0, 30)

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import HoldReason, Item
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
@@ -13,10 +12,11 @@ from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Succeeded
 
 GROUP = "hook.h"
 LIMITS = replace(TIGHT_LIMITS, unsettled_events_max=12)
-FAILURE = Failed(FailureKind.ERROR, "planned")
+FAILURE = Failed("planned")
 MINE = Assignment(GROUP, 0, 1, 0, False)
 
 
@@ -108,7 +108,7 @@ def test_final_failure_is_not_retried() -> None:
     work = one_partition(retry_count=5)
     read(work, (1, "a"))
     (items,) = take_all(work)
-    work.end(items, Failed(FailureKind.ERROR, "no use", final=True), 0, 0.0)
+    work.end(items, Failed("no use", final=True), 0, 0.0)
     assert work.due_ms(0) is None
     assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 1, [], False, 0, [[1, 1, "no use"]]]]
 
@@ -344,7 +344,7 @@ def test_failed_batch_is_retried_one_by_one() -> None:
     work = one_partition(batch_max=4, retry_count=0)
     read(work, (1, "a"), (2, "a"), (3, "b"))
     (batch,) = take_all(work)
-    work.end(batch, Failed(FailureKind.ERROR, "one of them", final=True), 0, 0.0)
+    work.end(batch, Failed("one of them", final=True), 0, 0.0)
     seen: list[int] = []
     while alone := take_all(work, 100 * len(seen) + 200):
         for items in alone:

@@ -6,7 +6,6 @@ from fractions import Fraction
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hooks.attempts.attempt import Succeeded
 from hooks.configuration.terms import Rate
 from hooks.execution.breaker import Breaker
 from hooks.execution.partition import Item
@@ -16,6 +15,7 @@ from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import definition, write_event
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.outcomes import Succeeded
 
 Started = tuple[int, list[int], int]  # start time, revisions, number of coalesced events
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import Item, State
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
@@ -17,12 +16,13 @@ from tests.hooks.workbench import TIGHT_LIMITS, definition
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.outcomes import Failed, Succeeded
 from tremula.values.rejection import Rejection
 
 GROUP = "hook.h"
 PARTITIONS = 4
 LIMITS = TIGHT_LIMITS
-FAILURE = Failed(FailureKind.ERROR, "planned")
+FAILURE = Failed("planned")
 STEPS = 300
 
 

@@ -2,21 +2,21 @@
 
 import pytest
 
-from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
-from hooks.handlers.inprocess import check_effects
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put, txn
 from tremula.limits.events import CHECKPOINT_STEPS_MAX
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.limits import within_limits
+from tremula.runtime.calls.outcomes import Failed, Succeeded
 
 GROUP = "hook.h"
 LIMITS = TIGHT_LIMITS
-FAILURE = Failed(FailureKind.ERROR, "planned")
+FAILURE = Failed("planned")
 
 
 def one_partition(**keys: object) -> HandlerWork:
@@ -213,5 +213,7 @@ def test_a_checkpoint_that_is_too_costly_is_sent_in_halves() -> None:
 def test_a_huge_transaction_fails_the_attempt() -> None:
     """A transaction is one effect, but each of its items is a step."""
     limits = HookLimits()
-    with pytest.raises(ValueError, match="effect_steps_max"):
-        check_effects(txn([], [put("k", b"")] * limits.effect_steps_max), limits)
+    huge = txn([], [put("k", b"")] * limits.effect_steps_max)
+    outcome = within_limits(Succeeded((huge,)), limits)
+    assert isinstance(outcome, Failed)
+    assert "effect_steps_max" in outcome.error

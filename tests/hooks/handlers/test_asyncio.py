@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
@@ -17,6 +16,7 @@ from tests.hooks.handlers.test_host import TIMED_OUT, run, running
 from tests.hooks.workbench import ListLog, attempt, definition
 from tests.waiting import TIMEOUT_S, until
 from tremula import HookContext, hook, put
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Succeeded
 
 HANDLERS = """
 import asyncio, sys, time, trio
@@ -95,7 +95,7 @@ async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
             assert text in outcome.error
         for name in ("sleeps", "returns_coroutine"):
             assert await run(host, name, "0.001") == Succeeded((put("k", "v"),))
-            cancelled = Failed(FailureKind.TIMEOUT, "cancelled at its timeout of 200 ms")
+            cancelled = Failed("cancelled at its timeout of 200 ms", kind=FailureKind.TIMEOUT)
             assert await run(host, name, "600", timeout_ms=200) == cancelled
         assert host.restarts == 0
         assert await run(host, "blocks", timeout_ms=50) == TIMED_OUT

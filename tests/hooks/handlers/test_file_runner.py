@@ -9,12 +9,12 @@ import pytest
 import trio
 import trio.testing
 
-from hooks.attempts.attempt import Failed, Outcome, Succeeded
 from hooks.handlers.file_runner import FileRunner
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import attempt, definition
 from tests.waiting import TIMEOUT_S, until
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 
 HEADER = "# Made by the handler h: changes are overwritten.\n"
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Tasks
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.limits import HookLimits
@@ -19,9 +19,10 @@ from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until
 from tremula.effects import put
 from tremula.runtime.api.decorators import Loop
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
-TIMED_OUT = Failed(FailureKind.TIMEOUT, "killed at its timeout: it did not return")
+TIMED_OUT = Failed("killed at its timeout: it did not return", kind=FailureKind.TIMEOUT)
 SAMPLES = "tests.hooks.sample_handlers"
 
 

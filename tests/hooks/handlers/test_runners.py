@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
 from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
@@ -20,6 +20,7 @@ from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S
 from tremula.effects import put
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 KINDS = ("inline", "host")

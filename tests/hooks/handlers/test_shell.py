@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.configuration.sections import ShellRules
 from hooks.handlers.shell import BASE_ENVIRONMENT, ShellRunner
 from hooks.limits import HookLimits
@@ -17,6 +16,7 @@ from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, writ
 from tests.waiting import TIMEOUT_S, until
 from tremula.events.event import Event
 from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
 LIMITS = HookLimits(shell_grace_ms=200)
 
@@ -100,14 +100,14 @@ async def test_the_exit_code_decides_and_stderr_explains() -> None:
     outcome = await run("echo half done; echo no space left >&2; exit 3", shell=True)
     output = "--- stdout\nhalf done\n--- stderr\nno space left"
     error = "exit status 3: no space left"
-    assert outcome == Failed(FailureKind.ERROR, error, output=output, quoted="no space left")
+    assert outcome == Failed(error, output=output, quoted="no space left")
 
 
 async def test_some_exit_codes_are_final() -> None:
     """Exit codes in `final_exit_codes` are not retried, and all others are."""
     for status, final in ((64, True), (1, False)):
         outcome = await run(f"exit {status}", shell=True, final_exit_codes=[64, 65])
-        assert outcome == Failed(FailureKind.ERROR, f"exit status {status}", final)
+        assert outcome == Failed(f"exit status {status}", final=final)
 
 
 async def test_a_command_that_is_not_there_fails_with_its_name() -> None:
@@ -306,4 +306,4 @@ async def test_a_key_with_a_nul_has_no_variable() -> None:
 async def test_death_by_a_signal_is_named() -> None:
     """A command killed by a signal fails and says which."""
     outcome = await run(f"kill -{signal.SIGSEGV.value} $$", shell=True)
-    assert outcome == Failed(FailureKind.ERROR, "killed by SIGSEGV")
+    assert outcome == Failed("killed by SIGSEGV")

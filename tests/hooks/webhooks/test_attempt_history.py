@@ -8,13 +8,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from hooks.attempts.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.limits import DELIVERIES_KEPT_MAX
 from hooks.replicated import attempt_log
 from pubsub import groups
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.test_stale_definitions import GROUP, Receiver, serving
 from tests.waiting import until
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 
 LARGE_RESPONSE = {"headers": {f"x-{number}": "v" * 100 for number in range(20)}}, b"b" * 1_000
 
@@ -82,7 +83,7 @@ async def test_a_partition_is_handed_over_after_all_its_rows(
     port: FakePort, clock: MockClock
 ) -> None:
     """The rows of failed attempts need several checkpoints, and no finished event waits."""
-    failure = Failed(FailureKind.ERROR, "planned", exchange=LARGE_RESPONSE)
+    failure = Failed("planned", exchange=LARGE_RESPONSE)
     receiver = ScriptedReceiver([(0, failure)] * 200)
     async with serving(port, receiver, partitions=2, retry_pauses=["1h"], breaker_failures=0):
         for number in range(200):
@@ -97,7 +98,7 @@ async def test_a_success_is_recorded_after_any_number_of_failures(
     port: FakePort, clock: MockClock
 ) -> None:
     """The failures fill the queue of rows before a checkpoint is due."""
-    failures = [(0, Failed(FailureKind.ERROR, "planned"))] * DELIVERIES_KEPT_MAX
+    failures = [(0, Failed("planned"))] * DELIVERIES_KEPT_MAX
     receiver = ScriptedReceiver([*failures, (0, Succeeded())])
     settings: Any = {"on_failure": "block", "retry_pauses": ["1ms"], "breaker_failures": 0}
     async with serving(port, receiver, **settings):

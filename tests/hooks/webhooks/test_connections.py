@@ -13,13 +13,13 @@ from functools import partial
 import pytest
 import trio
 
-from hooks.attempts.attempt import Succeeded
 from hooks.outgoing import http_client
 from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import NotSent, Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver
 from tests.hooks.webhooks.test_sending import running, sent, webhook
 from tests.waiting import until
+from tremula.runtime.calls.outcomes import Succeeded
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 

@@ -9,13 +9,13 @@ import pytest
 import trio
 import trio.testing
 
-from hooks.attempts.attempt import Failed, FailureKind, Succeeded
 from hooks.replicated import registrations
 from hooks.webhooks.failure_reports import REPORTS_PER_PERIOD, FailureReporter
 from hooks.webhooks.failure_state import is_failing
 from tests.cluster.entries import Driver
 from tests.hooks.replicated.test_registrations import policy, register
 from tests.hooks.workbench import definition
+from tremula.runtime.calls.outcomes import Failed, Succeeded
 
 if TYPE_CHECKING:
     from hooks.ports import ClusterPort
@@ -109,7 +109,7 @@ async def test_only_consecutive_failures_are_reported() -> None:
     port = Port()
     reporter = FailureReporter(cast("ClusterPort", port))
     handler = definition(name="audit", type="webhook", url="https://a.example")
-    failure, interval_ms = Failed(FailureKind.ERROR, "answered 500"), LIMIT // REPORTS_PER_PERIOD
+    failure, interval_ms = Failed("answered 500"), LIMIT // REPORTS_PER_PERIOD
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reporter.run)
         for _ in range(1_000):
@@ -131,7 +131,7 @@ async def test_success_resets_a_failure_report_that_is_not_applied_yet() -> None
     port = Port()
     reporter = FailureReporter(cast("ClusterPort", port))
     handler = definition(name="audit", type="webhook", url="https://a.example")
-    failure = Failed(FailureKind.ERROR, "answered 500")
+    failure = Failed("answered 500")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reporter.run)
         for outcome in (failure, failure, Succeeded()):

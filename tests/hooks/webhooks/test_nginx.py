@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from hooks.attempts.attempt import Failed, Succeeded
 from tests.hooks.webhooks.test_sending import running, sent, webhook
 from tests.waiting import until
+from tremula.runtime.calls.outcomes import Failed, Succeeded
 
 NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")
 CONFIGURATION = """

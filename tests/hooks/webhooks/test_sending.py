@@ -18,7 +18,6 @@ import pytest
 import tomli
 import trio
 
-from hooks.attempts.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.configuration.config import parse_hooks
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import parse_handler
@@ -34,6 +33,7 @@ from pubsub.groups import Assignment
 from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.workbench import ListLog, attempt, write_event
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
 SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
 EXAMPLES = Path(__file__).parents[3] / "configs" / "webhooks"
@@ -143,7 +143,7 @@ def test_timeouts_are_retried_on_the_schedule() -> None:
         work.wake(now_ms)
         items = work.take(now_ms)
         assert items
-        work.end(items, Failed(FailureKind.TIMEOUT, "no answer"), now_ms, random=0.5)
+        work.end(items, Failed("no answer", kind=FailureKind.TIMEOUT), now_ms, random=0.5)
         due_ms = work.due_ms(now_ms)
         assert due_ms == now_ms + pause_ms + pause_ms // 20
         now_ms = due_ms

@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks import authors
-from hooks.attempts.attempt import Attempt, Outcome, Succeeded
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
@@ -20,6 +20,7 @@ from tests.cluster.entries import Driver
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.test_state import add, arguments
 from tests.waiting import until
+from tremula.runtime.calls.outcomes import Outcome, Succeeded
 
 GROUP = "hook.ep_shop"
 

@@ -29,15 +29,15 @@ from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MA
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import GiveUp, Snooze, retry_delay_ms
 from tremula.runtime.calls.context import LeasedJobType
-from tremula.runtime.calls.logs import CURRENT_JOB, WorkerLog
+from tremula.runtime.calls.logs import CURRENT, WorkerLog
 from tremula.runtime.calls.logs import log as log
 from tremula.runtime.calls.outcomes import (
     DONE,
     POLICY_PREFIX,
-    Completed,
     Failed,
     Outcome,
     Postponed,
+    Succeeded,
 )
 from tremula.runtime.calls.results import without_result
 from tremula.runtime.calls.tracebacks import error_text as error_text
@@ -147,8 +147,8 @@ class Job(metaclass=LeasedJobType):
     @property
     def log(self) -> Log:
         """Writes to the worker's log and, inside a function of `work`, to the job's."""
-        context = CURRENT_JOB.get()
-        return WorkerLog(self.id, context.job if context and context.id == self.id else None)
+        context = CURRENT.get()
+        return WorkerLog(self.id, context.job if context and context.revision == self.id else None)
 
     @property
     def is_suspect(self) -> bool:
@@ -227,7 +227,7 @@ class Job(metaclass=LeasedJobType):
                 raise
         await self._settle("ack", kept, verdict)
 
-    async def _complete_encoded(self, outcome: Completed) -> None:
+    async def _complete_encoded(self, outcome: Succeeded) -> None:
         """Like `complete`, for what a function returned. A refused result is not an error."""
         await self._settle("ack", *_encode_completion(outcome.result, verdict_of(outcome.effects)))
 
@@ -245,7 +245,7 @@ class Job(metaclass=LeasedJobType):
             self._unstored = error, (verdict or Verdict()).operations or []
             raise
 
-    def _without_result(self, reason: object, effects: Sequence[Any] = ()) -> Completed | Failed:
+    def _without_result(self, reason: object, effects: Sequence[Any] = ()) -> Succeeded | Failed:
         """Log that the result cannot be stored, and return the outcome in its place."""
         self.report_nowait(self.output.take_all())  # ends an incomplete line
         return without_result(
@@ -260,7 +260,7 @@ class Job(metaclass=LeasedJobType):
         try:
             if outcome is DONE:
                 return settle(self, "ack", None, None, None)
-            if isinstance(outcome, Completed):
+            if isinstance(outcome, Succeeded):
                 settle(
                     self,
                     "ack",
@@ -269,13 +269,13 @@ class Job(metaclass=LeasedJobType):
                 )
             elif isinstance(outcome, Postponed):
                 settle(self, "later", outcome.delay_ms, None, None)
-            elif outcome.is_final:
+            elif outcome.final:
                 settle(self, "dead", outcome.error, Verdict(error=outcome.error), None)
             else:
                 settle(self, "nack", [outcome.retry_in_ms, outcome.error], None, None)
         except Fenced:
             log.warning("%r was lost: its lease has ended", self, extra={"job_id": self.id})
-        if not isinstance(outcome, Completed) or outcome.effects:
+        if not isinstance(outcome, Succeeded) or outcome.effects:
             self._holder.expedite()  # further work waits for this outcome
 
     def report_nowait(self, report: Report | None) -> None:
@@ -356,7 +356,12 @@ class Job(metaclass=LeasedJobType):
             elif is_own:
                 is_final = isinstance(error, GiveUp)
                 self.settle_nowait(
-                    Failed(error_text(error), is_final, retry_delay_ms(error), error)
+                    Failed(
+                        error_text(error),
+                        final=is_final,
+                        retry_in_ms=retry_delay_ms(error),
+                        cause=error,
+                    )
                 )
             else:
                 self.settle_nowait(Postponed())

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
+from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.context import JobContext
-from tremula.runtime.calls.logs import CURRENT_JOB, log
+from tremula.runtime.calls.logs import CURRENT, log
 
-_owner: JobContext | None = None
+_owner: HookContext | None = None
 
 
 @cache
@@ -36,7 +37,7 @@ def _watched(set_timer: Callable[..., Any]) -> Callable[..., Any]:
         previous = set_timer(*args)
         left_s, interval_s = signal.getitimer(signal.ITIMER_REAL)
         # A job may extend the program's watchdog, or start a profiler.
-        _owner = CURRENT_JOB.get() if left_s and not (is_programs or interval_s) else None
+        _owner = CURRENT.get() if left_s and not (is_programs or interval_s) else None
         return previous
 
     return set_and_record

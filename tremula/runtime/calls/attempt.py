@@ -1,192 +1,241 @@
-"""Run one attempt: restore the arguments, call the function inside the middleware, and convert
-what it returns or raises to an outcome."""
+"""Run one attempt of a hook or a job: decode the payload, call the function inside the middleware,
+and convert what it returns or raises to an outcome."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
-from dataclasses import FrozenInstanceError
-from functools import partial
-from typing import Any, Self
+from dataclasses import FrozenInstanceError, replace
+from traceback import format_exception
+from typing import Any, ClassVar, Self
 
-from tremula.effects import Effect, WithEffects, are_effects, as_list
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
-from tremula.runtime.api.exceptions import GiveUp, Refused, Retry, Snooze, retry_delay_ms
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import MARK
+from tremula.runtime.api.exceptions import (
+    GiveUp,
+    Refused,
+    Retry,
+    Snooze,
+    Stopped,
+    TryAgain,
+)
 from tremula.runtime.calls.alarms import cancel_alarm, watch_alarms
 from tremula.runtime.calls.context import JobContext
-from tremula.runtime.calls.logs import CURRENT_JOB, capture_logging, log
-from tremula.runtime.calls.middleware import MIDDLEWARE
-from tremula.runtime.calls.outcomes import DONE, Completed, Failed, Outcome, Postponed
-from tremula.runtime.calls.results import encode_job_result, without_result
+from tremula.runtime.calls.failures import failure_of
+from tremula.runtime.calls.logs import CURRENT, capture_logging, log
+from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, Middleware
+from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed
+from tremula.runtime.calls.results import (
+    hook_outcome,
+    job_outcome,
+)
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
-from tremula.runtime.tasks.callables import call_blocking, errors_in, leaves, resolve
+from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
 
 Function = Callable[..., Any]
+IsOverdue = Callable[[], bool]
+"""Returns whether an attempt that was stopped has exceeded its timeout."""
 
 
-def call_job(function: Function, job: JobContext) -> Outcome | Awaitable[Outcome]:
+def call_sync(
+    function: Function, context: HookContext, is_overdue: IsOverdue | None = None
+) -> Outcome | Awaitable[Outcome]:
     """Run a sync function in this thread. If it returns an awaitable, so does this. Hot path.
 
     An exception that stops the attempt from outside, such as a cancellation, propagates.
     """
-    with _Attempt(function, job) as attempt:
+    with _attempt(function, context, is_overdue) as attempt:
         attempt.enter_middleware()
-        returned = call_blocking(partial(_call, function), job)
+        returned = call_blocking(attempt.call, function)
         if returned is not None and inspect.isawaitable(returned):
-            return await_job(function, job, returned)
+            return call_async(function, context, is_overdue, begun=returned)
         attempt.accept(returned)
     return attempt.outcome
 
 
-async def await_job(
-    function: Function, job: JobContext, begun: Awaitable[object] | None = None
+async def call_async(
+    function: Function,
+    context: HookContext,
+    is_overdue: IsOverdue | None = None,
+    *,
+    begun: Awaitable[object] | None = None,
 ) -> Outcome:
-    """Like `call_job`, for an async function, under trio or asyncio."""
-    with _Attempt(function, job) as attempt:
+    """Like `call_sync`, for an async function, under trio or asyncio."""
+    with _attempt(function, context, is_overdue) as attempt:
         attempt.enter_middleware()
-        attempt.accept(await resolve(_call(function, job) if begun is None else begun))
+        attempt.accept(await resolve(attempt.call(function) if begun is None else begun))
     return attempt.outcome
 
 
-def log_failure(job: JobContext, outcome: Outcome) -> None:
-    """Write the full traceback of a failed attempt to the worker's log."""
-    if isinstance(outcome, Failed) and outcome.cause is not None and not outcome.is_logged:
-        error = outcome.cause
-        if isinstance(error, GiveUp):
-            log.warning("%r gave up: %s", job, error, extra={"job_id": job.id})
-        else:
-            log.error("%r failed", job, exc_info=error, extra={"job_id": job.id})
+def log_failure(context: HookContext, outcome: Outcome) -> None:
+    """Write the full traceback of a failed attempt to the log, unless it is there already."""
+    if not isinstance(outcome, Failed) or outcome.cause is None or outcome.is_logged:
+        return
+    error = outcome.cause
+    if not isinstance(context, JobContext):
+        if not isinstance(error, GiveUp | TryAgain):
+            text = "".join(format_exception(error)).rstrip()
+            context.log.warning("handler raised", revision=context.revision, traceback=text)
+    elif isinstance(error, GiveUp):
+        log.warning("%r gave up: %s", context, error, extra={"job_id": context.id})
+    else:
+        log.error("%r failed", context, exc_info=error, extra={"job_id": context.id})
 
 
-def _call(function: Function, job: JobContext) -> object:
-    definition = definition_of(function)
-    if definition is None:
-        return function(job.leased or job)
-    if not definition.arguments:
-        return function(job)
-    if job.event.is_erased:
-        raise Refused("the job's arguments were erased")
-    try:
-        bound = definition.arguments.decode(job.content())
-    except TypeError as error:
-        raise Refused(f"the payload does not fit the function: {error}") from None
-    return function(job, *bound.args, **bound.kwargs)
+class TimedOut(Stopped, TimeoutError):
+    """A timeout, as middleware sees it. The function itself gets `Stopped` or is cancelled."""
 
 
-def _effects_of(returned: object) -> list[Effect] | None:
-    """Return the effects, or None for a result. All but the first may be `[name, arguments]`."""
-    effects = []
-    for item in returned if isinstance(returned, list | tuple) else [returned]:
-        match item:
-            case Effect():
-                effects.append(item)
-            case [str(name), [*arguments]] if effects:
-                effects.append(Effect(name, tuple(arguments)))
-            case _:
-                return None
-    return effects
+def _attempt(function: Function, context: HookContext, is_overdue: IsOverdue | None) -> _Attempt:
+    if isinstance(context, JobContext):
+        return _JobAttempt(function, context, is_overdue)
+    if hasattr(function, MARK):
+        return _HookAttempt(function, context, is_overdue)
+    return _Attempt(function, context, is_overdue)
 
 
 class _Attempt:
-    """The block in which a function runs. Afterwards, `outcome` says how it ended."""
+    """The block in which a function runs. Afterwards, `outcome` says how it ended.
 
-    def __init__(self, function: Function, job: JobContext) -> None:
+    This class runs built-in handlers, such as webhooks. Its subclasses run the user's functions.
+    """
+
+    middleware: ClassVar[Middleware] = {}
+
+    def __init__(
+        self, function: Function, context: HookContext, is_overdue: IsOverdue | None
+    ) -> None:
         self.outcome: Outcome = DONE
         self._function = function
-        self._job = job
-        self._middleware: ExitStack | None = None
-        self._outer_job = CURRENT_JOB.get()
+        self._context = context
+        self._is_overdue = is_overdue
+        self._entered: ExitStack | None = None
+        self._outer_context = CURRENT.get()
 
     def __enter__(self) -> Self:
-        capture_logging()
-        watch_alarms()
-        CURRENT_JOB.set(self._job)
+        CURRENT.set(self._context)
         return self
 
     def enter_middleware(self) -> None:
-        if MIDDLEWARE:
-            self._middleware = ExitStack()
-            for middleware in list(MIDDLEWARE.values()):
-                self._middleware.enter_context(middleware(self._job))
+        if self.middleware:
+            self._entered = ExitStack()
+            for middleware in list(self.middleware.values()):
+                self._entered.enter_context(middleware(self._context))
+
+    def call(self, function: Function) -> object:
+        return function(self._context)
 
     def accept(self, returned: object) -> None:
         """Set the outcome from the function's return value."""
-        if self._job.decided:
-            returned = self._job.decided[0]
-            self._job.decided.clear()
-        if isinstance(returned, Outcome):
-            self.outcome = returned
-        elif returned is not None:
-            self.outcome = self._completion(returned)
+        if returned is not None:
+            self.outcome = hook_outcome(returned)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_stopped = not isinstance(error, Exception | SystemExit | None)
+        is_stopped = error is not None and not isinstance(error, Exception | SystemExit)
         if error is not None and not is_stopped:
             self.outcome = self._outcome_of_error(error)
-        if not is_stopped:  # a snooze is no error for the middleware
-            error = self.outcome.cause if isinstance(self.outcome, Failed) else None
         try:
-            self._exit_middleware(error)
+            if self._entered is not None:
+                self._exit_middleware(self._entered, error if is_stopped else None)
         finally:
-            CURRENT_JOB.set(self._outer_job)
-            cancel_alarm(self._job)
-        if self._job.decided and kind is not None and not is_stopped:
-            self._keep_decision()
+            CURRENT.set(self._outer_context)
+            self._finish(has_raised=error is not None and not is_stopped)
         return not is_stopped
 
-    def _keep_decision(self) -> None:
-        """An exception after `job.complete` or the like cannot undo it, as in `client.work`."""
-        raised = self.outcome
-        with suppress(Refused):
-            self.accept(None)
-            log_failure(self._job, raised)
+    def _finish(self, *, has_raised: bool) -> None:
+        if self._context.exchange and not isinstance(self.outcome, Postponed):
+            self.outcome = replace(self.outcome, exchange=self._context.exchange[-1])
 
-    def _exit_middleware(self, error: BaseException | None) -> None:
-        if self._middleware is None:
-            return
+    def _exit_middleware(self, entered: ExitStack, stop: BaseException | None) -> None:
+        error = self._error_for_middleware(stop)
         try:
             if error is None:
-                self._middleware.close()
+                entered.close()
             else:
-                self._middleware.__exit__(type(error), error, error.__traceback__)
+                entered.__exit__(type(error), error, error.__traceback__)
         except Exception as other:
             # `contextmanager` sets `__traceback__`, which an error with frozen fields refuses.
             if error is None or not isinstance(other, FrozenInstanceError):
                 self.outcome = self._outcome_of_error(other)
 
-    def _completion(self, returned: object) -> Outcome:
-        effects: list[Effect] = []
-        if isinstance(returned, WithEffects):
-            effects = list(as_list(returned.effects))
-            returned = returned.result
-            if not are_effects(effects):
-                raise Refused("the result cannot be stored: expected WithEffects(result, effects)")
-        elif only_effects := _effects_of(returned):
-            return Completed(effects=only_effects)
-        try:
-            return Completed(encode_job_result(self._function, returned), effects)
-        except Exception as error:  # properties and serializers may raise anything
-            if any(isinstance(value, Effect) for value in leaves(returned)):
-                raise Refused(
-                    "effects inside a result are not applied: return only effects, or"
-                    " WithEffects(result, effects)"
-                ) from None
-            return without_result(self._job.event.headers, self._job.log, error, effects)
+    def _error_for_middleware(self, stop: BaseException | None) -> BaseException | None:
+        if stop is None:  # a snooze is no error
+            return self.outcome.cause if isinstance(self.outcome, Failed) else None
+        if self._is_overdue is not None and self._is_overdue():
+            return TimedOut("the attempt exceeded its timeout").with_traceback(user_traceback(stop))
+        return stop
 
     def _outcome_of_error(self, error: BaseException) -> Outcome:
         errors = list(errors_in(error))
         delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
-        if len(delays) == len(errors):
+        if len(delays) == len(errors) and self._context.job is not None:
             return Postponed(max(delays))
-        error.with_traceback(user_traceback(error))
+        return self._failure(error.with_traceback(user_traceback(error)))
+
+    def _failure(self, error: BaseException) -> Failed:
+        return failure_of(error)
+
+
+class _HookAttempt(_Attempt):
+    middleware = HOOK_MIDDLEWARE
+
+    def _finish(self, *, has_raised: bool) -> None:
+        if isinstance(self.outcome, Failed):
+            log_failure(self._context, self.outcome)
+            self.outcome = replace(self.outcome, is_logged=True)
+
+
+class _JobAttempt(_Attempt):
+    middleware = JOB_MIDDLEWARE
+    _context: JobContext
+
+    def __enter__(self) -> Self:
+        capture_logging()
+        watch_alarms()
+        return super().__enter__()
+
+    def call(self, function: Function) -> object:
+        job = self._context
+        definition = definition_of(function)
+        if definition is None:
+            return function(job.leased or job)
+        if not definition.arguments:
+            return function(job)
+        if job.event.is_erased:
+            raise Refused("the job's arguments were erased")
+        try:
+            bound = definition.arguments.decode(job.content())
+        except TypeError as error:
+            raise Refused(f"the payload does not fit the function: {error}") from None
+        return function(job, *bound.args, **bound.kwargs)
+
+    def accept(self, returned: object) -> None:
+        decided = self._context.decided
+        if decided:
+            returned = decided[0]
+            decided.clear()
+        if isinstance(returned, Outcome):
+            self.outcome = returned
+        elif returned is not None:
+            self.outcome = job_outcome(self._function, self._context, returned)
+
+    def _finish(self, *, has_raised: bool) -> None:
+        cancel_alarm(self._context)
+        if has_raised and self._context.decided:  # an exception cannot undo `job.complete`
+            raised = self.outcome
+            with suppress(Refused):
+                self.accept(None)
+                log_failure(self._context, raised)
+
+    def _failure(self, error: BaseException) -> Failed:
+        failed = failure_of(error, error_text)
         if isinstance(error, SystemExit):
-            text = error_text(f"RuntimeError: the function called sys.exit({error.code!r})")
-        else:
-            text = error_text(str(error) if isinstance(error, Refused) else error)
-        is_final = not any(map(self._is_retried, errors))
-        return Failed(text, is_final, retry_delay_ms(error), cause=error)
+            text = f"RuntimeError: the function called sys.exit({error.code!r})"
+            failed = replace(failed, error=error_text(text))
+        return replace(failed, final=not any(map(self._is_retried, errors_in(error))))
 
     def _is_retried(self, error: BaseException) -> bool:
         if isinstance(error, GiveUp):

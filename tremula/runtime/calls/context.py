@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from dataclasses import FrozenInstanceError, dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from tremula.effects import Effect, WithEffects, as_list
 from tremula.jobs.options import JSON, as_json
 from tremula.lazy_imports import trio
 from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Postponed
@@ -127,7 +129,7 @@ class JobContext(HookContext):
         """Like `complete`, but fail the job without further attempts."""
         if self.leased is not None:
             return self.leased.give_up(error)
-        return self._decide(Failed(error_text(error), is_final=True))
+        return self._decide(Failed(error_text(error), final=True))
 
     def __enter__(self) -> Self:
         """`with job:` is accepted, as for a `Job`. The end of the function settles it."""
@@ -190,9 +192,15 @@ def _as_data(result: object) -> object:
     return result
 
 
+def context_class(delivery: Delivery, queue: str | None) -> Callable[..., HookContext]:
+    """Return the constructor of an attempt's context. Hot path."""
+    return partial(JobContext, queue=queue) if delivery.is_job and queue else HookContext
+
+
 def attach(
-    job: JobContext, *, leased: object = None, scope: trio.CancelScope | None = None
+    context: HookContext, *, leased: object = None, scope: trio.CancelScope | None = None
 ) -> None:
     """Set what depends on the event loop. A sync wrapper may have passed the context on."""
-    object.__setattr__(job, "leased", leased)
-    object.__setattr__(job, "scope", scope)
+    object.__setattr__(context, "scope", scope)
+    if isinstance(context, JobContext):
+        object.__setattr__(context, "leased", leased)

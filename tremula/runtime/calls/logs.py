@@ -8,10 +8,10 @@ from contextvars import ContextVar
 from functools import cache, partialmethod
 from typing import Final
 
-from tremula.runtime.api.context import JobChannel
+from tremula.runtime.api.context import HookContext, JobChannel
 from tremula.runtime.calls.context import JobContext
 
-CURRENT_JOB: Final[ContextVar[JobContext | None]] = ContextVar("job", default=None)
+CURRENT: Final[ContextVar[HookContext | None]] = ContextVar("attempt", default=None)
 log: Final = logging.getLogger("tremula.jobs")
 # Django logs the start and the end of each task, which would cost a write for each.
 _NOT_CAPTURED: Final = ("tremula.", "django.tasks.", "django_tasks.")
@@ -28,8 +28,8 @@ def capture_logging() -> None:
     call_handlers = logging.Logger.callHandlers
 
     def call_and_capture(logger: logging.Logger, record: logging.LogRecord) -> None:
-        job = CURRENT_JOB.get()
-        if job is None:
+        job = CURRENT.get()
+        if not isinstance(job, JobContext):
             return call_handlers(logger, record)
         record.__dict__.setdefault("job_id", job.id)
         call_handlers(logger, record)  # first, because the handlers' filters may redact it

@@ -1,18 +1,22 @@
-"""`@job_middleware`: code that wraps each attempt in this process."""
+"""Middleware: code that wraps each attempt in this process."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.context import JobContext
 
 F = TypeVar("F", bound=Callable[[JobContext], Iterator[None]])
-
-MIDDLEWARE: Final[dict[object, Callable[[JobContext], AbstractContextManager[None]]]] = {}
+H = TypeVar("H", bound=Callable[[HookContext], Iterator[None]])
+Middleware = dict[object, Callable[[Any], AbstractContextManager[None]]]
 """From the outermost to the innermost."""
+
+JOB_MIDDLEWARE: Final[Middleware] = {}
+HOOK_MIDDLEWARE: Final[Middleware] = {}
 
 
 def job_middleware(function: F) -> F:
@@ -21,11 +25,21 @@ def job_middleware(function: F) -> F:
     It gets the `JobContext`, and the attempt runs at its one `yield`, which raises the attempt's
     exception. It may raise another, but catching it does not make the attempt succeed.
     """
+    _register(JOB_MIDDLEWARE, "@job_middleware", function)
+    return function
+
+
+def hook_middleware(function: H) -> H:
+    """Like `job_middleware`, for hooks. It gets the `HookContext`. One function can have both."""
+    _register(HOOK_MIDDLEWARE, "@hook_middleware", function)
+    return function
+
+
+def _register(table: Middleware, decorator: str, function: Callable[[Any], Iterator[None]]) -> None:
     is_generator = inspect.isgeneratorfunction(function)
     if not is_generator:
-        raise TypeError("@job_middleware expects a sync function with one `yield`")
+        raise TypeError(f"{decorator} expects a sync function with one `yield`")
     # A module that is loaded again, as by each simulated node, replaces its middleware.
     is_global = "<locals>" not in function.__qualname__
     key = function.__code__ if is_global else function
-    MIDDLEWARE[key] = contextmanager(function)
-    return function
+    table[key] = contextmanager(function)

@@ -1,37 +1,60 @@
-"""The three ways in which an attempt of a job can end."""
+"""The three ways in which an attempt can end, and their form between processes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import KW_ONLY, dataclass, field, replace
+from enum import StrEnum
+from typing import Any, Final
 
 from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.jobs.backoff import Backoff
 from tremula.jobs.definition import Policy
+from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
+from tremula.runtime.api.delivery import Exchange
 
 POLICY_PREFIX: Final = "job-"
 """The prefix of headers that pass submission options to the worker."""
 
 
-@dataclass(frozen=True, slots=True)
-class Completed:
-    """The job is done."""
+class FailureKind(StrEnum):
+    """How an attempt failed."""
 
-    result: str | bytes | None = None  # JSON or bytes
-    effects: Sequence[Effect] = ()
+    ERROR = "error"  # it raised an exception or exited with an error code
+    TIMEOUT = "timeout"  # it exceeded its timeout
+    CRASH = "crash"  # it crashed its process
+    FILTER = "filter"  # its filter could not be evaluated
+
+
+@dataclass(frozen=True, slots=True)
+class Succeeded:
+    """The function returned. Its effects are not committed yet."""
+
+    effects: tuple[Effect, ...] = ()
+    output: str = ""
+    result: str | bytes | None = None  # jobs only: JSON or bytes
+    exchange: Exchange | None = None  # webhooks only
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The attempt has failed, and counts."""
+    """The attempt failed through its own fault, and counts."""
 
-    error: str
-    is_final: bool = False
-    retry_in_ms: int | None = None  # instead of the job's backoff
-    cause: BaseException | None = None
-    is_logged: bool = False  # the worker's log has the cause already
+    error: str  # human-readable
+    _: KW_ONLY
+    kind: FailureKind = FailureKind.ERROR
+    final: bool = False  # a retry cannot succeed
+    output: str = ""  # the tail of what it has logged or printed, for the history
+    retry_in_ms: int | None = None  # replaces the backoff
+    retry_after_ms: int | None = None  # the minimum delay before the next attempt
+    hold_handler_ms: int | None = None  # pause the whole handler this long; 0 means breaker_open_ms
+    exchange: Exchange | None = None  # webhooks only
+    did_not_run: bool = False  # the function returned its work instead of doing it
+    quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
+    never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
+    cause: BaseException | None = field(default=None, compare=False)  # stays in its process
+    is_logged: bool = field(default=False, compare=False)  # the log has the cause already
 
     def under(self, policy: Policy, job: Event, attempt: int) -> Failed:
         """Apply the function's retry policy, except where the job has its own."""
@@ -39,7 +62,7 @@ class Failed:
         headers = job.headers
         is_exhausted = policy.max_attempts is not None and attempt >= policy.max_attempts
         if is_exhausted and POLICY_PREFIX + "max_attempts" not in headers:
-            failed = replace(failed, is_final=True)
+            failed = replace(failed, final=True)
         has_backoff = any(name.startswith(POLICY_PREFIX + "backoff") for name in headers)
         if policy.backoff is not None and self.retry_in_ms is None and not has_backoff:
             delay_ms = Backoff(*policy.backoff).delay_ms(job.revision, attempt)
@@ -49,10 +72,58 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Postponed:
-    """The job runs again later. The attempt does not count."""
+    """The event or job runs again later. The attempt does not count."""
 
     delay_ms: int = 0
+    output: str = ""
 
 
-Outcome = Completed | Failed | Postponed
-DONE: Final = Completed()  # the most frequent outcome, which has a faster path
+Outcome = Succeeded | Failed | Postponed
+DONE: Final = Succeeded()  # the most frequent outcome, which has a faster path
+_SENT_FIELDS: Final[dict[str, Any]] = {
+    "error": str,
+    "final": bool,
+    "retry_in_ms": int | None,
+    "retry_after_ms": int | None,
+    "hold_handler_ms": int | None,
+    "exchange": tuple | list | None,
+    "did_not_run": bool,
+    "quoted": str,
+    "never_blocks": bool,
+}
+"""The fields of a failure on the wire. They go by name, because the two releases may differ."""
+
+
+def outcome_to_wire(outcome: Outcome | None) -> Sequence[object] | None:
+    """Return values for msgpack, without the output, which is sent as it is written. Hot path."""
+    if outcome is DONE:
+        return ()
+    if isinstance(outcome, Succeeded):
+        effects = [each.to_wire() for each in outcome.effects]
+        return "succeeded", effects, outcome.result, outcome.exchange
+    if isinstance(outcome, Failed):
+        return "failed", outcome.kind.value, {name: getattr(outcome, name) for name in _SENT_FIELDS}
+    return None if outcome is None else ("postponed", outcome.delay_ms)
+
+
+def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
+    """Reverse `outcome_to_wire`. Raises TypeError or ValueError. Hot path."""
+    match wire:
+        case []:
+            return Succeeded(output=output) if output else DONE
+        case ["succeeded", effects, None | str() | bytes() as result, exchange, *_]:
+            return Succeeded(tuple(map(_effect_from_wire, effects)), output, result, exchange)
+        case ["failed", kind, dict(sent), *_]:
+            fields = {name: sent[name] for name in _SENT_FIELDS if name in sent}
+            if all(isinstance(fields[name], _SENT_FIELDS[name]) for name in fields):
+                return Failed(kind=FailureKind(kind), output=output, **fields)
+        case ["postponed", int(delay_ms), *_] if 0 <= delay_ms <= REDELIVERY_DELAY_MS_MAX:
+            return Postponed(delay_ms, output)
+        case None:
+            return None
+    raise ValueError("expected the outcome of an attempt")
+
+
+def _effect_from_wire(wire: Any) -> Effect:
+    name, arguments = wire
+    return Effect(str(name), tuple(arguments))

@@ -1,10 +1,10 @@
-"""Convert what a job, a step or a workflow returns to its stored form."""
+"""Convert what a hook, a job, a step or a workflow returns to its stored form."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
 
 from tremula.effects import Effect, WithEffects, are_effects, as_list
 from tremula.jobs.definition import definition_of
@@ -13,12 +13,69 @@ from tremula.jobs.states import DROPPED_RESULT_NOTE
 from tremula.limits.events import RESULT_BYTES_MAX
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import GiveUp, Refused
-from tremula.runtime.calls.outcomes import Completed, Failed
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.tasks.callables import leaves
 from tremula.values import typed_json
+
+if TYPE_CHECKING:
+    from tremula.runtime.calls.context import JobContext
 
 _SCALARS: Final = (int, str, bool, float)
 _TOLERATED: Final = typed_json.Severity.LOST  # the work is done, and a refusal would lose all of it
+
+
+def hook_outcome(returned: object) -> Outcome:
+    """Convert what a hook has returned, if that is not None. Raises TypeError. Hot path."""
+    if isinstance(returned, Effect):
+        return Succeeded((returned,))
+    if not isinstance(returned, list | tuple):
+        raise TypeError(
+            f"the handler returned {type(returned).__name__}; None, or effects like put(...) in a"
+            " list, are expected"
+        )
+    for item in returned:
+        if not isinstance(item, Effect):
+            raise TypeError(
+                f"the handler returned a list with {type(item).__name__} in it;"
+                " only effects like put(...) are expected"
+            )
+    return Succeeded(tuple(returned))
+
+
+def job_outcome(function: Callable[..., Any], job: JobContext, returned: object) -> Outcome:
+    """Convert what a job has returned. Raises Refused."""
+    effects: list[Effect] = []
+    if isinstance(returned, WithEffects):
+        effects = list(as_list(returned.effects))
+        returned = returned.result
+        if not are_effects(effects):
+            raise Refused("the result cannot be stored: expected WithEffects(result, effects)")
+    elif only_effects := _effects_of(returned):
+        return Succeeded(tuple(only_effects))
+    try:
+        return Succeeded(tuple(effects), result=encode_job_result(function, returned))
+    except Exception as error:  # properties and serializers may raise anything
+        if any(isinstance(value, Effect) for value in leaves(returned)):
+            raise Refused(
+                "effects inside a result are not applied: return only effects, or"
+                " WithEffects(result, effects)"
+            ) from None
+        return without_result(job.event.headers, job.log, error, effects)
+
+
+def _effects_of(returned: object) -> list[Effect] | None:
+    """Return the effects, or None for a result. All but the first may be `[name, arguments]`."""
+    effects = []
+    for item in returned if isinstance(returned, list | tuple) else [returned]:
+        match item:
+            case Effect():
+                effects.append(item)
+            case [str(name), [*arguments]] if effects:
+                effects.append(Effect(name, tuple(arguments)))
+            case _:
+                return None
+    return effects
 
 
 def result_type(function: object) -> Any:
@@ -109,10 +166,10 @@ def _check_size(result: bytes, bytes_max: int = RESULT_BYTES_MAX) -> None:
 
 def without_result(
     headers: Mapping[str, str], log: Log, reason: object, effects: Sequence[Effect] = ()
-) -> Completed | Failed:
+) -> Succeeded | Failed:
     """Return the outcome of a job whose result cannot be stored. Its work must not be repeated."""
     if PARENT_HEADER in headers:  # the run would continue with None
         text = error_text(f"the result cannot be stored: {reason}")
-        return Failed(text, is_final=True, cause=Refused(text))
+        return Failed(text, final=True, cause=Refused(text))
     log.error(error_text(f"{DROPPED_RESULT_NOTE}{reason}"))
-    return Completed(effects=effects)
+    return Succeeded(tuple(effects))

@@ -1,8 +1,8 @@
-"""Describe the exception of a job without the frames that only called its function."""
+"""Describe an exception without the frames that only called the user's function."""
 
 import os
 from pathlib import Path
-from traceback import TracebackException
+from traceback import TracebackException, extract_tb, format_exception_only
 from types import FrameType, TracebackType
 from typing import Final
 
@@ -39,3 +39,11 @@ def error_text(error: str | BaseException) -> str:
     if not isinstance(error, str):
         raise Malformed(f"error: expected a string or an exception, got {error!r}")
     return shorten(error, ERROR_BYTES_MAX)
+
+
+def error_line(error: BaseException) -> str:
+    """Format an exception and its last frames in one line, for tables and structured logs."""
+    summary = "".join(format_exception_only(error)).strip()
+    frames = extract_tb(user_traceback(error))[-_LAST_FRAMES:]
+    where = " < ".join(f"{each.filename}:{each.lineno} {each.name}" for each in reversed(frames))
+    return f"{summary} [{where}]" if where else summary

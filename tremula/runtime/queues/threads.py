@@ -22,7 +22,7 @@ from tremula.events.topics import did_you_mean
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.decorators import Loop
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.attempt import await_job, call_job, log_failure
+from tremula.runtime.calls.attempt import call_async, call_sync, log_failure
 from tremula.runtime.calls.context import JobContext, attach
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome
@@ -162,7 +162,7 @@ class ThreadExecutor:
             attach(context, leased=JobInThread(job))
             thread = self._idle.pop() if self._idle else JobThread()
             call.wait = thread.wait
-            returned = await thread.run(partial(copy_context().run, call_job, function, context))
+            returned = await thread.run(partial(copy_context().run, call_sync, function, context))
             call.wait = None
             self._idle.append(thread)
             if isinstance(returned, Outcome):
@@ -176,9 +176,9 @@ class ThreadExecutor:
             context.leased.become(async_job)
         attach(context, leased=async_job, scope=None if access else scope)
         if access is None:
-            return await (begun or await_job(function, context))
+            return await (begun or call_async(function, context))
         return await _await_on_asyncio(
-            lambda: begun or await_job(function, context), access.loop, call
+            lambda: begun or call_async(function, context), access.loop, call
         )
 
     def _context(self, attempt: Attempt) -> JobContext:

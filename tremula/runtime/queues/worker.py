@@ -26,7 +26,7 @@ from tremula.client.stop_signals import on_stop_signal
 from tremula.errors import TremulaError, unwrap_single
 from tremula.jobs.states import STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
-from tremula.runtime.calls.outcomes import Completed, Failed, Outcome, Postponed
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.queues.attempt import CANCELLED, LOST, STOPPED, TIMEOUT, Attempt, Executor
 from tremula.runtime.queues.starters import start_runs, starters_of
@@ -181,9 +181,9 @@ class Work:
         try:
             job.settle_nowait(outcome)
         except TremulaError as error:
-            assert isinstance(outcome, Completed), "only effects can be unfit to send"
+            assert isinstance(outcome, Succeeded), "only effects can be unfit to send"
             log.error("%r: %s", job, error, extra={"job_id": job.id})
-            self._settle(attempt, Failed(error_text(error), is_final=True))
+            self._settle(attempt, Failed(error_text(error), final=True))
 
     # --- limits ---
 

@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from tremula import private_names
 from tremula.private_names import of_trio
-from tremula.runtime.calls.context import JobContext
-from tremula.runtime.calls.logs import CURRENT_JOB
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.calls.logs import CURRENT
 from tremula.runtime.loading.references import is_user_file
 from tremula.runtime.processes.process_tree import ProcessTree
 
 _POOL_CALLS: Final = (private_names.executor_call(), of_trio.pool_call())
 
-_jobs_of_tasks: Final[dict[Any, JobContext]] = {}  # the asyncio tasks that have not ended
+_jobs_of_tasks: Final[dict[Any, HookContext]] = {}  # the asyncio tasks that have not ended
 
 
 @cache
@@ -34,7 +34,7 @@ def track_asyncio_tasks() -> None:
             task: Any = asyncio.Task(coroutine, loop=loop, **options)
         else:
             task = previous(loop, coroutine, **options)
-        if (job := CURRENT_JOB.get()) is not None:
+        if (job := CURRENT.get()) is not None:
             _jobs_of_tasks[task] = job
             task.add_done_callback(_jobs_of_tasks.pop)
         return task
@@ -42,7 +42,7 @@ def track_asyncio_tasks() -> None:
     asyncio_loop().set_task_factory(create)
 
 
-def has_leftovers(job: JobContext, modules: Collection[str]) -> bool:
+def has_leftovers(job: HookContext, modules: Collection[str]) -> bool:
     """Return whether the job has a task, or this runner has any descendant or busy thread.
 
     The packages of `modules` count as the user's code, even if they are installed like libraries.

@@ -28,10 +28,6 @@ import signal
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from tremula.effects import Effect
-from tremula.runtime.calls import outcomes
-from tremula.runtime.calls.outcomes import Completed, Failed, Outcome, Postponed
-
 ROLE_VARIABLE: Final = "_TREMULA_WORKER_ROLE"
 """Tells the worker's command to be another process than the supervisor: a role and descriptors."""
 TEMPLATE: Final = "template"
@@ -92,23 +88,3 @@ class Board:
     @on_loop.setter
     def on_loop(self, job_id: int) -> None:
         self._ids[1] = job_id
-
-
-def outcome_to_wire(outcome: Outcome | None) -> Sequence[object] | None:
-    if isinstance(outcome, Completed):
-        return "completed", outcome.result, [each.to_wire() for each in outcome.effects]
-    if isinstance(outcome, Failed):
-        return "failed", outcome.error, outcome.is_final, outcome.retry_in_ms
-    return None if outcome is None else ("postponed", outcome.delay_ms)
-
-
-def outcome_from_wire(wire: Sequence[Any] | None) -> Outcome | None:
-    if wire is None:
-        return None
-    kind, *fields = wire
-    if kind == "completed":
-        result, effects = fields
-        if result is None and not effects:
-            return outcomes.DONE
-        return Completed(result, [Effect(*each) for each in effects])
-    return Failed(*fields) if kind == "failed" else Postponed(*fields)

@@ -32,10 +32,10 @@ from tremula.net.dialer import TcpDialer
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import Stopped
-from tremula.runtime.calls.attempt import await_job, call_job, log_failure
+from tremula.runtime.calls.attempt import call_async, call_sync, log_failure
 from tremula.runtime.calls.context import JobContext, attach
 from tremula.runtime.calls.logs import WorkerLog, log
-from tremula.runtime.calls.outcomes import Completed, Failed, Outcome, Postponed
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded, outcome_to_wire
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.loop_choice import choose_loop
 from tremula.runtime.loading.routes import checked_definition
@@ -55,7 +55,7 @@ from tremula.values.encoding import keep_tail
 
 _MAXRSS_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 _SPAN_OUTCOMES: Final[dict[type, str]] = {
-    Completed: "succeeded",
+    Succeeded: "succeeded",
     Failed: "failed",
     Postponed: "postponed",
 }
@@ -204,11 +204,11 @@ class _Runner:
         function = self._handlers[route].function
         returned: Outcome | Awaitable[Outcome]
         if self._are_async[route]:
-            returned = await_job(function, job)
+            returned = call_async(function, job)
         else:
             try:
                 self._in_main_thread = running
-                returned = call_job(function, job)
+                returned = call_sync(function, job)
                 self._in_main_thread = None
             except BaseException as error:
                 self._in_main_thread = None
@@ -260,12 +260,12 @@ class _Runner:
         peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES
         details = job.traceparent, peak_bytes, is_dirty
         try:
-            frame = pack(protocol.DONE, running.job_id, protocol.outcome_to_wire(outcome), *details)
+            frame = pack(protocol.DONE, running.job_id, outcome_to_wire(outcome), *details)
             if len(frame) > protocol.FRAME_BYTES_MAX // 2:
                 raise ValueError(f"they have {len(frame)} bytes")
         except (TypeError, ValueError, OverflowError) as error:
             failed = Failed(error_text(f"the effects cannot be sent: {error}"))
-            frame = pack(protocol.DONE, running.job_id, protocol.outcome_to_wire(failed), *details)
+            frame = pack(protocol.DONE, running.job_id, outcome_to_wire(failed), *details)
         self._channel.send(frame)
 
     def _clients_of(self, queue: str) -> WorkerClients:

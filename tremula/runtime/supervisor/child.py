@@ -18,7 +18,7 @@ import trio
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, outcome_from_wire
 from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.resources import memory_file, resident_bytes
@@ -200,7 +200,7 @@ class Child:
     def _on_done(
         self, job_id: int, wire: Any, traceparent: str | None, peak_bytes: int, is_dirty: bool
     ) -> None:
-        outcome = protocol.outcome_from_wire(wire)
+        outcome = outcome_from_wire(wire)
         self.attempts[job_id].job.traceparent = traceparent
         if peak_bytes > (self._settings.max_memory or inf) and not self._is_retired:
             log.info(

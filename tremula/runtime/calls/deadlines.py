@@ -1,0 +1,99 @@
+"""Enforce the timeout of an async attempt in the process that runs it."""
+
+from collections.abc import Awaitable, Callable, Generator
+from contextvars import copy_context
+from dataclasses import replace
+from types import coroutine
+from typing import Any
+
+import trio
+
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome
+from tremula.runtime.tasks.callables import ON_ASYNCIO
+
+
+class Deadline:
+    """The time limit of one attempt. Pass `is_overdue` to its call."""
+
+    __slots__ = ("_at", "_clock", "_timeout_ms")
+
+    def __init__(self, timeout_ms: int, clock: Callable[[], float]) -> None:
+        self._timeout_ms = timeout_ms
+        self._clock = clock
+        self._at = clock() + timeout_ms / 1000
+
+    @property
+    def left_s(self) -> float:
+        return self._at - self._clock()
+
+    def is_overdue(self) -> bool:
+        return self.left_s < 0.001  # some event loops round their timers to milliseconds
+
+    def failure(self) -> Failed:
+        return Failed(
+            f"cancelled at its timeout of {self._timeout_ms} ms", kind=FailureKind.TIMEOUT
+        )
+
+    async def under_trio(
+        self, attempt: Awaitable[Outcome], context: HookContext, advice: str = LOOP_ADVICE["trio"]
+    ) -> Outcome:
+        """Await an attempt in the cancel scope of its context. Hot path."""
+        outcome: Outcome | None = None
+        scope = context.cancel_scope
+        scope.deadline = trio.current_time() + self.left_s
+        with scope:
+            try:
+                outcome = await _in_own_context(attempt)
+            except trio.Cancelled:
+                raise
+            except BaseException as error:
+                outcome = failure_of(error)
+        if outcome is None:
+            outcome = Failed("cancelled by its own cancel scope before its timeout")
+        if not isinstance(outcome, Failed):
+            return outcome
+        if scope.cancel_called and self.is_overdue():
+            exchange = context.exchange[-1] if context.exchange else None
+            return replace(self.failure(), exchange=exchange)
+        return with_loop_advice(outcome, advice)
+
+    async def under_asyncio(self, attempt: Awaitable[Outcome]) -> Outcome:
+        """Await an attempt in a task of its own. Hot path."""
+        import asyncio  # slow to import, and already loaded wherever this line runs
+
+        ON_ASYNCIO.set(True)
+        timeout = asyncio.timeout(self.left_s)
+        try:
+            async with timeout:
+                outcome = await attempt
+        except BaseException as error:
+            outcome = failure_of(error)
+        if not isinstance(outcome, Failed):
+            return outcome
+        if timeout.expired():
+            return self.failure()
+        return with_loop_advice(outcome, LOOP_ADVICE["asyncio"])
+
+
+@coroutine
+def _in_own_context(attempt: Awaitable[Outcome]) -> Generator[Any, Any, Outcome]:
+    """Await a handler in a copy of the current `contextvars` context. Hot path.
+
+    The next attempt may run in the same task and must not see this handler's variables.
+    """
+    handler = attempt.__await__()
+    run = copy_context().run
+    step: Callable[[Any], Any] = handler.send
+    value: Any = None
+    while True:
+        try:
+            trap = run(step, value)
+        except StopIteration as end:
+            returned: Outcome = end.value
+            return returned
+        try:
+            step, value = handler.send, (yield trap)
+        except BaseException as error:
+            step, value = handler.throw, error

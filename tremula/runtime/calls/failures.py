@@ -1,0 +1,56 @@
+"""Convert the exception of a hook or a job to an outcome."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from tremula.limits.events import ERROR_BYTES_MAX
+from tremula.runtime.api.exceptions import GiveUp, Refused, TryAgain, Veto, retry_delay_ms
+from tremula.runtime.calls.outcomes import Failed
+from tremula.runtime.calls.tracebacks import error_line
+from tremula.runtime.tasks.callables import NotRun, errors_in, is_wrong_loop
+from tremula.values.encoding import keep_tail
+
+_ERRORS_SHOWN: Final = 5  # per exception group
+LOOP_ADVICE: Final = {
+    loop: f'it ran under {loop}: add loop="{other}" to its decorator, and use no {loop} in it'
+    for loop, other in (("trio", "asyncio"), ("asyncio", "trio"))
+}
+
+
+def failure_of(
+    error: BaseException, describe: Callable[[BaseException], str] = error_line
+) -> Failed:
+    """Return a failure that names each error. It is final if the function only gave up."""
+    errors = list(errors_in(error))
+    first = errors[0]
+    if isinstance(first, TryAgain | Veto | NotRun):
+        texts = [str(first)]
+    else:
+        texts = [_own_message(each) or describe(each) for each in errors[:_ERRORS_SHOWN]]
+    failed = Failed(
+        keep_tail("; ".join(texts), ERROR_BYTES_MAX),
+        final=isinstance(first, Veto) or all(isinstance(each, GiveUp) for each in errors),
+        retry_in_ms=retry_delay_ms(error),
+        did_not_run=isinstance(first, NotRun),
+        quoted=first.response if isinstance(first, Refused) else "",
+        cause=error,
+    )
+    if isinstance(first, TryAgain):
+        return replace(
+            failed, retry_after_ms=first.retry_after_ms, hold_handler_ms=first.hold_handler_ms
+        )
+    return failed
+
+
+def with_loop_advice(failed: Failed, advice: str) -> Failed:
+    """Give up on code that ran on the wrong event loop. A retry would repeat its side effects."""
+    if failed.cause is None or isinstance(failed.cause, TryAgain | Veto):  # these quote others
+        return failed
+    if not is_wrong_loop(failed.cause):
+        return failed
+    return replace(failed, error=f"{failed.error}; {advice}", final=True)
+
+
+def _own_message(error: BaseException) -> str:
+    return str(error) if isinstance(error, GiveUp) else ""
