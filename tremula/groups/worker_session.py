@@ -1,0 +1,27 @@
+"""The messages of `hooks.attach` and `hooks.report` that concern a worker's session.
+
+Attempts and outcomes use the messages of tremula/runtime/runner/protocol.py. Each side ignores
+kinds and trailing fields that it does not know. docs/reference/protocol.md is the specification.
+"""
+
+from typing import Final, Literal, NamedTuple
+
+# From the node to the worker:
+ATTACHED: Final = "attached"  # heartbeat_ms, refusals, limits
+READY: Final = "ready"
+STANDBY: Final = "standby"  # handler, reason or nil
+LEASE: Final = "lease"  # stamp, lease_ms
+
+# From the worker to the node:
+HEARTBEAT: Final = "heartbeat"  # stamp
+DRAIN: Final = "drain"
+
+Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]
+
+
+class Refusal(NamedTuple):
+    """Why a node has not accepted one of a worker's hooks."""
+
+    name: str
+    reason: Reason
+    text: str
