@@ -1,10 +1,12 @@
 """The input of one attempt to handle an event."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from hooks.configuration.definition import HandlerDefinition
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Outcome
 
 
 class CancelSignal(Protocol):
@@ -24,7 +26,30 @@ class JobOutput(Protocol):
         """Append `text` to the job's log and report its progress."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+Follower = tuple[Delivery, int, str]
+"""An event in a series, with its fencing token and its ordering key."""
+
+
+class Series(Protocol):
+    """Further events that a runner handles after an attempt, each once the one before succeeded.
+
+    The outcome that the runner finally reports is that of the *current* attempt. The later events
+    have not started. Only a runner that sets `took_us` in its successes gets a series.
+    """
+
+    @property
+    def following(self) -> Sequence[Follower]:
+        """The events after the current one."""
+
+    def advance(self, outcomes: Sequence[Outcome]) -> None:
+        """Report attempts from the current one on. The one after them has started."""
+
+    def cut(self) -> "Attempt":
+        """Give up the following events, at the latest after SERIES_MS_MAX, and return the current
+        attempt."""
+
+
+@dataclass(slots=True, kw_only=True)  # a frozen one takes three times as long to build
 class Attempt:
     """The input that a runner needs for one attempt."""
 
@@ -35,6 +60,7 @@ class Attempt:
     cluster_id: str
     coalesced: int = 0  # how many earlier events of the same key the newest one replaced
     traceparent: str | None = None  # the trace context for the work that the attempt causes
+    series: Series | None = None
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled
     job_output: JobOutput | None = None  # jobs only
 

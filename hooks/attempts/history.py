@@ -25,7 +25,7 @@ POSTPONED: Final = "not_yet"  # the job was postponed
 EFFECTS_REFUSED: Final = "effects_refused"  # it succeeded, but its effects were rejected
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True)
 class PastAttempt:
     """A finished attempt."""
 
@@ -84,12 +84,9 @@ class History:
             kind = POSTPONED
         if failed is not None and attempt.handler.queue is None:
             self._count_failure(started_ms + duration_ms)
-        past = self._past.get(attempt.handler.name)
-        if past is None:
-            past = self._past[attempt.handler.name] = deque(maxlen=limits.history_attempts_max)
-        past.append(
+        self._past_of(attempt.handler.name).append(
             PastAttempt(
-                revisions=tuple(delivery.revision for delivery in attempt.deliveries),
+                revisions=tuple([delivery.revision for delivery in attempt.deliveries]),
                 attempt=attempt.number,
                 started_ms=started_ms,
                 duration_ms=duration_ms,
@@ -98,6 +95,20 @@ class History:
                 output="" if outcome is None else keep_tail(outcome.output, limits.error_bytes_max),
             )
         )
+
+    def record_success(
+        self, handler: str, revision: int, output: str, started_ms: int, duration_ms: int
+    ) -> None:
+        """Record that the first attempt for one event has succeeded. Hot path."""
+        output = output and keep_tail(output, self._limits.error_bytes_max)
+        done = PastAttempt((revision,), 1, started_ms, duration_ms, DONE, None, output)
+        self._past_of(handler).append(done)
+
+    def _past_of(self, handler: str) -> deque[PastAttempt]:
+        past = self._past.get(handler)
+        if past is None:
+            past = self._past[handler] = deque(maxlen=self._limits.history_attempts_max)
+        return past
 
     def recent_failures(self, wall_ms: int) -> int:
         """Return how many of `failed_attempts` ended in the last RECENT_S seconds."""

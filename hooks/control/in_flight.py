@@ -55,7 +55,7 @@ def _stage(
     """Return the stage, the reason for it, and when the next step is due."""
     match item.state:
         case State.RUNNING:
-            return Stage.RUNNING, _describe_running(partition, item), None
+            return Stage.RUNNING, _describe_running(work, partition, item), None
         case State.FINISHED if item.replaced_by is not None:
             replaced = f"event {item.replaced_by} of its key supersedes it"
             return Stage.ENDED, f"it is not run: {replaced}, which is not committed yet", None
@@ -87,11 +87,11 @@ def _hold_reason(
     return "it waits for its turn", None
 
 
-def _describe_running(partition: PartitionWork, item: Item) -> str:
+def _describe_running(work: HandlerWork, partition: PartitionWork, item: Item) -> str:
     """Describe a running attempt. The events of a batch are recognized by their shared `stop`."""
     description = f"attempt {item.attempt} is running"
     batch = [other.revision for other in partition.open.values() if other.stop is item.stop]
-    if item.stop is None or len(batch) == 1:
+    if item.stop is None or len(batch) == 1 or work.definition.batch_max == 1:
         return description
     return f"{description}, on a batch of {len(batch)} events, of which {max(batch)} is the newest"
 

@@ -15,6 +15,7 @@ from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.execution.partition import Item, PendingRecord, State
+from hooks.execution.running_series import RunningSeries
 from hooks.execution.slots import Slots
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
@@ -66,6 +67,8 @@ class Attempts:
         """
         now_ms, wall_ms = self._port.monotonic_ms(), self._port.wall_ms()
         tasks = Tasks(nursery)
+        # A handler in a series could overtake one that has priority for the same event.
+        has_series = len({work.definition.priority for work in works}) == 1
         started = True
         while started:
             started = False
@@ -74,7 +77,11 @@ class Attempts:
                     continue
                 items = work.take(now_ms, blocked.get(work.definition.name))
                 if items:
-                    self._begin(work, items, tasks, now_ms, wall_ms)
+                    following = work.take_following(items[0]) if has_series else ()
+                    if following:
+                        self._begin_series(work, [*items, *following], tasks, now_ms, wall_ms)
+                    else:
+                        self._begin(work, items, tasks, now_ms, wall_ms)
                     started = True
 
     def stop(self, items: Iterable[Item]) -> None:
@@ -118,6 +125,49 @@ class Attempts:
         for item in items:
             item.stop = stop
 
+    def _begin_series(
+        self, work: HandlerWork, items: Sequence[Item], tasks: Tasks, now_ms: int, wall_ms: int
+    ) -> None:
+        """Start one attempt for each event, one after another. Hot path."""
+        head, history, name = items[0], self._history, work.definition.name
+        self._drop_erased_values([item for item in items if item.revision <= history.erased_to])
+
+        def record(item: Item, attempt: Attempt, outcome: Outcome | None, offset_ms: int) -> None:
+            offset_ms = min(offset_ms, self._port.monotonic_ms() - now_ms)
+            self._record(work, [item], attempt, outcome, now_ms + offset_ms, wall_ms + offset_ms)
+
+        def record_success(item: Item, outcome: Succeeded, offset_ms: int) -> None:
+            took_ms = (outcome.took_us or 0) // 1000
+            is_erased = item.revision <= history.erased_to and self._drop_erased_values([item])
+            output = "" if is_erased else outcome.output
+            history.record_success(name, item.revision, output, wall_ms + offset_ms, took_ms)
+            work.metrics.record(outcome, took_ms)
+            work.end((item,), outcome, now_ms, 0.0, took_ms)
+
+        def end(outcome: Outcome | None) -> None:
+            self._slots.remove(head, work, self._port.monotonic_ms() - now_ms)
+            own_stop = head.stop
+            for item in items:
+                if item.stop is own_stop:  # otherwise it was returned, and may be running again
+                    item.stop = None
+            series.end(outcome)
+
+        assert head.delivery is not None, "it is not finished"
+        first = Attempt(
+            handler=work.definition,
+            deliveries=(head.delivery,),
+            number=1,
+            token=head.partition.token,
+            cluster_id=self._port.cluster_id,
+        )
+        series = RunningSeries(
+            work, first, items, record, record_success, on_cut=partial(self._on_end, name)
+        )
+        self._slots.add(head, work, now_ms)
+        stop = self._runners[work.definition.type].begin(replace(first, series=series), tasks, end)
+        for item in items:
+            item.stop = stop
+
     def _end(
         self,
         work: HandlerWork,
@@ -128,13 +178,26 @@ class Attempts:
         wall_ms: int,
         outcome: Outcome | None,
     ) -> None:
+        """Free an attempt's slot, and record its outcome. Hot path."""
+        self._slots.remove(items[-1], work, self._port.monotonic_ms() - started_ms)
+        for item in items:
+            item.stop = None
+        self._record(work, items, attempt, outcome, started_ms, wall_ms, span)
+
+    def _record(
+        self,
+        work: HandlerWork,
+        items: Sequence[Item],
+        attempt: Attempt,
+        outcome: Outcome | None,
+        started_ms: int,
+        wall_ms: int,
+        span: Span | None = None,
+    ) -> None:
         """Record an attempt's outcome and pass it to the handler's work. Hot path."""
         port = self._port
         now_ms = port.monotonic_ms()
         took_ms = now_ms - started_ms
-        self._slots.remove(items[-1], work, took_ms)
-        for item in items:
-            item.stop = None
         if items[0].revision <= self._history.erased_to and self._drop_erased_values(items):
             outcome = _without_quotes(outcome)
         if span is not None:

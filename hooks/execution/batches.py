@@ -4,11 +4,18 @@ A batch takes the keys whose first event can start, together with the events tha
 never takes a key's second event without the first. An event that has failed before runs alone. A
 failed batch does not show which event is at fault, so each of its events is then retried
 separately, starting from attempt 1.
+
+The log is read in slices, each with only a few events of a partition. While there is a backlog, an
+incomplete batch is therefore *filling*: it waits for the next slices.
 """
 
 from collections.abc import Callable
+from typing import Final
 
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
+
+FILL_MS: Final = 1_000
+"""The longest that a batch is filling, because a backlog may have no more of its partition."""
 
 
 def gather(partition: PartitionWork, may_start: Callable[[Item], bool]) -> list[Item]:

@@ -5,7 +5,7 @@ The states of an in-flight event:
     QUEUED    an earlier event of its key is unfinished      -> READY
     READY     first of its key, waiting for a free slot      -> RUNNING, HELD
     HELD      may not start yet (`HoldReason` has the reason)      -> READY
-    RUNNING   an attempt is running                          -> FINISHED, WAITING, READY, QUEUED
+    RUNNING   an attempt is running, or sent in a series     -> FINISHED, WAITING, READY, QUEUED
     WAITING   failed, to be retried after a backoff          -> READY
     FINISHED  completed or finally failed, no checkpoint     -> GONE
     GONE      checkpointed, lost with its partition, or left to the partition's next owner
@@ -83,6 +83,7 @@ class Item:
     arrived_ms: int | None = None  # with shaping: when it arrived; None if not recorded yet
     coalesced = 0  # how many earlier events of its key it replaced
     alone = False  # must not be batched again
+    was_returned = False  # a series ended before its turn
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
     epoch = 0  # the breaker's epoch when its attempt started
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
@@ -190,7 +191,9 @@ class PartitionWork(OwnedPartition):
         self.open[item.revision] = item
         self.unfinished += 1
         self.bytes += item.size_bytes
-        queue = self.queues.setdefault(item.key, deque())
+        queue = self.queues.get(item.key)
+        if queue is None:
+            queue = self.queues[item.key] = deque()
         queue.append(item)
         return len(queue) == 1
 

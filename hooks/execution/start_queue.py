@@ -1,7 +1,8 @@
 """Decide when each event of a handler may start on this node, and in which order.
 
-This is the time-dependent half of `work`, and it does no I/O. An event is in only one of three
-collections: the ready queue, the timer heap, or the queue of events waiting for another handler.
+This is the time-dependent half of `work`, and it does no I/O. An event is in only one of four
+collections: the ready queue, the timer heap, the queue of events waiting for another handler, or
+the batches that are filling.
 """
 
 from collections import deque
@@ -28,10 +29,13 @@ class StartQueue:
         self.shaping: Shaping | None = shaping(definition, limits, definition.partitions)
         self.ready: deque[Item] = deque()
         self.is_full = False  # reading has stopped until an event finishes
+        self.backlog_to = 0  # reading continues at once, up to this revision; 0 if it does not
+        self._filling: dict[PartitionWork, list[Item]] = {}  # their ready events
         self._limits = limits
         self._partitions = definition.partitions
         self._timers: list[tuple[int, int, Item]] = []  # heap of (due time, ticket, event)
         self._last_timer_id = 0
+        self._timers_kept = 0  # by the last sweep
         self._blocked: deque[Item] = deque()  # waiting for another handler
         self._arrived: list[Item] = []  # their arrival time is not recorded yet
         self._rate_counted_ms: int | None = None  # the last rate-limit wait counted in the metrics
@@ -78,12 +82,16 @@ class StartQueue:
         self._last_timer_id += 1
         item.state, item.due_ms, item.timer_id = state, due_ms, self._last_timer_id
         heappush(self._timers, (due_ms, self._last_timer_id, item))
-        if len(self._timers) > 2 * self._limits.handler_events_max:
+        if len(self._timers) > 2 * max(self._limits.handler_events_max, self._timers_kept):
             self.sweep()
 
     def wake(self, now_ms: int) -> list[Item]:
         """Make due events ready. Return those whose filter must be evaluated again."""
         self._note_arrivals(now_ms)
+        for partition, items in list(self._filling.items()):
+            may_be_full = partition.unfinished >= self.definition.batch_max
+            if may_be_full or not self._may_fill(items[0], now_ms):
+                self.ready.extend(self._filling.pop(partition))
         woken: list[Item] = []
         while self._timers and self._timers[0][0] <= now_ms:
             entry = heappop(self._timers)
@@ -107,7 +115,8 @@ class StartQueue:
             closed = self.shaping.handler_hold(now_ms)
             if closed is not None and closed[1] is not None:
                 due_ms = closed[1] if due_ms is None else min(due_ms, closed[1])
-        if len(self._blocked) > self._limits.after_checks_max:  # one turn checks only some of them
+        # One turn reads only one slice, and checks only some of the blocked events.
+        if self._filling or len(self._blocked) > self._limits.after_checks_max:
             turn_ms = now_ms + self._limits.after_turn_ms
             due_ms = turn_ms if due_ms is None else min(due_ms, turn_ms)
         return due_ms
@@ -132,6 +141,9 @@ class StartQueue:
         """Remove stale entries now, because their timers may be far in the future."""
         self._timers = [entry for entry in self._timers if _is_live_timer(entry)]
         heapify(self._timers)
+        self._timers_kept = len(self._timers)
+        while self._filling:
+            self.ready.extend(self._filling.popitem()[1])
         for queue, state in ((self.ready, State.READY), (self._blocked, State.HELD)):
             left = [item for item in queue if item.state is state]
             queue.clear()
@@ -193,6 +205,9 @@ class StartQueue:
         """Return the next batch of `head`'s partition, or [] while it waits for more events."""
         shaped, partition = self.shaping, head.partition
         assert shaped is not None
+        if partition in self._filling:
+            self._filling[partition].append(head)
+            return []
 
         def may_start(item: Item) -> bool:
             return shaped.event_hold(item, now_ms) is None and not (blocked and blocked(item))
@@ -201,6 +216,9 @@ class StartQueue:
         batch, rest = found[: shaped.batch_max], found[shaped.batch_max :]
         partition.batch_head = next(filter(batches.is_waiting_for_batch, rest), None)
         if len(batch) < shaped.batch_max and partition.reading and not self.is_full:
+            if self._may_fill(head, now_ms):
+                self._filling[partition] = [head]
+                return []
             due_ms = batches.due_ms(batch, self.definition.batch_wait_ms)
             if due_ms is not None and due_ms > now_ms:
                 head.held = HoldReason.BATCH
@@ -212,6 +230,14 @@ class StartQueue:
         self.metrics.batches += 1
         self.metrics.batched += len(batch)
         return batch
+
+    def _may_fill(self, item: Item, now_ms: int) -> bool:
+        """Return whether an event may wait for the backlog to fill its batch."""
+        partition = item.partition
+        has_backlog = partition.reading and partition.scanned < self.backlog_to
+        if not has_backlog or item.first_ms is None:
+            return False
+        return now_ms < item.first_ms + batches.FILL_MS
 
     def _start(self, items: list[Item]) -> list[Item]:
         metrics = self.metrics

@@ -25,6 +25,7 @@ from hooks import routing
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure, OrderBy
+from hooks.execution import series
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.retry import JITTER, backoff_ms, is_last
 from hooks.execution.start_queue import Blocked, StartQueue
@@ -67,6 +68,7 @@ class HandlerWork:
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.running = 0
+        self.pace = series.Pace()
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
         self.effects_bytes = 0  # the size of the finished events' effects
@@ -79,7 +81,9 @@ class HandlerWork:
         self._partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
+        self._following = 0  # events that wait for their turn in a series
         self._in_pass = False
+        self._last_revision = 0  # of the log, when the pass began
         self._events_left = 0
         self._bytes_left = 0
         self._stopped_at: int | None = None  # the first event that this pass could not accept
@@ -169,15 +173,20 @@ class HandlerWork:
         `is_waiting` means that its filter is still being evaluated.
         """
         self._in_pass = False
+        self._last_revision = last_revision
+        self._starts.backlog_to = 0
         if self.position >= last_revision or is_waiting:
             return False
         reading = [partition for partition in self.partitions.values() if partition.reading]
         unfinished = sum(partition.unfinished for partition in reading)
-        self._events_left = self._limits.handler_events_max - unfinished
+        events_max = self._limits.handler_events_max
+        if self.definition.batch_max > 1:  # the batches of all partitions fill at the same time
+            events_max = max(events_max, 2 * len(self.partitions) * self.definition.batch_max)
+        self._events_left = events_max - unfinished
         self._bytes_left = self._bytes_max - sum(partition.bytes for partition in reading)
         # Wait until half of the buffer is free: an event that does not fit must be reread.
         has_capacity = (
-            2 * self._events_left >= self._limits.handler_events_max
+            2 * self._events_left >= events_max
             and 2 * self._bytes_left >= self._bytes_max
             and len(self.finished) < 2 * self._limits.unsettled_events_max  # some never run
         )
@@ -228,6 +237,8 @@ class HandlerWork:
             revision = self._stopped_at - 1
             self._stopped_at = None
         self.position = max(self.position, revision)
+        if self.position < self._last_revision:
+            self._starts.backlog_to = self._last_revision
 
     def position_of(self, partition: PartitionWork) -> int:
         """Return the revision up to which a partition's events have been read."""
@@ -262,7 +273,7 @@ class HandlerWork:
         """
         if (
             self.running >= self.definition.concurrency
-            or len(self.finished) >= self._limits.unsettled_events_max
+            or len(self.finished) + self._following >= self._limits.unsettled_events_max
             or self.effects_bytes >= 2 * self._limits.checkpoint_bytes_max
         ):
             return ()
@@ -270,6 +281,32 @@ class HandlerWork:
         if items:
             self.running += 1
         return items
+
+    def take_following(self, head: Item) -> Sequence[Item]:
+        """Return the events that may follow an attempt from `take` in a series. Hot path."""
+        count_max = self.pace.series_length - 1
+        if count_max <= 0 or self.definition.submits_jobs:
+            return ()
+        if self._starts.shaping is not None or self.definition.after:  # each start is a decision
+            return ()
+        free = self._limits.unsettled_events_max - len(self.finished) - self._following
+        following = series.gather(head, self._starts.ready, min(count_max, free))
+        self._following += len(following)
+        return following
+
+    def begin_following(self, count: int) -> None:
+        """Record that attempts of a series have started. Each needs its `end` or `cancel`."""
+        self._following -= count
+        self.running += count
+        self.metrics.attempts += count
+
+    def return_following(self, items: Sequence[Item]) -> None:
+        """Put back the events that a series has not started."""
+        self._following -= len(items)
+        for item in items:
+            item.stop = None
+            item.was_returned = True
+        self._put_back(items)
 
     def end(
         self,
@@ -291,8 +328,11 @@ class HandlerWork:
             return
         if not isinstance(outcome, Failed):
             assert not isinstance(outcome, Postponed), "only a job is put off"
-            newest.effects = outcome.effects
-            newest.effects_bytes = sum(effect.size_bytes for effect in outcome.effects)
+            if outcome.effects:
+                newest.effects = outcome.effects
+                newest.effects_bytes = sum([effect.size_bytes for effect in outcome.effects])
+            if outcome.took_us is not None:
+                self.pace.record(outcome.took_us)
             if self.definition.report_executions:
                 newest.took_ms = took_ms
             self._finish(items, now_ms)
@@ -321,9 +361,12 @@ class HandlerWork:
         self.metrics.cancelled += 1
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
-        if items[-1].state is State.GONE:
-            return
+        self._put_back(items)
+
+    def _put_back(self, items: Sequence[Item]) -> None:
         for item in reversed(items):
+            if item.state is State.GONE:
+                continue
             if item.partition.is_quiet:
                 item.partition.forget_running(item)
             elif item.is_first:

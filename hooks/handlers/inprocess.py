@@ -6,12 +6,14 @@ same calls in another process, because a sync handler blocks the loop that calls
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
+from math import inf
 from typing import Final
 
 import trio
 
-from hooks.attempts.attempt import Attempt, CancelSignal, JobOutput
+from hooks.attempts.attempt import Attempt, CancelSignal, JobOutput, Series
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
@@ -26,7 +28,8 @@ from tremula.runtime.calls.context import JobContext, attach, context_class
 from tremula.runtime.calls.deadlines import Deadline
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.limits import within_limits
-from tremula.runtime.calls.outcomes import Failed, Outcome
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.series import SERIES_MS_MAX
 from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.tasks.callables import is_async
 
@@ -56,6 +59,36 @@ class InlineRunner(Runner):
         return Policy() if function is None else policy_of(function)
 
     async def execute(self, attempt: Attempt) -> Outcome:
+        if attempt.series is not None:
+            return await self._execute_series(attempt, attempt.series)
+        began = trio.current_time()
+        outcome = await self._execute_one(attempt)
+        if isinstance(outcome, Succeeded) and attempt.handler.type not in BUILT_IN:
+            return replace(outcome, took_us=int(1e6 * (trio.current_time() - began)))
+        return outcome
+
+    async def _execute_series(self, first: Attempt, series: Series) -> Outcome:
+        cut_at = trio.current_time() + SERIES_MS_MAX / 1000
+
+        async def cut() -> None:
+            await trio.sleep_until(cut_at)
+            series.cut()
+
+        first = replace(first, series=None)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cut)
+            outcome = await self.execute(first)
+            for delivery, token, _ in series.following:
+                is_stopped = trio.current_effective_deadline() == -inf
+                is_late = trio.current_time() >= cut_at
+                if is_stopped or is_late or not isinstance(outcome, Succeeded):
+                    break
+                series.advance([outcome])
+                outcome = await self.execute(replace(first, deliveries=(delivery,), token=token))
+            nursery.cancel_scope.cancel()
+        return outcome
+
+    async def _execute_one(self, attempt: Attempt) -> Outcome:
         function: Function | None
         if attempt.handler.type in BUILT_IN:
             own = self._built_in.get(attempt.handler.type)

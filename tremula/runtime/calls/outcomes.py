@@ -35,6 +35,7 @@ class Succeeded:
     output: str = ""
     result: str | bytes | None = None  # jobs only: JSON or bytes
     exchange: Exchange | None = None  # webhooks only
+    took_us: int | None = field(default=None, compare=False)  # set by runners that run series
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +81,7 @@ class Postponed:
 
 Outcome = Succeeded | Failed | Postponed
 DONE: Final = Succeeded()  # the most frequent outcome, which has a faster path
+_TOOK_US_MAX: Final = 1 << 50  # longer than any timeout
 _SENT_FIELDS: Final[dict[str, Any]] = {
     "error": str,
     "final": bool,
@@ -100,7 +102,7 @@ def outcome_to_wire(outcome: Outcome | None) -> Sequence[object] | None:
         return ()
     if isinstance(outcome, Succeeded):
         effects = [each.to_wire() for each in outcome.effects]
-        return "succeeded", effects, outcome.result, outcome.exchange
+        return "succeeded", effects, outcome.result, outcome.exchange, outcome.took_us
     if isinstance(outcome, Failed):
         return "failed", outcome.kind.value, {name: getattr(outcome, name) for name in _SENT_FIELDS}
     return None if outcome is None else ("postponed", outcome.delay_ms)
@@ -111,8 +113,10 @@ def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
     match wire:
         case []:
             return Succeeded(output=output) if output else DONE
-        case ["succeeded", effects, None | str() | bytes() as result, exchange, *_]:
-            return Succeeded(tuple(map(_effect_from_wire, effects)), output, result, exchange)
+        case ["succeeded", effects, None | str() | bytes() as result, exchange, took_us, *_]:
+            if took_us is None or (type(took_us) is int and 0 <= took_us < _TOOK_US_MAX):
+                effects = tuple(map(_effect_from_wire, effects))
+                return Succeeded(effects, output, result, exchange, took_us)
         case ["failed", kind, dict(sent), *_]:
             fields = {name: sent[name] for name in _SENT_FIELDS if name in sent}
             if all(isinstance(fields[name], _SENT_FIELDS[name]) for name in fields):
