@@ -64,6 +64,7 @@ from simulation.node.workloads.ring import Ring
 from simulation.node.workloads.schedule_files import ScheduleFiles
 from simulation.node.workloads.schedules import Schedules
 from simulation.node.workloads.scopes import Scopes
+from simulation.node.workloads.series import Series
 from simulation.node.workloads.shared_keys import SharedKeys
 from simulation.node.workloads.subscribers import Subscribers
 from simulation.node.workloads.tokens import Tokens
@@ -119,6 +120,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "schedule_files": ScheduleFiles,
     "schedules": Schedules,
     "scopes": Scopes,
+    "series": Series,
     "shared_keys": SharedKeys,
     "subscribers": Subscribers,
     "tokens": Tokens,

@@ -9,6 +9,7 @@ from hooks.execution.predecessors import Predecessors
 from hooks.execution.rates import KeyRate, SharedRate
 from hooks.execution.start_queue import StartQueue
 from hooks.execution.work import HandlerWork
+from hooks.handlers.inprocess import InlineRunner
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
 
@@ -52,3 +53,15 @@ POLICY_MUTANTS = [
          "may_be_skipped(handler.definition)", "False", "but the event is skipped"),
     )
 ]  # fmt: skip
+POLICY_MUTANTS += [
+    Mutant(plant, "quick: .* overtakes", pinned={**QUIET, "workloads": ("series",)})
+    for plant in (
+        edit(
+            "a_series_passes_a_failure",
+            InlineRunner._execute_series,
+            " or not isinstance(outcome, Succeeded)",
+            "",
+        ),
+        edit("a_cut_series_frees_a_busy_key", HandlerWork._put_back, "item.is_first", "True"),
+    )
+]
