@@ -61,6 +61,12 @@ def _render_table(keys: Mapping[str, Key]) -> str:
         default = _render_default(key.default, "duration" in kind)
         minimum, maximum = key.parser.bounds or (0, None)
         maximum = None if maximum == INTEGER_MAX else maximum
+        if key.spelling and key.spelling.name != name:
+            names = f"`{key.spelling.name}`, `{name}`"
+            if key.spelling.offset and maximum:
+                minimum += key.spelling.offset
+                maximum += key.spelling.offset
+                default = f"`{int(str(key.default)) + key.spelling.offset}`"
         if minimum or maximum:
             show = format_duration if name in durations else str
             kind += f" {describe_range(minimum, maximum, show)}"

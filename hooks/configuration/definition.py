@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from hooks.configuration import handler_parsers, parsers, tables
+from hooks.configuration import handler_parsers, parsers, spellings, tables
 from hooks.configuration import job_settings as job_config
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.forward_settings import ForwardSettings
@@ -108,7 +108,9 @@ class HandlerDefinition:
     priority: int = setting(
         integer(0, PRIORITY_MAX),
         100,
-        "On each node, the handler with the lowest number starts first for the same event.",
+        'Which handler a node starts first for the same event: `"critical"` (10), `"high"` (50),'
+        ' `"normal"` (100), `"low"` (200), or a number, of which the lowest starts first.',
+        spelling=spellings.PRIORITY,
     )
     after: tuple[str, ...] = setting(
         handler_parsers.after, (), "Handlers that must finish an event before this one starts it."
@@ -122,8 +124,11 @@ class HandlerDefinition:
         handler_parsers.rate,
         None,
         'Starts in the whole cluster, such as `"10/s"`, `"100/m"` or `"5/h"`.',
+        spelling=spellings.RATE,
     )
-    rate_limit_per_key: Rate | None = setting(handler_parsers.rate, None, "Starts for each key.")
+    rate_limit_per_key: Rate | None = setting(
+        handler_parsers.rate, None, "Starts for each key.", spelling=spellings.RATE_PER_KEY
+    )
     debounce_ms: int = setting(
         handler_parsers.shaping_ms,
         0,
@@ -156,7 +161,10 @@ class HandlerDefinition:
         " 12 hours. One that serves a `queue` defaults to 1 hour.",
     )
     retry_count: int = setting(
-        integer(0, lambda limits: limits.retry_count_max), 3, "Retries after the first attempt."
+        integer(0, lambda limits: limits.retry_count_max),
+        3,
+        "The number of attempts. `retry_count` does not count the first, so it is one less.",
+        spelling=spellings.MAX_ATTEMPTS,
     )
     on_failure: OnFailure = setting(
         choice(OnFailure),
@@ -278,8 +286,8 @@ class HandlerDefinition:
     def as_dict(self) -> dict[str, object]:
         """Return all configuration keys with their values. Keys of other types have defaults."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
-        own = values.pop("settings")
-        for settings in filter(None, (*(kind.settings() for kind in HandlerType), own)):
+        own = values.pop("settings") or self.type.settings()
+        for settings in (*(kind.settings() for kind in HandlerType), own):
             values |= {name: getattr(settings, name) for name in settings.declared_keys()}
         return {key: _plain(value) for key, value in values.items()}
 

@@ -88,5 +88,7 @@ def check(reader: TableReader, type_keys: Collection[str]) -> None:
         allowed = (*_QUEUE_HANDLER_KEYS, *type_keys, "job_priority")
         refused = [key for key in table if key not in allowed]
         reason = "has no effect with queue: the handler receives jobs, which have their own options"
+    if "retry_pauses" in table and "url" not in type_keys:  # webhooks have always accepted it
+        refused.append("retry_pauses")
     for key in refused:
         reader.problem(key, reason)

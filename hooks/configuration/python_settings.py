@@ -3,16 +3,17 @@
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
+from hooks.configuration.backoff_settings import BackoffSettings
 from hooks.configuration.parsers import string
 from hooks.configuration.tables import setting
-from hooks.configuration.type_settings import TypeSettings, has_one_partition
+from hooks.configuration.type_settings import has_one_partition
 
 # Each attempt is a round trip to the handler host, so a low concurrency would limit throughput.
 _CONCURRENCY: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PythonSettings(TypeSettings):
+class PythonSettings(BackoffSettings):
     """The handler calls a Python function. `concurrency` defaults to 64, unless `order_by` is
     `"handler"` or `scope` is `"leader"`."""
 

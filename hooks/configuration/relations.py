@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from hooks.configuration import job_settings as job_config
+from hooks.configuration.backoff_settings import BackoffSettings
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.durations import without_unit
-from hooks.configuration.tables import TableReader, keys_of
+from hooks.configuration.tables import TableReader, keys_of, other_names
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
@@ -22,8 +22,9 @@ _TYPES_BY_KEY: Final = {
     for declaring in HandlerType
     for key in declaring.settings.declared_keys()
 }
+_FUNCTION_KEYS: Final = {**_COMMON_KEYS, **keys_of(BackoffSettings)}
 DECORATOR_KEYS: Final = tuple(
-    key for key in (*_COMMON_KEYS, *without_unit(_COMMON_KEYS)) if key != "type"
+    key for key in (*_FUNCTION_KEYS, *other_names(_FUNCTION_KEYS)) if key != "type"
 )
 """The handler keys that `@hook` accepts as options."""
 

@@ -5,6 +5,7 @@ import shlex
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
+from hooks.configuration.backoff_settings import BackoffSettings
 from hooks.configuration.parsers import (
     boolean,
     check_count,
@@ -14,7 +15,6 @@ from hooks.configuration.parsers import (
     variable_names,
 )
 from hooks.configuration.tables import TableReader, parser, setting
-from hooks.configuration.type_settings import TypeSettings
 
 _CPU_SECONDS_MAX: Final = 86_400  # no attempt runs for more than a day
 _MEMORY_BYTES_MIN: Final = 1 << 20  # no program starts with less
@@ -65,7 +65,7 @@ def _exit_codes(value: object, reader: TableReader) -> tuple[int, ...]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ShellSettings(TypeSettings):
+class ShellSettings(BackoffSettings):
     """The handler runs a command. The operating system enforces the resource limits for each
     attempt."""
 

@@ -13,7 +13,8 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeVar
 
-from hooks.configuration.durations import translate, without_unit
+from hooks.configuration.durations import Translated, translate, without_unit
+from hooks.configuration.spellings import Spelling
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
@@ -91,11 +92,19 @@ class Key(NamedTuple):
     description: str
     default: object = None  # MISSING if the key is required
     is_secret: bool = False  # the path of a file that holds a secret
+    spelling: Spelling | None = None
 
 
-def setting(parser: Parser, default: T, description: str, *, is_secret: bool = False) -> T:
-    """Declare a dataclass field as an optional key. `flags` are those of `Key`."""
-    metadata = {"key": Key(parser, description, default, is_secret)}
+def setting(
+    parser: Parser,
+    default: T,
+    description: str,
+    *,
+    is_secret: bool = False,
+    spelling: Spelling | None = None,
+) -> T:
+    """Declare a dataclass field as an optional key."""
+    metadata = {"key": Key(parser, description, default, is_secret, spelling)}
     if isinstance(default, dict):
         return field(default_factory=default.copy, metadata=metadata)  # type: ignore[return-value]
     return field(default=default, metadata=metadata)
@@ -109,6 +118,30 @@ def required(parser: Parser, description: str) -> Any:
 def keys_of(cls: Any) -> Mapping[str, Key]:
     """Return the keys that a dataclass declares, in field order."""
     return {each.name: each.metadata["key"] for each in fields(cls) if each.metadata}
+
+
+def other_names(keys: Mapping[str, Key]) -> dict[str, str]:
+    """Map each further spelling of a key to that key."""
+    shared = {key.spelling.name: name for name, key in keys.items() if key.spelling}
+    return without_unit(keys) | {other: name for other, name in shared.items() if other != name}
+
+
+def respell(table: dict[str, object], keys: Mapping[str, Key]) -> Translated:
+    """Replace the further spellings in `table` with their keys, in place."""
+    result = translate(table, keys)
+    for name, key in keys.items():
+        if key.spelling is None or key.spelling.name not in table:
+            continue
+        used = key.spelling.name
+        value = table.pop(used)
+        try:
+            if name in table:
+                raise ValueError(f"cannot be combined with {name}, which is the same setting")
+            table[name] = key.spelling.convert(value)
+            result.spellings[name] = used
+        except ValueError as error:
+            result.problems[used] = str(error)
+    return result
 
 
 def resolve_paths(section: T, folder: str | PurePath) -> T:
@@ -142,8 +175,9 @@ class TableReader:
         self.limits = limits
         self.values: dict[Any, Any] = {}
         self.problems: list[Problem] = []
-        self._spellings, bad_durations = translate(self.table, keys)
-        for name, message in bad_durations.items():
+        self._keys = keys
+        self._spellings, invalid_values = respell(self.table, keys)
+        for name, message in invalid_values.items():
             self.problem(name, message)
         for name, value in self.table.items():
             if name in keys:
@@ -165,9 +199,8 @@ class TableReader:
                 self.problem(name, each.message, each.suggestion, each.path)
         except ValueError as error:
             message = str(error)
-            if isinstance(error, OutOfRange) and name in self._spellings:
-                bounds = describe_range(error.minimum, error.maximum, format_duration)
-                message = f"expected a duration {bounds}"
+            if isinstance(error, OutOfRange) and self._spellings.get(str(name), name) != name:
+                message = _bounds_as_spelled(error, self._keys[str(name)].spelling)
             self.problem(name, message)
 
     def problem(
@@ -187,10 +220,19 @@ class TableReader:
         if len(self.problems) >= _PROBLEMS_MAX:
             return
         is_early = len(self.problems) < _SUGGESTIONS_MAX
-        suggestion = closest(name, (*keys, *without_unit(keys))) if is_early else None
+        suggestion = closest(name, (*keys, *other_names(keys))) if is_early else None
         is_listed = suggestion is None and len(keys) <= _KEYS_LISTED_MAX
         valid = f"; valid keys: {', '.join(keys)}" if is_listed else ""
         self.problem(name, f"unknown key{valid}", suggestion)
+
+
+def _bounds_as_spelled(error: OutOfRange, spelling: Spelling | None) -> str:
+    if spelling is None:
+        return (
+            f"expected a duration {describe_range(error.minimum, error.maximum, format_duration)}"
+        )
+    bounds = describe_range(error.minimum, error.maximum, lambda n: str(n + spelling.offset))
+    return f"expected an integer {bounds}"
 
 
 def table(build: Callable[..., object], keys: Mapping[str, Key] | None = None) -> Parser:

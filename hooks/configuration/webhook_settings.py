@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import Any, ClassVar, Final
 from urllib.parse import urlsplit
 
+from hooks.configuration.backoff_settings import BackoffSettings, backoff_setting
 from hooks.configuration.parsers import (
     boolean,
     choice,
@@ -17,9 +18,6 @@ from hooks.configuration.parsers import (
     string_table,
 )
 from hooks.configuration.tables import TableReader, parser, setting
-from hooks.configuration.type_settings import TypeSettings
-from hooks.limits import RETRY_DELAY_MS_MAX, RETRY_DELAYS_MAX
-from tremula.values.units import parse_duration
 
 _TIMEOUT_MS: Final = 15_000
 _BREAKER_FAILURES: Final = 10
@@ -107,18 +105,6 @@ def _statuses(value: object, reader: TableReader) -> tuple[int | str, ...]:
     return tuple(sorted(set(value), key=str))
 
 
-@parser("array of durations")
-def _retry_delays(value: Any, reader: TableReader) -> tuple[int, ...]:
-    try:
-        pauses = tuple(parse_duration(each) for each in value)
-    except (TypeError, ValueError, AttributeError):
-        raise ValueError('expected an array of durations, such as ["5s", "5m"]') from None
-    if len(pauses) > RETRY_DELAYS_MAX or max(pauses, default=0) > RETRY_DELAY_MS_MAX:
-        days = RETRY_DELAY_MS_MAX // (24 * _HOUR)
-        raise ValueError(f"expected at most {RETRY_DELAYS_MAX} pauses, each of at most {days}d")
-    return pauses
-
-
 _url: Final = string.checked(url_problem)
 
 
@@ -127,9 +113,9 @@ def _secret_file(description: str) -> str | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WebhookSettings(TypeSettings):
+class WebhookSettings(BackoffSettings):
     """The handler sends an HTTP request. It defaults to `timeout = "15s"`,
-    `breaker_failures = 10` and one retry for each of the `retry_pauses`."""
+    `breaker_failures = 10` and one retry for each delay of its `backoff`."""
 
     required_key: ClassVar = "url"
 
@@ -163,11 +149,7 @@ class WebhookSettings(TypeSettings):
         (GONE,),
         'Statuses that are not retried. `"4xx"` means that class except 408, 425 and 429.',
     )
-    retry_pauses: tuple[int, ...] = setting(
-        _retry_delays,
-        SCHEDULE_MS,
-        "The delays between attempts, at most 100. The last one repeats.",
-    )
+    retry_pauses: tuple[int, ...] = backoff_setting(SCHEDULE_MS)
     disable_after_ms: int = setting(
         integer(0, DISABLE_AFTER_MS_MAX),
         DISABLE_AFTER_MS,
@@ -186,10 +168,6 @@ class WebhookSettings(TypeSettings):
     def for_host(self) -> dict[str, Any]:
         """Return the fields without the deep copy of `asdict`. Hot path."""
         return {each.name: getattr(self, each.name) for each in fields(self)}
-
-    def backoff_ms(self, attempt: int) -> int | None:
-        pauses = self.retry_pauses
-        return pauses[min(attempt, len(pauses)) - 1] if pauses else None
 
     @classmethod
     def check(cls, reader: TableReader) -> None:

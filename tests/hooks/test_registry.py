@@ -1,19 +1,20 @@
 """The @hook decorator and handler collection."""
 
-import inspect
+from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
 import pytest
 
-from hooks.configuration.durations import without_unit
 from hooks.configuration.handlers import parse_handler
 from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import DECORATOR_KEYS
+from hooks.configuration.tables import other_names
 from hooks.registry import Registry
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.api.hook_options import HookKeywords, HookOptions
 
 
 def test_handlers_are_collected_in_source_order() -> None:
@@ -68,9 +69,9 @@ def test_the_decorator_takes_every_key_of_a_function() -> None:
     """@hook accepts exactly the keys that a table accepts for a Python handler."""
     keys = {key for key in KEYS if parse_handler({**PYTHON, key: 0})[1]}
     refused = {key for key in keys if "requires type =" in _problems(key)}
-    refused |= {name for name, key in without_unit(KEYS).items() if key in refused}
+    refused |= {name for name, key in other_names(KEYS).items() if key in refused}
     ours = _parameters()
-    every = {*KEYS, *without_unit(KEYS)}
+    every = {*KEYS, *other_names(KEYS)}
     assert ours == every - refused - {"type", "handler_id"}
     assert ours == set(DECORATOR_KEYS)
 
@@ -78,7 +79,7 @@ def test_the_decorator_takes_every_key_of_a_function() -> None:
 def test_invalid_options_are_kept_for_validation() -> None:
     """Invalid options are validated later, because raising would fail the whole module's import."""
 
-    @hook("x", priorty=1)  # type: ignore[arg-type]
+    @hook("x", priorty=1)  # type: ignore[call-arg]
     def misspelt(context: HookContext) -> None: ...
 
     @hook(5, name=[])  # type: ignore[arg-type]
@@ -95,7 +96,7 @@ def test_invalid_options_are_kept_for_validation() -> None:
 
 def _parameters() -> set[str]:
     """Return the named parameters of @hook."""
-    return set(inspect.signature(hook).parameters) - {"unknown", "loop"}  # not keys of a table
+    return {"pattern", "name", *HookKeywords.__annotations__}
 
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}
@@ -127,12 +128,13 @@ def test_everything_that_the_decorator_is_given_is_checked() -> None:
         priority=1,
         after=("x", "y"),
         concurrency=2,
-        rate_limit="10/s",
-        rate_limit_per_key="1/s",
+        rate="10/s",
+        rate_per_key="1/s",
         batch_max=10,
         batch_wait="20ms",
         timeout="100ms",
-        retry_count=1,
+        max_attempts=2,
+        backoff=timedelta(seconds=1),
         on_failure="skip",
         breaker_failures=3,
         breaker_open="50ms",
@@ -155,5 +157,4 @@ def test_everything_that_the_decorator_is_given_is_checked() -> None:
     assert (definition.batch_wait_ms, definition.timeout_ms) == (20, 100)
     unchanged = {"debounce", "debounce_max", "throttle", "name", "pattern"}
     unchanged |= {"execution_mode", "job_priority", "queue", "job"}  # these conflict with others
-    in_milliseconds = {key for key in _parameters() if "_ms" in key}
-    assert set(found.options) | unchanged == _parameters() - in_milliseconds
+    assert set(found.options) | unchanged >= set(HookOptions.__annotations__)

@@ -156,7 +156,9 @@ def _attributes(cls: type) -> Iterator[str]:
 def _unpacked_keywords(annotation: object, module: str) -> list[str]:
     """Return the keys of `**options: Unpack[SomeTypedDict]`."""
     typed = [value for value in _resolve(annotation, module) if typing.is_typeddict(value)]
-    return [*typed[0].__annotations__] if typed else ["**"]
+    keys = typed[0].__annotations__ if typed else {}
+    # A key that takes None can replace a parameter with that default.
+    return ["**", *keys, *(f"{key}=None" for key in keys if "None" in _text(keys[key]))]
 
 
 def _resolve(annotation: object, module: str) -> list[Any]:

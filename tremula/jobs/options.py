@@ -247,17 +247,25 @@ def _check_duration(name: str, value: object, option: Option | None) -> None:
 
 
 def _rate(text: object) -> dict[str, int | None]:
-    """Parse a rate like `100/1m` or `100/m`."""
     if text is None:
         return {"rate_jobs": None, "rate_ms": None}
-    jobs, _, time = str(text).partition("/")
+    try:
+        jobs, rate_ms = split_rate(text)
+    except ValueError as error:
+        raise ValueError(f"rate: {error}") from None
+    return {"rate_jobs": jobs, "rate_ms": rate_ms}
+
+
+def split_rate(text: object) -> tuple[int, int]:
+    """Return the starts and the period in ms of `100/1m` or `100/m`. Raises ValueError."""
+    starts, _, time = str(text).partition("/")
     if time.startswith("."):
         time = f"0{time}"
     try:
         rate_ms = parse_duration(f"1{time}" if time[:1].isalpha() else time)
-        return {"rate_jobs": int(jobs), "rate_ms": rate_ms}
+        return int(starts), rate_ms
     except ValueError:
-        raise ValueError(f"rate: expected a rate like 100/1m, got {text!r}") from None
+        raise ValueError(f"expected a rate like 100/1m, got {text!r}") from None
 
 
 def _wall_ms(at: object) -> int:

@@ -5,8 +5,7 @@ from typing import Final
 
 from cluster.core.config.models import NODE_SECTIONS
 from hooks.configuration.config import SECTION_KEYS
-from hooks.configuration.durations import without_unit
-from hooks.configuration.tables import Key, table
+from hooks.configuration.tables import Key, other_names, table
 
 FILE_KEYS: Final[Mapping[str, Key]] = {
     **NODE_SECTIONS,
@@ -15,7 +14,7 @@ FILE_KEYS: Final[Mapping[str, Key]] = {
 
 
 def key_paths(keys: Mapping[str, Key] = FILE_KEYS, prefix: str = "") -> Iterator[str]:
-    """Yield the dotted path of every table and key, including duration spellings."""
-    yield from (prefix + name for name in (*keys, *without_unit(keys)))
+    """Yield the dotted path of every table and key, in each of its spellings."""
+    yield from (prefix + name for name in (*keys, *other_names(keys)))
     for name, key in keys.items():
         yield from key_paths(key.parser.keys or {}, f"{prefix}{name}.")

@@ -22,9 +22,9 @@ from cluster.features.webhooks import owner_settings
 from cluster.features.webhooks import queries as webhook_queries
 from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
-from hooks.configuration.durations import translate, without_unit
 from hooks.configuration.keys import KEYS
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings, content_keys
+from hooks.configuration.tables import other_names, respell
 from hooks.control import backtest
 from hooks.control.known_handlers import find_handler
 from hooks.control.samples import sample_topic
@@ -300,10 +300,10 @@ def _split_definition(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, 
             _check_body(text)
         if text is not None or file != SECRET:
             contents[file] = None if text is None else [[text.strip(), None]]
-    names = without_unit(KEYS)
+    names = other_names(KEYS)
     absent = {names.get(key, key): None for key, value in given.items() if value is None}
     table = {key: value for key, value in given.items() if value is not None}
-    _, wrong = translate(table, KEYS)
+    _, wrong = respell(table, KEYS)
     for key, message in wrong.items():
         raise Malformed(f"{key}: {message}")
     return {**absent, **table}, contents

@@ -11,7 +11,7 @@ from tremula import HookContext, hook
 CACHE = Path(os.environ.get("TREMULA_EXAMPLES", "."), "cache")
 
 
-@hook("hooks.kv.*", scope="node", filter='event.key.startsWith("pages/")', retry_count=5)
+@hook("hooks.kv.*", scope="node", filter='event.key.startsWith("pages/")', max_attempts=6)
 def forget_page(context: HookContext) -> None:
     """Delete the cached file. This is idempotent, so a redelivery after a crash is harmless."""
     name = str(context.key).removeprefix("pages/").replace("/", "%2F")

@@ -30,6 +30,10 @@ class WebhookDefinition(TypedDict, total=False):
     gateway_url: Annotated[str | None, Doc("Send the event's URL at this gateway, not its data.")]
     body_bytes_max: Count | None
     final_statuses: Annotated[list[int | str] | None, Doc("Statuses that are not retried.")]
+    max_attempts: Annotated[Count | None, Doc("Returned as `retry_count`, which is one less.")]
+    backoff: Annotated[Duration | list[Duration] | None, Doc("Returned as `retry_pauses`.")]
+    rate: Annotated[str | None, Doc("A rate such as `10/s`. Returned as `rate_limit`.")]
+    rate_per_key: Annotated[str | None, Doc("Returned as `rate_limit_per_key`.")]
     retry_pauses: list[Duration] | None
     retry_count: Count | None
     on_failure: Literal["dead_letter", "skip", "block"] | None

@@ -7,7 +7,7 @@
 nodes. The code that loads a module collects its marked functions.
 """
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import MethodType
@@ -31,15 +31,15 @@ from tremula.jobs.arguments import Arguments
 from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
+from tremula.runtime.api.hook_options import HookKeywords, Scope
 from tremula.runtime.tasks.callables import validate_callable
-from tremula.values.units import Duration, format_timedeltas
+from tremula.values.units import format_timedeltas
 
 Loop = Literal["asyncio", "trio"]
 
 LOOP: Final = "__tremula_loop__"
 LOOP_VARIABLE: Final = "TREMULA_LOOP"  # for functions that declare none; `[hooks] loop` sets it
 MARK: Final = "__tremula_hook__"
-_NON_OPTIONS: Final = ("pattern", "name", "loop", "unknown")  # among the parameters of `hook`
 _F = TypeVar("_F", bound=Callable[..., Any])
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -64,45 +64,13 @@ def hook(
     pattern: str | None = None,
     *,
     name: str | None = None,
-    version: int | None = None,
-    filter: str | None = None,
-    scope: str | None = None,
-    selector: Mapping[str, str] | None = None,
-    partitions: int | None = None,
-    order_by: str | None = None,
-    start: str | int | None = None,
-    priority: int | None = None,
-    after: str | Sequence[str] | None = None,
-    concurrency: int | None = None,
-    rate_limit: str | None = None,
-    rate_limit_per_key: str | None = None,
-    debounce: Duration | None = None,
-    debounce_ms: int | None = None,
-    debounce_max: Duration | None = None,
-    debounce_ms_max: int | None = None,
-    throttle: Duration | None = None,
-    throttle_ms: int | None = None,
-    batch_max: int | None = None,
-    batch_wait: Duration | None = None,
-    batch_wait_ms: int | None = None,
-    timeout: Duration | None = None,
-    timeout_ms: int | None = None,
-    retry_count: int | None = None,
-    on_failure: str | None = None,
-    breaker_failures: int | None = None,
-    breaker_open: Duration | None = None,
-    breaker_open_ms: int | None = None,
-    report_executions: bool | None = None,
-    execution_mode: str | None = None,
-    queue: str | None = None,
-    job: str | None = None,
-    job_priority: str | None = None,
-    enabled: bool | None = None,
-    required: bool | None = None,
     loop: Loop | None = None,
-    **unknown: Never,
+    **options: Unpack[HookKeywords],
 ) -> Callable[[_F], _F]:
     """Mark a sync or async function as a handler for topics that match `pattern`.
+
+    The function gets a `HookContext`. A second parameter without a default gets the payload, as
+    the type of its annotation, or with `batch_max` a list of payloads.
 
     Without a pattern, the function runs only if a `[[hooks.handlers]]` table names it. The
     arguments are the keys of that table (docs/guides/hooks.md), with the same defaults. They are
@@ -111,13 +79,13 @@ def hook(
 
     `loop` overrides the project's loop (`[hooks] loop` or TREMULA_LOOP) for an async function.
     """
-    given = dict(locals())
     if callable(pattern):
         raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
-    options = {k: v for k, v in given.items() if k not in _NON_OPTIONS and v is not None} | unknown
+    known = HookKeywords.__annotations__
+    given = {key: value for key, value in options.items() if value is not None or key not in known}
 
     def mark(function: _F) -> _F:
-        setattr(function, MARK, Mark(pattern, name, format_timedeltas(options)))
+        setattr(function, MARK, Mark(pattern, name, format_timedeltas(given)))
         setattr(function, LOOP, loop)
         return function
 
@@ -130,7 +98,7 @@ class JobSettings(JobOptions, total=False):
     name: str | None  # the job's name, by default the function's
     loop: Loop | None  # "asyncio" or "trio", for an async function
     version: int | None  # on nodes: the version of the handler's policy
-    scope: str | None  # on nodes: which of them run it (docs/guides/hooks.md)
+    scope: Scope | None  # on nodes: which of them run it (docs/guides/hooks.md)
     selector: Mapping[str, str] | None  # with `scope="selector"`: the labels that a node needs
     enabled: bool | None  # on nodes: whether the handler is enabled initially
     required: bool | None  # on nodes: do not start if the function cannot load
