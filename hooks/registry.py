@@ -9,13 +9,12 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Protocol
 
-from tremula.jobs.definition import definition_of, is_job
-from tremula.jobs.parameters import is_decorated
+from tremula.jobs.definition import is_job
 from tremula.runtime.api.context import ClientUnavailable, HookContext
 from tremula.runtime.api.decorators import MARK, Mark, hook, job, validate_function
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Veto
+from tremula.runtime.calls.payloads import validate_hook
 from tremula.runtime.loading.routes import policy_of
-from tremula.values.signatures import signature_of
 
 __all__ = [
     "BuiltIn", "ClientUnavailable", "Function", "GiveUp", "HookContext", "RegisteredFunction",
@@ -53,21 +52,6 @@ def marked(module: ModuleType) -> Iterator[tuple[str, Callable[..., Any]]]:
     for name, value in vars(module).items():
         if is_marked(value) or is_job(value):
             yield name, value
-
-
-def _takes_a_context(function: Callable[..., Any]) -> bool:
-    definition = definition_of(function)
-    if definition is not None and definition.arguments:
-        return True
-    if definition is not None and is_decorated(function):  # which may supply other parameters
-        return True
-    try:
-        signature_of(function).bind(None)
-    except TypeError:
-        return False
-    except ValueError:
-        pass  # some callables have no signature
-    return True
 
 
 class Registry:
@@ -108,8 +92,8 @@ class Registry:
         if problem := validate_function(function):
             raise ValueError(f"{where} {problem}")
         policy = policy_of(function)
-        if not _takes_a_context(function):
-            raise ValueError(f"{where} takes no event: a handler has one argument, the context")
+        if problem := validate_hook(function, options.get("batch_max")):
+            raise ValueError(f"{where} {problem}")
         self.functions[handler_id] = function
         self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options, policy)
         if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:

@@ -81,14 +81,16 @@ class WithEffects(Generic[T]):
 
 def put(
     key: str,
-    value: bytes | str,
+    value: object,
     *,
     ttl: Duration | None = None,
     ttl_ms: int | None = None,
     expected_revision: int | None = None,
     lease: SupportsIndex | str | None = None,
 ) -> Effect:
-    """Write a key, optionally with a `ttl` like "1h". A string value is stored as UTF-8.
+    """Write a key, optionally with a `ttl` like "1h".
+
+    A value of bytes is stored unchanged, a string as UTF-8, and any other as JSON.
 
     `expected_revision=0` requires that the key does not exist. With a `lease` (or its id, as an
     integer or in hexadecimal) instead of a `ttl`, the key is deleted when the lease ends.
@@ -202,12 +204,13 @@ def _submit_by_name(
     **options: Unpack[JobOptions],
 ) -> Effect:
     from tremula.jobs import options as job_options
+    from tremula.jobs.payloads import encode_payload
 
     _text("queue", queue)
     _text("name", name)
     if content_type:
         _text("content_type", content_type)
-    data, content_type = job_options.encode_payload(payload, content_type)
+    data, content_type = encode_payload(payload, content_type)
     submit_options = job_options.parse_job_options(options, name, data)
     return Effect(
         "job.submit", (queue, name, data, content_type, _headers(headers), submit_options)
@@ -330,7 +333,7 @@ def _content(payload: object, content_type: object) -> tuple[bytes, str | None]:
         return payload, media_type
     if isinstance(payload, str):
         return payload.encode(), media_type
-    from tremula.jobs.options import encode_payload
+    from tremula.jobs.payloads import encode_payload
 
     return encode_payload(payload, media_type)
 
@@ -378,8 +381,8 @@ def _value(value: object) -> bytes:
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    hint = ": encode it with json.dumps" if isinstance(value, dict | list | int | float) else ""
-    raise TypeError(f"expected bytes or a string, got {type(value).__name__}{hint}")
+    data, _ = _content(value, None)
+    return data
 
 
 def _size(value: object) -> int:

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
 
 # Upper bounds in milliseconds; the last bucket has none. 30 s is the longest timeout by default.
 DURATION_BUCKETS_MS: Final = (1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000)
@@ -52,7 +52,7 @@ class HandlerMetrics:
         self.duration_ms_total += duration_ms
         self.durations[bisect_left(DURATION_BUCKETS_MS, duration_ms)] += 1
         if not isinstance(outcome, Failed):
-            self.succeeded += 1
+            self.succeeded += not isinstance(outcome, Postponed)
         elif outcome.kind is FailureKind.TIMEOUT:
             self.timeouts += 1
         elif outcome.kind is FailureKind.CRASH:

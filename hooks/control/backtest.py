@@ -16,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from hooks.attempts.attempt import Attempt
+from hooks.attempts.history import POSTPONED
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.known_handlers import find_handler, publish_topics
@@ -208,7 +209,8 @@ def _outcome_fields(outcome: Outcome) -> dict[str, Any]:
             "output": outcome.output,
             "effects": [],
         }
-    assert not isinstance(outcome, Postponed), "only a job is put off"
+    if isinstance(outcome, Postponed):
+        return {"outcome": POSTPONED, "error": None, "output": outcome.output, "effects": []}
     effects = [effect.to_wire() for effect in outcome.effects]
     return {"outcome": "done", "error": None, "output": outcome.output, "effects": effects}
 

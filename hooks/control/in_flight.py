@@ -62,6 +62,12 @@ def _stage(
         case State.FINISHED:
             ended = "it ran out of attempts" if item.error or item.skipped else "it was handled"
             return Stage.ENDED, f"{ended}, which is not committed yet", None
+        case State.WAITING if item.attempt == 1:
+            return (
+                Stage.RETRYING,
+                "its batch failed" if item.alone else "it is snoozed",
+                item.due_ms,
+            )
         case State.WAITING:
             return Stage.RETRYING, f"attempt {item.attempt - 1} failed", item.due_ms
         case State.QUEUED:

@@ -301,7 +301,9 @@ def _without_quotes(outcome: Outcome | None) -> Outcome | None:
     """Remove the texts of an outcome, which may quote a value that was erased meanwhile."""
     if isinstance(outcome, Failed):
         return replace(outcome, error=ERASED_TEXT, output="", quoted="", exchange=None)
-    return replace(outcome, output="", exchange=None) if isinstance(outcome, Succeeded) else outcome
+    if isinstance(outcome, Succeeded):
+        return replace(outcome, output="", exchange=None)
+    return None if outcome is None else replace(outcome, output="")
 
 
 def _outside_pattern(attempt: Attempt) -> Failed | None:

@@ -110,6 +110,7 @@ class InlineRunner(Runner):
             cluster_id=attempt.cluster_id,
             log=self._log if attempt.job_output is None else JobLog(self._log, attempt.job_output),
             coalesced=attempt.coalesced,
+            is_batch=attempt.handler.batch_max > 1,
             traceparent=attempt.traceparent,
             clients=self._clients,
             job=None

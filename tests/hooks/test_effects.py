@@ -72,7 +72,7 @@ def test_every_effect_is_an_operation_that_may_be_nested(made: Effect) -> None:
     ("name", "arguments", "options", "error"),
     [
         ("put", (5, b""), {}, TypeError),
-        ("put", ("k", 5), {}, TypeError),
+        ("put", ("k", object()), {}, TypeError),
         ("put", ("\ud800", b""), {}, ValueError),
         ("put", ("k", b""), {"ttl_ms": 0}, ValueError),
         ("put", ("k", b""), {"expected_revision": 1 << 63}, ValueError),
@@ -135,9 +135,3 @@ def test_single_effect_is_equivalent_to_a_list_of_one() -> None:
     single = effects.put("k", b"v")
     assert effects.items(single) == effects.items([single]) == [["put", "k", b"v", None, None]]
     assert effects.txn([], single) == effects.txn([], [single])
-
-
-def test_dict_value_error_suggests_json_dumps() -> None:
-    """Passing a dictionary as a value, a common mistake, gives an error that names the fix."""
-    with pytest.raises(TypeError, match=r"got dict: encode it with json\.dumps"):
-        effects.put("k", {"id": 1})  # type: ignore[arg-type]

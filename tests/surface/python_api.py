@@ -158,7 +158,8 @@ def _unpacked_keywords(annotation: object, module: str) -> list[str]:
     typed = [value for value in _resolve(annotation, module) if typing.is_typeddict(value)]
     keys = typed[0].__annotations__ if typed else {}
     # A key that takes None can replace a parameter with that default.
-    return ["**", *keys, *(f"{key}=None" for key in keys if "None" in _text(keys[key]))]
+    optional = [key for key in keys if type(None) in typing.get_args(keys[key])]
+    return ["**", *keys, *(f"{key}=None" for key in optional)]
 
 
 def _resolve(annotation: object, module: str) -> list[Any]:

@@ -184,7 +184,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     async def put(
         self,
         key: str,
-        value: bytes | str,
+        value: object,
         *,
         ttl: Duration | None = None,
         ttl_ms: int | None = None,
@@ -192,7 +192,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         lease: LeaseOrId | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Write a key and return the revision.
+        """Write a key and return the revision. A value other than bytes or a string becomes JSON.
 
         The key expires after `ttl`, such as "1h", or with `lease`, a `Lease` or its id. With
         `expected_revision`, the key must be at that revision; 0 means that it must not exist.

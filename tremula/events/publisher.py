@@ -81,7 +81,8 @@ def decode_content(body: bytes, content_type: str | None) -> Any:
         return body
     if media_type in _UNTYPED:
         try:
-            return json.loads(decoded.removeprefix("\ufeff"), parse_constant=refuse_constant)
+            parsed = json.loads(decoded.removeprefix("\ufeff"), parse_constant=refuse_constant)
+            return parsed if zoned_json.without_suffixes(body) == body else zoned_json.loads(body)
         except (ValueError, RecursionError):
             pass  # it is plain text
     return decoded

@@ -196,18 +196,6 @@ def split_target(text: str) -> tuple[str, str]:
     return queue, name
 
 
-def encode_payload(payload: object, content_type: str | None = None) -> tuple[bytes, str | None]:
-    """Encode a payload and return it with its content type.
-
-    Bytes are unchanged, a string with a content type becomes UTF-8, and anything else JSON.
-    """
-    if isinstance(payload, bytes | bytearray | memoryview):
-        return bytes(payload), content_type
-    if isinstance(payload, str) and content_type is not None:
-        return payload.encode(), content_type
-    return as_json(payload).encode(), content_type or JSON
-
-
 def as_json(value: object) -> str:
     """Encode a value as JSON. Raises TypeError or ValueError."""
     return zoned_json.dumps(value)

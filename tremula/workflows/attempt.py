@@ -56,6 +56,7 @@ class Attempt:
         self.started_at = runtime.now()
         self.outcome: Exception | None = None  # for the worker, once the function has unwound
         self.has_restarted = False
+        self.step_errors: dict[str, BaseException] = {}  # of the steps that have failed for good
         self.on_stop: list[Callable[[], None]] = []
         self._warnings: set[str] = set()
         self._lease = [QUEUE_PREFIX + queue, job_id, token]
@@ -68,9 +69,9 @@ class Attempt:
                 self.on_stop.pop()()
         return Suspended()
 
-    def give_up(self, reason: str) -> Suspended:
+    def give_up(self, reason: str, original: BaseException | None = None) -> Suspended:
         """Make the run dead, without any cleanup."""
-        return self.stop(Refused(reason or "the workflow gave up"))
+        return self.stop(Refused(reason or "the workflow gave up", original=original))
 
     def suspend(self) -> Suspended:
         """Release the run until one of its entries stops waiting."""

@@ -90,6 +90,14 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
             yield from _causes(cause)
 
 
+def _original_error(journal: Journal, errors: list[BaseException]) -> BaseException:
+    """Return what has ended the run. A step's own exception exists only if it has just run."""
+    for error in errors:
+        if isinstance(error, StepFailed):
+            return journal.attempt.step_errors.get(error.step, error)
+    return next(each for each in errors if isinstance(each, Exception))
+
+
 async def abort(journal: Journal, history: CallHistory, errors: list[BaseException]) -> None:
     """Stop the attempt if the journal explains these errors. Others fail it like any job's."""
     attempt = journal.attempt
@@ -114,7 +122,7 @@ async def abort(journal: Journal, history: CallHistory, errors: list[BaseExcepti
                 await withdraw(journal, call.name)
     if final:
         advice = "" if compensation is None else _COMPENSATED.format(compensation.name)
-        raise attempt.give_up("; ".join(final) + advice)
+        raise attempt.give_up("; ".join(final) + advice, _original_error(journal, errors))
     ordinary = [each for each in errors if isinstance(each, Exception)]
     if len(ordinary) < len(errors):  # a worker would take the others for its own exit
         cancelled = RuntimeError("the function awaited a task that was cancelled")

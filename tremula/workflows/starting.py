@@ -10,7 +10,8 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
 from tremula.effects import Effect, submit
 from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW, Submittable
-from tremula.jobs.options import JobOptions, encode_payload, split_target
+from tremula.jobs.options import JobOptions, split_target
+from tremula.jobs.payloads import encode_payload
 from tremula.runtime.api.decorators import MARK
 from tremula.values import typed_json
 from tremula.workflows.types import Workflow

@@ -175,7 +175,7 @@ def test_invalid_input_is_explained(client: blocking.BlockingClient) -> None:
     with pytest.raises(Malformed, match='did you mean "priority"'):
         client.submit("wrong", "any", priorty="high")  # type: ignore[call-arg]
     with pytest.raises(Malformed, match="JSON"):
-        client.submit("wrong", "any", {1, 2})
+        client.submit("wrong", "any", object())
     with pytest.raises(Malformed, match="delay"):
         client.submit("wrong", "any", delay="soon")
     with pytest.raises(Malformed, match='did you mean "lease"'):

@@ -148,7 +148,8 @@ def test_a_problem_of_a_function_names_it_once(tmp_path: Path) -> None:
     text += "@hook('x')\ndef empty(): ...\n"
     write(tmp_path, mine__py=text)
     assert relative_problems_of(tmp_path / "mine.py") == [
-        "mine.py: mine.py:empty takes no event: a handler has one argument, the context",
+        "mine.py: mine.py:empty takes no event: a handler has one argument, the context, or also"
+        " the payload",
         'mine.py:slow: timout: @hook has no such option; did you mean "timeout"?',
     ]
     write(tmp_path, mine__py="from tremula import hook\n@hook\ndef bare(context): ...\n")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from tremula.events.ancestry import event_id
-from tremula.events.event import Event
+from tremula.events.decoded import Event
 from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 
@@ -76,6 +76,7 @@ class HookContext:
     cluster_id: str  # the ID of the cluster
     log: Log  # a logger with fields, as in `log.info("reserving", order=7)`
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
+    is_batch: bool = False  # whether the handler has `batch_max`, even if it gets one event
     traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
     scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
@@ -90,12 +91,12 @@ class HookContext:
     @property
     def event(self) -> Event:
         """The event, or the newest event of a batch."""
-        return self.deliveries[-1].event
+        return tuple.__new__(Event, self.deliveries[-1].event)  # faster than `_make`
 
     @property
     def events(self) -> tuple[Event, ...]:
         """All events of the batch in log order, or just the one event."""
-        return tuple(delivery.event for delivery in self.deliveries)
+        return tuple(Event._make(delivery.event) for delivery in self.deliveries)
 
     @property
     def cancel_scope(self) -> trio.CancelScope:

@@ -11,9 +11,12 @@ class GiveUp(Exception):
 class Refused(GiveUp):
     """`GiveUp` for webhooks and workflows, without a traceback: it would show only our code."""
 
-    def __init__(self, reason: str, response: str = "") -> None:
+    def __init__(
+        self, reason: str, response: str = "", original: BaseException | None = None
+    ) -> None:
         super().__init__(reason)
         self.response = response  # the part of the receiver's response that `reason` quotes
+        self.original = original  # the user's exception behind it, which middleware gets
 
 
 class Veto(GiveUp):
@@ -36,7 +39,10 @@ class TryAgain(Exception):
 
 
 class Snooze(Exception):
-    """Raise this in a job to run it again after a delay like "10m". The attempt does not count."""
+    """Raise this in a job or hook to run it again after a delay like "10m".
+
+    The attempt does not count. In a hook, later events of the same key wait.
+    """
 
     def __init__(self, delay: Duration | None = None, *, delay_ms: int | None = None) -> None:
         found = _checked_delay_ms(delay, delay_ms) or 0

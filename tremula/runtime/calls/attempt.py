@@ -28,6 +28,7 @@ from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, Middleware
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed
+from tremula.runtime.calls.payloads import call_hook
 from tremula.runtime.calls.results import (
     hook_outcome,
     job_outcome,
@@ -163,7 +164,8 @@ class _Attempt:
 
     def _error_for_middleware(self, stop: BaseException | None) -> BaseException | None:
         if stop is None:  # a snooze is no error
-            return self.outcome.cause if isinstance(self.outcome, Failed) else None
+            error = self.outcome.cause if isinstance(self.outcome, Failed) else None
+            return error.original if isinstance(error, Refused) and error.original else error
         if self._is_overdue is not None and self._is_overdue():
             return TimedOut("the attempt exceeded its timeout").with_traceback(user_traceback(stop))
         return stop
@@ -181,6 +183,13 @@ class _Attempt:
 
 class _HookAttempt(_Attempt):
     middleware = HOOK_MIDDLEWARE
+
+    def __enter__(self) -> Self:
+        capture_logging()
+        return super().__enter__()
+
+    def call(self, function: Function) -> object:
+        return call_hook(function, self._context)
 
     def _finish(self, *, has_raised: bool) -> None:
         if isinstance(self.outcome, Failed):
@@ -201,7 +210,8 @@ class _JobAttempt(_Attempt):
         job = self._context
         definition = definition_of(function)
         if definition is None:
-            return function(job.leased or job)
+            is_hook = job.leased is None and hasattr(function, MARK)  # as in `@hook(queue=...)`
+            return call_hook(function, job) if is_hook else function(job.leased or job)
         if not definition.arguments:
             return function(job)
         if job.event.is_erased:

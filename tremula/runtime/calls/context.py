@@ -45,7 +45,7 @@ class JobContext(HookContext):
     @property
     def id(self) -> int:
         """The job ID, for `client.job(queue, id)`."""
-        return self.event.revision
+        return self.delivery.event.revision
 
     @property
     def name(self) -> str:

@@ -1,4 +1,4 @@
-"""Keep the `logging` records of a job with its attempt, and mark them with the job's id."""
+"""Keep the `logging` records of a hook or a job with its attempt, and mark them as its own."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import cache, partialmethod
 from typing import Final
 
-from tremula.runtime.api.context import HookContext, JobChannel
+from tremula.runtime.api.context import HookContext, JobChannel, Log
 from tremula.runtime.calls.context import JobContext
 
 CURRENT: Final[ContextVar[HookContext | None]] = ContextVar("attempt", default=None)
@@ -28,16 +28,23 @@ def capture_logging() -> None:
     call_handlers = logging.Logger.callHandlers
 
     def call_and_capture(logger: logging.Logger, record: logging.LogRecord) -> None:
-        job = CURRENT.get()
-        if not isinstance(job, JobContext):
+        context = CURRENT.get()
+        if context is None:
             return call_handlers(logger, record)
-        record.__dict__.setdefault("job_id", job.id)
+        is_captured = not f"{record.name}.".startswith(_NOT_CAPTURED)
+        if isinstance(context, JobContext):
+            record.__dict__.setdefault("job_id", context.id)
+        else:
+            record.__dict__.setdefault("hook", context.handler)
+            record.__dict__.setdefault("revision", context.revision)
+            if is_captured and not logger.hasHandlers():
+                return _write_record(context.log, record)
         call_handlers(logger, record)  # first, because the handlers' filters may redact it
-        if job.job is not None and not f"{record.name}.".startswith(_NOT_CAPTURED):
+        if is_captured and context.job is not None:
             try:
-                job.job.report(_format_record(record) + "\n", None)
+                context.job.report(_format_record(record) + "\n", None)
             except Exception as error:  # like any handler, never fail the caller
-                warn_of_lost_output(job, error)
+                warn_of_lost_output(context, error)
 
     logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign,assignment]
     if not logging.root.handlers and logging.root.level == logging.WARNING:
@@ -47,6 +54,17 @@ def capture_logging() -> None:
 def warn_of_lost_output(job: object, error: Exception) -> None:
     """Report in the worker's log that the job's own log is incomplete."""
     log.warning("the log or progress of %r was not recorded: %s", job, error)
+
+
+def _write_record(target: Log, record: logging.LogRecord) -> None:
+    """Pass a record that no handler would get to a hook's own log."""
+    levels = {
+        logging.DEBUG: target.debug,
+        logging.INFO: target.info,
+        logging.WARNING: target.warning,
+    }
+    write = next((levels[each] for each in levels if record.levelno <= each), target.error)
+    write(_format_record(record))
 
 
 def _format_record(record: logging.LogRecord) -> str:

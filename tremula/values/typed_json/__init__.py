@@ -22,6 +22,7 @@ __all__ = [
     "encode",
     "encode_as",
     "encode_as_own_type",
+    "encode_members",
     "is_json",
     "report_lost_zones",
 ]
@@ -50,6 +51,22 @@ def encode_as_own_type(value: Any) -> Any:
     except (TypeError, ValueError):
         # A reader that asks for this class gets the error, and others can use the data.
         return encode(value)
+
+
+def encode_members(value: Any) -> Any:
+    """Like `encode_as_own_type`, and also for the records inside dicts, lists and tuples."""
+    try:
+        return encode(_with_encoded_records(value))
+    except RecursionError:
+        raise ValueError("the value contains itself, or is nested too deeply") from None
+
+
+def _with_encoded_records(value: Any) -> Any:
+    if is_record(value):
+        return encode_as_own_type(value)
+    if isinstance(value, dict):
+        return {key: _with_encoded_records(item) for key, item in value.items()}
+    return list(map(_with_encoded_records, value)) if isinstance(value, list | tuple) else value
 
 
 def report_lost_zones(value: Any, data: Any, subject: str) -> None:

@@ -1,0 +1,146 @@
+"""Pass the payload of an event to a hook's second parameter, as the type of its annotation."""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from inspect import Parameter
+from types import NoneType
+from typing import Any, Final
+
+from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
+from tremula.jobs.definition import definition_of
+from tremula.jobs.parameters import is_decorated, is_required
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.exceptions import Refused
+from tremula.values import typed_json
+from tremula.values.signatures import signature_of
+from tremula.values.typed_json import hints
+
+_WRITTEN: Final = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
+_CACHE: Final = "__tremula_payload__"
+
+
+class PayloadType:
+    """The annotation of one event's payload."""
+
+    def __init__(self, hint: Any) -> None:
+        self._hint = hint
+        kinds = {kind for kind, _ in hints.alternatives(hint)} - {NoneType}
+        self._is_bytes = kinds == {bytes}
+        self._is_text = kinds == {str}
+
+    def decode(self, delivery: Delivery) -> object:
+        """Raises Refused, because another attempt would get the same payload. Hot path."""
+        event = delivery.event
+        if event.is_erased:
+            raise Refused("the payload was erased")
+        if event.topic == _WRITTEN and event.value is None:
+            raise Refused("the event does not have the key's value: read it with context.client")
+        try:
+            return self._decode(delivery)
+        except Exception as error:  # the validators of models may raise anything
+            raise Refused(f"the payload does not fit the function: {error}") from None
+
+    def _decode(self, delivery: Delivery) -> object:
+        event = delivery.event
+        body = event.value if event.is_system else event.payload
+        if body is not None and self._is_bytes:
+            return body
+        if body is None or not (event.is_system or event.content_type is None):
+            return typed_json.decode(delivery.content(), self._hint)
+        # Without a content type, only the annotation says whether "123" is a number or a string.
+        if self._is_text:
+            return typed_json.decode(body.decode(), self._hint)
+        try:
+            return typed_json.decode(delivery.content(), self._hint)
+        except (TypeError, ValueError):
+            if not body.lstrip().startswith((b"{", b"[")):
+                with suppress(TypeError, ValueError):
+                    return typed_json.decode(body.decode(), self._hint)
+            raise
+
+
+class PayloadParameter:
+    """The parameter of a hook that gets the payload, or the list of a batch's payloads."""
+
+    def __init__(self, function: Callable[..., Any], parameter: Parameter) -> None:
+        """Raises TypeError if its annotation cannot be resolved."""
+        self._parameter = parameter
+        hint = typed_json.annotation(function, parameter.name)
+        self._single = PayloadType(hint)
+        self._item: PayloadType | None = None
+        kind, arguments = hints.resolve(hint)
+        if kind in (list, Sequence, Iterable, Any):
+            self._item = PayloadType(arguments[0] if arguments else Any)
+
+    def item_type(self) -> PayloadType:
+        """Return the type of each payload of a batch. Raises TypeError."""
+        if self._item is None:
+            raise TypeError(
+                f'with batch_max, "{self._parameter.name}" gets a list: annotate it as list[...]'
+            )
+        return self._item
+
+    def call(self, function: Callable[..., Any], context: HookContext) -> object:
+        """Hot path."""
+        payload: object
+        if context.is_batch:
+            payload = list(map(self.item_type().decode, context.deliveries))
+        else:
+            (delivery,) = context.deliveries
+            payload = self._single.decode(delivery)
+        if self._parameter.kind is Parameter.KEYWORD_ONLY:
+            return function(context, **{self._parameter.name: payload})
+        return function(context, payload)
+
+
+def call_hook(function: Callable[..., Any], context: HookContext) -> object:
+    """Call a function with `@hook`, with the payload if it takes one. Hot path."""
+    owner, parameter = getattr(function, _CACHE, (None, None))
+    if owner is not function:  # a wrapper may have copied the attribute
+        parameter = _find_parameter(function)
+        with suppress(AttributeError):  # a bound method has no attributes of its own
+            setattr(function, _CACHE, (function, parameter))
+    return function(context) if parameter is None else parameter.call(function, context)
+
+
+def validate_hook(function: Callable[..., Any], batch_max: object = None) -> str | None:
+    """Return why a function with `@hook` cannot be called with an event, or None."""
+    definition = definition_of(function)
+    if definition is not None and (definition.arguments or is_decorated(function)):
+        return None  # the submitter or the decorator supplies the other parameters
+    try:
+        parameter = _find_parameter(function)
+        if parameter is not None and isinstance(batch_max, int) and batch_max > 1:
+            parameter.item_type()
+    except Exception as error:  # an annotation is an arbitrary expression
+        return f"cannot get its payload: {error}"
+    if parameter is None and not _takes_only_a_context(function):
+        return "takes no event: a handler has one argument, the context, or also the payload"
+    return None
+
+
+def _takes_only_a_context(function: Callable[..., Any]) -> bool:
+    try:
+        signature_of(function).bind(None)
+    except TypeError:
+        return False
+    except ValueError:
+        pass  # some callables have no signature
+    return True
+
+
+def _find_parameter(function: Callable[..., Any]) -> PayloadParameter | None:
+    required = _required_after_context(function)
+    if len(required) != 1 or definition_of(function) is not None:
+        return None
+    return PayloadParameter(function, required[0])
+
+
+def _required_after_context(function: Callable[..., Any]) -> list[Parameter]:
+    """A parameter with a default keeps it, so that a publisher cannot replace it."""
+    try:
+        parameters = list(signature_of(function).parameters.values())
+    except (TypeError, ValueError):  # it has no signature
+        return []
+    return list(filter(is_required, parameters[1:]))
