@@ -165,6 +165,10 @@ class Apply:
         """Return an event of an earlier entry, or None if retention removed it."""
         return self._lookup.event_at(self.connection, revision)
 
+    def meta_at(self, revision: int) -> Meta | None:
+        """Return the meta of an event of an earlier entry, if it has one and is retained."""
+        return self._lookup.meta_at(self.connection, revision)
+
     def forget_cached(self, revision: int) -> None:
         """Drop cached events, because one at or before this revision was rewritten."""
         self.summaries, self._lookup = SummaryCache(), EventLookup()

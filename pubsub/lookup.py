@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from tremula.events.event import Event, array_header, decode
+from tremula.events.event import Event, Meta, array_header, decode
 from tremula.limits.events import LOOKUP_BATCHES_MAX, LOOKUP_BYTES_MAX
 
 _BATCH_OF: Final = (
@@ -26,6 +26,13 @@ class _CachedBatch(NamedTuple):
 
     blob: bytes
     offsets: list[int]
+    first_revision: int
+    log_index: int
+    wall_ms: int
+
+    def packed_event(self, revision: int) -> bytes:
+        ordinal = revision - self.first_revision
+        return self.blob[self.offsets[ordinal] : self.offsets[ordinal + 1]]
 
 
 class EventLookup:
@@ -39,29 +46,39 @@ class EventLookup:
 
     def event_at(self, connection: apsw.Connection, revision: int) -> Event | None:
         """Like `log.event_at`: return None for a future or removed event. Hot path."""
+        batch = self._batch_of(connection, revision)
+        if batch is None:
+            return None
+        blob = array_header(1) + batch.packed_event(revision)
+        found = decode(blob, revision, batch.log_index, batch.wall_ms, 0, 1)
+        if not found:
+            return None
+        ordinal = revision - batch.first_revision
+        return Event._make((*found[0][:-2], ordinal, found[0].size_bytes))  # `_replace` is slow
+
+    def meta_at(self, connection: apsw.Connection, revision: int) -> Meta | None:
+        """Return only the stored meta of that event, at half the cost. Hot path."""
+        batch = self._batch_of(connection, revision)
+        if batch is None:
+            return None
+        stored = msgpack.unpackb(batch.packed_event(revision), use_list=False, strict_map_key=False)
+        return None if stored is None else stored[-1]
+
+    def _batch_of(self, connection: apsw.Connection, revision: int) -> _CachedBatch | None:
         row: Any = connection.execute(_BATCH_OF, (revision,)).fetchone()
         if row is None:
             return None
         first_revision, count, log_index, wall_ms, size_bytes = row
-        ordinal = revision - first_revision
-        if ordinal >= count:
+        if revision >= first_revision + count:
             return None
         cached = self._cache.get((first_revision, size_bytes))
-        if cached is None:
-            cached = self._load(connection, first_revision, size_bytes)
-        begin, end = cached.offsets[ordinal : ordinal + 2]
-        found = decode(array_header(1) + cached.blob[begin:end], revision, log_index, wall_ms, 0, 1)
-        if not found:
-            return None
-        return Event._make((*found[0][:-2], ordinal, found[0].size_bytes))  # `_replace` is slow
-
-    def _load(
-        self, connection: apsw.Connection, first_revision: int, size_bytes: int
-    ) -> _CachedBatch:
+        if cached is not None:
+            return cached
         blob = connection.execute(
             "SELECT events FROM event_batches WHERE first_revision = ?", (first_revision,)
         ).get
-        cached = self._cache[first_revision, size_bytes] = _CachedBatch(blob, _offsets(blob))
+        cached = _CachedBatch(blob, _offsets(blob), first_revision, log_index, wall_ms)
+        self._cache[first_revision, size_bytes] = cached
         self._cached_bytes += size_bytes
         while len(self._cache) > (
             1 if self._cached_bytes > LOOKUP_BYTES_MAX else LOOKUP_BATCHES_MAX

@@ -95,18 +95,17 @@ def _apply_unit(
     problem = validate_operations(operations)
     if problem is not None:
         return problem
-    # None if retention has deleted the event: the log's size cap does not wait for groups.
-    cause = apply.event_at(revision)
-    hops = hop + (cause.hops if cause else 0)
+    # Retention may have deleted the event: the log's size cap does not wait for groups.
+    _, correlation_id, _, cause_hops, cause_traceparent = expand_meta(apply.meta_at(revision))
+    hops = hop + cause_hops
     if hops > EFFECT_HOPS_MAX:
         return Rejection("hops_exceeded", f"a chain of more than {EFFECT_HOPS_MAX} effects")
-    correlation_id = cause.correlation_id if cause else None
     apply.meta = compress_meta(
         expand_meta(apply.meta)[0],
         revision if correlation_id is None else correlation_id,
         revision,
         hops,
-        traceparent or (cause.traceparent if cause else None),
+        traceparent or cause_traceparent,
     )
     return run_atomically(apply, operations)
 
