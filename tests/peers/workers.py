@@ -1,15 +1,16 @@
-"""Compare the workers with Celery's prefork pool and with release 0.4.
+"""Compare the workers with Celery's prefork pool and with release 0.5.
 
     python -m tests.peers.workers --celery /tmp/queues/bin/python
 
 Each rate is the drain of a backlog, until the server has recorded all completions. Each comparison
 starts only the processes that it needs, since idle nodes and workers use CPU time too. Its two
-sides take turns. queues/README.md says how to install Celery and Redis.
+sides take turns. queues/README.md says how to install Celery and Redis. `--only release` needs
+neither.
 """
 
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -26,11 +27,12 @@ from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tests.worker.processes import SUPERVISED, WorkerProcess
-from tremula import TrioClient, submit
+from tremula import TrioClient, start_workflow, submit
+from tremula.effects import Effect
 
 JOBS = """
 import sys, time
-from tremula import job, open_client
+from tremula import job, open_client, workflow
 @job("node", concurrency=16)
 def empty(job): pass
 @job("node")
@@ -39,18 +41,23 @@ def busy(job):
     while time.process_time() < end: pass
 @job("node")
 def spin(job): sum(range(10**15))
+@workflow("node", concurrency=16)
+def steps(run):
+    for _ in range(3): run.step("empty", lambda: None)
 if __name__ == "__main__":
     with open_client() as client:
-        client.work("threads", lambda job: None, concurrency=4)
+        client.work("threads", {"empty": empty, "steps": steps}, concurrency=4)
 """
+ON_NODES = '[hooks]\nmodules = ["bench_code"]\n'
+PAYLOAD = "x" * 100
 Rate = Callable[[], Awaitable[float]]
 
 
-async def drain_rate(client: TrioClient, name: str, job: str, count: int) -> float:
+async def drain_rate(client: TrioClient, name: str, job: Effect, count: int) -> float:
     queue = client.queue(name)
     await (await client.submit(name, "empty")).wait(timeout="1m")
     await queue.pause()
-    *_, last = await client.submit_many([submit(name, job, "x" * 100)] * count)
+    *_, last = await client.submit_many([job] * count)
 
     async def is_empty() -> bool:
         info = await queue.info()
@@ -81,11 +88,15 @@ async def slot_delay_s(client: TrioClient) -> float:
 
 @asynccontextmanager
 async def open_cluster(
-    folder: Path, *workers: list[str], settings: str = "", release: dict[str, str] | None = None
+    folder: Path,
+    code: str,
+    *workers: list[str],
+    settings: str = "",
+    release: dict[str, str] | None = None,
 ) -> AsyncIterator[TrioClient]:
     """Run three nodes and the workers, from this checkout unless `release` is given."""
     folder = Path(tempfile.mkdtemp(dir=folder))
-    await trio.Path(folder / "bench_jobs.py").write_text(JOBS)
+    await trio.Path(folder / "bench_code.py").write_text(code)
     async with (
         RealCluster(folder, settings=settings, environment=release) as cluster,
         cluster.client() as client,
@@ -101,28 +112,37 @@ async def open_cluster(
 
 def supervised(queue: str, processes: int) -> list[str]:
     flags = f"--queue={queue}", f"--concurrency={processes}", "--grace=500ms"
-    return [*SUPERVISED, "bench_jobs", *flags]
+    return [*SUPERVISED, "bench_code", *flags]
 
 
-async def compare(title: str, measured: Rate, baseline: Rate, rounds: int) -> None:
-    """Print the median rates, and the median and range of the rounds' ratios."""
-    rates: dict[Rate, list[float]] = {measured: [], baseline: []}
+async def take_turns(sides: Mapping[str, Rate], rounds: int) -> dict[str, list[float]]:
+    """Measure each side once per round, in the opposite order in every other round."""
+    rates: dict[str, list[float]] = {name: [] for name in sides}
     for number in range(rounds):
-        for side in (baseline, measured) if number % 2 else (measured, baseline):
-            rates[side].append(await side())
-    ratios = [ours / theirs for ours, theirs in zip(*rates.values(), strict=True)]
+        for name in reversed(rates) if number % 2 else rates:
+            rates[name].append(await sides[name]())
+    return rates
+
+
+def report(title: str, measured: list[float], baseline: list[float]) -> None:
+    """Print the median rates, and the median and range of the rounds' ratios."""
+    ratios = [ours / theirs for ours, theirs in zip(measured, baseline, strict=True)]
     print(
-        f"{title}: {median(rates[measured]):,.1f}/s and {median(rates[baseline]):,.1f}/s,"
+        f"{title}: {median(measured):,.1f}/s and {median(baseline):,.1f}/s,"
         f" ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
         flush=True,
     )
+
+
+async def compare(title: str, measured: Rate, baseline: Rate, rounds: int) -> None:
+    report(title, **await take_turns({"measured": measured, "baseline": baseline}, rounds))
 
 
 async def compare_with_celery(folder: Path, celery: str, rounds: int) -> None:
     # Celery may prefetch the whole backlog, so that its limit does not slow it down.
     options = "--pool=prefork", "--concurrency=2", "--prefetch-multiplier=5000"
     prefork = replace(SYSTEMS["celery"], worker_options=options)
-    async with open_cluster(folder, supervised("two", 2)) as client:
+    async with open_cluster(folder, JOBS, supervised("two", 2)) as client:
         with (
             RedisServer(folder) as redis,
             Programs(prefork, redis, celery, folder / "celery.log") as programs,
@@ -131,41 +151,49 @@ async def compare_with_celery(folder: Path, celery: str, rounds: int) -> None:
             programs.submit(100)
             programs.start_workers(1)
             programs.finish()
-            ours = partial(drain_rate, client, "two", "empty", 10_000)
+            ours = partial(drain_rate, client, "two", submit("two", "empty", PAYLOAD), 10_000)
             theirs = partial(trio.to_thread.run_sync, celery_rate, programs, 1_500)
             await compare("supervised, Celery", ours, theirs, rounds)
 
 
 async def compare_with_release(folder: Path, rounds: int) -> None:
-    release = previous_release(folder / "release", 11)
-    settings = '[hooks]\nmodules = ["bench_jobs"]\n'
-    async with (
-        open_cluster(folder, ["bench_jobs.py"], settings=settings) as new,
-        open_cluster(folder, ["bench_jobs.py"], settings=settings, release=release) as old,
-    ):
-        for queue in ("threads", "node"):
-            sides = [partial(drain_rate, client, queue, "empty", 4_000) for client in (new, old)]
-            await compare(f"{queue}, 0.4", *sides, rounds)
+    release = previous_release(folder / "release", 12)
+    places = {
+        "threads": partial(open_cluster, folder, JOBS, ["bench_code.py"]),
+        "node": partial(open_cluster, folder, JOBS, settings=ON_NODES),
+        "supervised": partial(open_cluster, folder, JOBS, supervised("supervised", 2)),
+    }
+    for queue, open_place in places.items():
+        async with open_place() as new, open_place(release=release) as old:
+            for kind, effect, count in (
+                ("jobs", submit(queue, "empty", PAYLOAD), 4_000),
+                ("workflows", start_workflow(f"{queue}/steps"), 150),
+            ):
+                sides = [partial(drain_rate, client, queue, effect, count) for client in (new, old)]
+                await compare(f"{kind}, {queue}, 0.5", *sides, rounds)
 
 
 async def compare_processes(folder: Path, rounds: int) -> None:
-    async with open_cluster(folder, supervised("one", 1), supervised("two", 2)) as client:
-        two = partial(drain_rate, client, "two", "busy", 30)
-        one = partial(drain_rate, client, "one", "busy", 15)
+    async with open_cluster(folder, JOBS, supervised("one", 1), supervised("two", 2)) as client:
+        two = partial(drain_rate, client, "two", submit("two", "busy"), 30)
+        one = partial(drain_rate, client, "one", submit("one", "busy"), 15)
         await compare("two processes, one", two, one, rounds)
         print(f"a slot is free after {await slot_delay_s(client):.2f} s")
 
 
-async def measure(folder: Path, celery: str, rounds: int) -> None:
-    await compare_with_celery(folder, celery, rounds)
-    # Single rounds vary by a third, and this comparison must show a difference of a tenth.
-    await compare_with_release(folder, 5 * rounds)
-    await compare_processes(folder, rounds)
+async def measure(folder: Path, celery: str, rounds: int, only: str) -> None:
+    if only in "celery":
+        await compare_with_celery(folder, celery, rounds)
+    if only in "release":
+        # Single rounds vary by a third, and this comparison must show a difference of a tenth.
+        await compare_with_release(folder, 3 * rounds)
+    if only in "processes":
+        await compare_processes(folder, rounds)
 
 
-def main(celery: str = "/tmp/queues/bin/python", rounds: int = 5) -> None:
+def main(celery: str = "/tmp/queues/bin/python", rounds: int = 5, only: str = "") -> None:
     with tempfile.TemporaryDirectory() as folder:
-        trio.run(measure, Path(folder), celery, rounds)
+        trio.run(measure, Path(folder), celery, rounds, only)
 
 
 if __name__ == "__main__":
