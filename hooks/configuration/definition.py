@@ -286,9 +286,13 @@ class HandlerDefinition:
     def as_dict(self) -> dict[str, object]:
         """Return all configuration keys with their values. Keys of other types have defaults."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
-        own = values.pop("settings") or self.type.settings()
-        for settings in (*(kind.settings() for kind in HandlerType), own):
+        own = values.pop("settings")
+        for settings in filter(None, (*(kind.settings() for kind in HandlerType), own)):
             values |= {name: getattr(settings, name) for name in settings.declared_keys()}
+        if self.type is not HandlerType.WEBHOOK and not values["retry_pauses"]:
+            values["retry_pauses"] = (
+                WebhookSettings().retry_pauses
+            )  # released JSON has this default
         return {key: _plain(value) for key, value in values.items()}
 
 

@@ -319,6 +319,9 @@ class HandlerWork:
         """Apply an attempt's outcome. `random`, in [0, 1), is the jitter for the retry delay."""
         self.running -= 1
         newest = items[-1]
+        if isinstance(outcome, Postponed):
+            self._snooze(items, now_ms + (outcome.delay_ms or self._limits.backoff_first_ms))
+            return
         shaped = self._starts.shaping
         if shaped is not None and newest.failure is None:
             hold_handler_ms = outcome.hold_handler_ms if isinstance(outcome, Failed) else None
@@ -327,7 +330,6 @@ class HandlerWork:
         if newest.state is State.GONE:
             return
         if not isinstance(outcome, Failed):
-            assert not isinstance(outcome, Postponed), "only a job is put off"
             if outcome.effects:
                 newest.effects = outcome.effects
                 newest.effects_bytes = sum([effect.size_bytes for effect in outcome.effects])
@@ -534,14 +536,24 @@ class HandlerWork:
         is_batch = len(items) > 1
         self.metrics.batches_split += is_batch
         for item in items:
-            if item.partition.is_quiet:
-                item.partition.forget_running(item)
-                continue
             if is_batch:
                 item.alone = True  # the failed batch does not count as one of its attempts
             else:
                 item.attempt += 1
-            if item.is_first:
+        self._wait(items, due_ms)
+
+    def _snooze(self, items: Sequence[Item], due_ms: int) -> None:
+        """Repeat the same attempt later. For the breaker it is neither a success nor a failure."""
+        if self._starts.shaping is not None:
+            self._starts.shaping.cancel(items[-1])
+        if items[-1].state is not State.GONE:
+            self._wait(items, due_ms)
+
+    def _wait(self, items: Sequence[Item], due_ms: int) -> None:
+        for item in items:
+            if item.partition.is_quiet:
+                item.partition.forget_running(item)
+            elif item.is_first:
                 self._starts.delay(item, State.WAITING, due_ms)
             else:
                 item.state = State.QUEUED

@@ -173,7 +173,7 @@ class _Attempt:
     def _outcome_of_error(self, error: BaseException) -> Outcome:
         errors = list(errors_in(error))
         delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
-        if len(delays) == len(errors) and self._context.job is not None:
+        if len(delays) == len(errors):
             return Postponed(max(delays))
         return self._failure(error.with_traceback(user_traceback(error)))
 
