@@ -11,13 +11,23 @@ from tremula.shadowing import find, require_full_distribution
 if TYPE_CHECKING:
     from simulation.testing import Attempt, Cluster, SimulatedCluster
     from tremula.testing.fake_cluster import FakeCluster
+    from tremula.testing.fake_hooks import HookRun
     from tremula.testing.fake_jobs import SubmittedJob
     from tremula.testing.local_cluster import LocalCluster
 
-__all__ = ["Attempt", "Cluster", "FakeCluster", "LocalCluster", "SimulatedCluster", "SubmittedJob"]
+__all__ = [
+    "Attempt",
+    "Cluster",
+    "FakeCluster",
+    "HookRun",
+    "LocalCluster",
+    "SimulatedCluster",
+    "SubmittedJob",
+]
 
 _OWN_MODULES: Final = {
     "FakeCluster": "fake_cluster",
+    "HookRun": "fake_hooks",
     "LocalCluster": "local_cluster",
     "SubmittedJob": "fake_jobs",
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from contextvars import copy_context
 from typing import Any, Self
@@ -16,16 +17,18 @@ from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.loop_choice import choose_loop
 from tremula.runtime.tasks.callables import is_async
+from tremula.testing.fake_attempt import FakeAttempt, R
+from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
 from tremula.testing.fake_server import FakeServer
 from tremula.testing.fake_state import FakeState
-from tremula.testing.fake_worker import FakeAttempt, claim_jobs
+from tremula.testing.fake_worker import JobAttempt, claim_jobs
 from tremula.testing.functions import as_runnable
 from tremula.testing.redirection import redirect_clients
 
 
 class FakeCluster:
-    """Records the effects of every client in this process, and runs their jobs on request.
+    """Records the effects of every client in this process, and runs jobs and hooks on request.
 
     Use it in a `with` block. What it does not support raises `Rejected("not_supported")`.
     """
@@ -41,6 +44,7 @@ class FakeCluster:
             """A blocking client for the test."""
             stack.callback(self._asyncio.close)
             self._stack = stack.pop_all()
+        self._hooks = FakeHooks(self._state, self.client)
 
     def __enter__(self) -> Self:
         return self
@@ -57,7 +61,8 @@ class FakeCluster:
         """Return the published events whose topic matches the pattern."""
         matches = Pattern(topic).matches
         with self._state.lock:
-            return [event for event in self._state.events if matches(event.topic)]
+            published = [event for event in self._state.events if not event.is_system]
+        return [event for event in published if matches(event.topic)]
 
     def jobs(self, function: Any = ">") -> list[SubmittedJob]:
         """Return all jobs, or those of a function, a Django task or a pattern of names."""
@@ -82,20 +87,8 @@ class FakeCluster:
         - `raise_errors`: raise a job's exception, after its failure was recorded.
         """
         __tracebackhide__ = True
-        if trio.lowlevel.in_trio_task() or _is_asyncio_running():
-            raise RuntimeError("in an async test, use `await cluster.run_jobs_async(...)`")
-        ran = []
-        for job, function in claim_jobs(self._state, functions, queue, scheduled):
-            attempt = FakeAttempt(self._state, self.client, job, function)
-            begun = None if is_async(attempt.function) else attempt.call()
-            if isinstance(begun, Outcome):
-                outcome = begun
-            elif choose_loop(function) == "trio":
-                outcome = trio.run(attempt.finish, begun)
-            else:
-                outcome = self._asyncio.run(attempt.finish(begun), context=copy_context())
-            ran.append(attempt.settle(outcome, raise_errors=raise_errors))
-        return ran
+        attempts = self._job_attempts(functions, queue, scheduled)
+        return self._run(attempts, "run_jobs_async", raise_errors=raise_errors)
 
     async def run_jobs_async(
         self,
@@ -106,12 +99,67 @@ class FakeCluster:
     ) -> list[SubmittedJob]:
         """Like `run_jobs`. Async functions run on the caller's loop, and others in a thread."""
         __tracebackhide__ = True
+        attempts = self._job_attempts(functions, queue, scheduled)
+        return await self._run_async(attempts, raise_errors=raise_errors)
+
+    def run_hooks(
+        self, *functions: Any, scheduled: bool = False, raise_errors: bool = True
+    ) -> list[HookRun]:
+        """Run `@hook` functions in this thread for their unhandled events, and return the attempts.
+
+        This includes the events that they cause for each other. The options are as in `run_jobs`.
+        """
+        __tracebackhide__ = True
+        attempts = self._hooks.attempts(functions, scheduled)
+        return self._run(attempts, "run_hooks_async", raise_errors=raise_errors)
+
+    async def run_hooks_async(
+        self, *functions: Any, scheduled: bool = False, raise_errors: bool = True
+    ) -> list[HookRun]:
+        """Like `run_hooks`. Async functions run on the caller's loop, and others in a thread."""
+        __tracebackhide__ = True
+        attempts = self._hooks.attempts(functions, scheduled)
+        return await self._run_async(attempts, raise_errors=raise_errors)
+
+    def dead_letters(self, handler: str) -> dict[int, str]:
+        """Return the errors of a handler's dead letters, by revision."""
+        if handler not in self._hooks.progress:
+            raise ValueError(f"run_hooks has not run a handler named {handler!r}")
+        return dict(self._hooks.progress[handler].dead_letters)
+
+    def _job_attempts(
+        self, functions: Sequence[Any], queue: str | None, scheduled: bool
+    ) -> Iterator[JobAttempt]:
+        for job, function in claim_jobs(self._state, functions, queue, scheduled):
+            yield JobAttempt(self._state, self.client, job, function)
+
+    def _run(
+        self, attempts: Iterator[FakeAttempt[R]], async_method: str, *, raise_errors: bool
+    ) -> list[R]:
+        __tracebackhide__ = True
+        if trio.lowlevel.in_trio_task() or _is_asyncio_running():
+            raise RuntimeError(f"in an async test, use `await cluster.{async_method}(...)`")
+        ran = []
+        for attempt in attempts:
+            begun = None if is_async(attempt.function) else attempt.call()
+            if isinstance(begun, Outcome):
+                outcome = begun
+            elif choose_loop(attempt.target) == "trio":
+                outcome = trio.run(attempt.finish, begun)
+            else:
+                outcome = self._asyncio.run(attempt.finish(begun), context=copy_context())
+            ran.append(attempt.settle(outcome, raise_errors=raise_errors))
+        return ran
+
+    async def _run_async(
+        self, attempts: Iterator[FakeAttempt[R]], *, raise_errors: bool
+    ) -> list[R]:
+        __tracebackhide__ = True
         in_thread: Any = asyncio.to_thread
         if trio.lowlevel.in_trio_task():
             in_thread = trio.to_thread.run_sync
         ran = []
-        for job, function in claim_jobs(self._state, functions, queue, scheduled):
-            attempt = FakeAttempt(self._state, self.client, job, function)
+        for attempt in attempts:
             begun = None if is_async(attempt.function) else await in_thread(attempt.call)
             outcome = begun if isinstance(begun, Outcome) else await attempt.finish(begun)
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))

@@ -121,7 +121,7 @@ class FakeState:
             raise unsupported("leases")
         old = self._entry_at(key, expected_revision)
         self._revision += 1
-        self._keys[key] = Entry(
+        new = Entry(
             key=key,
             value=value,
             create_revision=old.create_revision if old else self._revision,
@@ -129,13 +129,19 @@ class FakeState:
             version=old.version + 1 if old else 1,
             expires_ms=None if ttl_ms is None else now_ms() + ttl_ms,
         )
+        self._keys[key] = new
+        previous = old.mod_revision if old else 0
+        data = (value, new.create_revision, new.version, previous, new.expires_ms)
+        self.events.append(make_event(self._revision, "hooks.kv.write_committed", key, data))
         return self._revision
 
     def _delete(self, key: str, expected_revision: int | None = None) -> int:
         if self._entry_at(key, expected_revision) is None:
             return 0
-        del self._keys[key]
+        old = self._keys.pop(key)
         self._revision += 1
+        data = (old.mod_revision, old.version)
+        self.events.append(make_event(self._revision, "hooks.kv.delete_committed", key, data))
         return self._revision
 
     def _entry_at(self, key: str, expected_revision: int | None) -> Entry | None:
@@ -179,10 +185,11 @@ class FakeState:
 
 
 def make_event(revision: int, topic: str, key: str | None, data: tuple[Any, ...]) -> Event:
-    """Return an event without trace metadata. `data` begins with the payload."""
+    """Return an event without trace metadata."""
+    size_bytes = sum(len(each) for each in data if isinstance(each, bytes))
     return Event(
         revision, topic, key, data, actor=None, correlation_id=None, causation_id=None, hops=0,
-        traceparent=None, wall_ms=now_ms(), log_index=revision, ordinal=0, size_bytes=len(data[0]),
+        traceparent=None, wall_ms=now_ms(), log_index=revision, ordinal=0, size_bytes=size_bytes,
     )  # fmt: skip
 
 

@@ -1,0 +1,125 @@
+"""Call the function of a job or a hook in a `FakeCluster`, and commit its effects."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Generic, TypeVar
+
+import trio
+
+from tremula.client import open_trio_client
+from tremula.client.asyncio import AsyncioClient
+from tremula.client.blocking import BlockingClient
+from tremula.effects import items
+from tremula.errors import DefiniteError
+from tremula.runtime.api.context import HookContext, Origin
+from tremula.runtime.calls.attempt import call_async, call_sync
+from tremula.runtime.calls.context import attach
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
+from tremula.testing.fake_jobs import (
+    NOT_SUPPORTED,
+)
+from tremula.testing.fake_state import FakeState
+
+R = TypeVar("R")
+
+
+class FakeAttempt(ABC, Generic[R]):
+    """One attempt, which ends with a record for the test. Implements `Clients`."""
+
+    is_cancelled: Final = False
+
+    def __init__(
+        self,
+        state: FakeState,
+        client: BlockingClient,
+        function: Callable[..., Any],
+        context: HookContext,
+    ) -> None:
+        self.function = function
+        self.target: Any = function  # what the test has passed, which may be a Django task
+        self._state = state
+        self._client = client
+        self._context = context
+        self._trio_client: object = None
+
+    @abstractmethod
+    def record(self, outcome: Outcome) -> R:
+        """Store how the attempt has ended. The caller holds the state's lock."""
+
+    def put_back(self) -> None:
+        """Undo the start of an attempt whose caller was cancelled."""
+
+    def call(self) -> Outcome | Awaitable[Outcome]:
+        """Call a sync function."""
+        try:
+            return call_sync(self.function, self._context)
+        except BaseException as error:
+            return Failed(error_text(error), cause=error)
+
+    async def finish(self, begun: Awaitable[Outcome] | None) -> Outcome:
+        """Await an async function, or what `call` has returned, on the current loop."""
+        try:
+            return await self._await(begun or call_async(self.function, self._context))
+        except BaseException as error:
+            if _is_caller_cancelled(error):
+                self.put_back()
+                raise
+            return Failed(error_text(error), cause=error)
+
+    async def _await(self, rest: Awaitable[Outcome]) -> Outcome:
+        if trio.lowlevel.in_trio_task():
+            async with open_trio_client() as self._trio_client:
+                with trio.CancelScope() as scope:
+                    attach(self._context, scope=scope)
+                    return await rest
+            return Failed("cancelled by its own cancel scope")
+        token = ON_ASYNCIO.set(True)
+        try:
+            return await rest
+        finally:
+            ON_ASYNCIO.reset(token)
+
+    def settle(self, outcome: Outcome, *, raise_errors: bool) -> R:
+        """Commit the outcome together with its effects."""
+        __tracebackhide__ = True
+        with self._state.lock:
+            if isinstance(outcome, Succeeded) and outcome.effects:
+                try:
+                    self._state.apply_atomically(items(outcome.effects))
+                except DefiniteError as error:
+                    outcome = Failed(str(error), final=True, never_blocks=True, cause=error)
+            settled = self.record(outcome)
+        if not isinstance(outcome, Failed):
+            return settled
+        if raise_errors or any(map(_ends_the_test, errors_in(outcome.cause))):
+            raise outcome.cause or RuntimeError(f"{self._context!r} failed: {outcome.error}")
+        return settled
+
+    def of_async(self, origin: Origin) -> Any:
+        return self._trio_client
+
+    def of_asyncio(self, origin: Origin) -> AsyncioClient:
+        return AsyncioClient(self._client._lifetime, lambda client: client)
+
+    def of_sync(self, origin: Origin) -> BlockingClient:
+        return self._client
+
+
+def _is_caller_cancelled(error: BaseException) -> bool:
+    """A job also gets `CancelledError` if it awaits a cancelled task, which is its own failure."""
+    if trio.lowlevel.in_trio_task():
+        return any(isinstance(each, trio.Cancelled) for each in errors_in(error))
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def _ends_the_test(error: BaseException) -> bool:
+    """Return whether it is a limit of the fake, Ctrl-C, `pytest.fail` or the like."""
+    if isinstance(error, DefiniteError):
+        return error.code == NOT_SUPPORTED
+    return not isinstance(error, Exception | SystemExit | asyncio.CancelledError)

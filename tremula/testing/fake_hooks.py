@@ -1,0 +1,205 @@
+"""Deliver the events of a `FakeCluster` to hooks, one attempt at a time and in order per key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from tremula.client.blocking import BlockingClient
+from tremula.events.decoded import Event
+from tremula.events.topics import Pattern, did_you_mean
+from tremula.limits.events import EFFECT_HOPS_MAX
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import MARK, Mark, validate_function
+from tremula.runtime.api.delivery import Delivery, to_delivery
+from tremula.runtime.api.hook_options import HookKeywords
+from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.payloads import validate_hook
+from tremula.testing.fake_attempt import FakeAttempt
+from tremula.testing.fake_jobs import unsupported
+from tremula.testing.fake_state import FakeState
+
+_DEFAULT_RETRIES: Final = 3
+_State = Literal["completed", "scheduled", "dead", "skipped"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class HookRun:
+    """One attempt of a hook in a `FakeCluster`."""
+
+    handler: str  # the handler's name
+    events: tuple[Event, ...]  # its event, or those of its batch
+    attempt: int  # the number of the attempt, from 1
+    state: _State  # "completed", "dead", "skipped", or "scheduled" for a retry or after a snooze
+    error: str | None  # why it failed
+    log: str  # the text that it logged
+
+
+@dataclass
+class Progress:
+    """What one handler has done with each event, by revision."""
+
+    finished: set[int] = field(default_factory=set)
+    scheduled: set[int] = field(default_factory=set)
+    failures: dict[int, int] = field(default_factory=dict)  # these events no longer join a batch
+    dead_letters: dict[int, str] = field(default_factory=dict)
+
+
+class _Hook:
+    """The options of one `@hook` that the fake applies."""
+
+    def __init__(
+        self, function: Callable[..., Any], mark: Mark, progress: dict[str, Progress]
+    ) -> None:
+        options: dict[str, Any] = mark.options
+        self.function = function
+        self.name = str(mark.name or getattr(function, "__name__", type(function).__name__))
+        _validate(self.name, function, mark)
+        self.progress = progress.setdefault(self.name, Progress())
+        self.pattern = Pattern(str(mark.pattern))
+        self.batch_max: int = options.get("batch_max", 1)
+        retries = options.get("retry_count", _DEFAULT_RETRIES)
+        self._max_attempts: int = options.get("max_attempts", 1 + retries)
+        self._on_failure = options.get("on_failure")
+        self._has_one_order = options.get("order_by") == "handler"
+        after = options.get("after", ())
+        self._after = [after] if isinstance(after, str) else after
+
+    def needs(self, delivery: Delivery) -> bool:
+        is_open = delivery.revision not in self.progress.finished
+        return is_open and self.pattern.matches(delivery.topic)
+
+    def batches(self, log: Sequence[Delivery], hooks: Sequence[_Hook]) -> Iterator[list[Delivery]]:
+        """Yield the events of each attempt. The caller runs it before it takes the next."""
+        earlier = [each for each in hooks if each.name in self._after]
+        held_keys: set[str] = set()
+        batch: list[Delivery] = []
+        for delivery in filter(self.needs, log):
+            if batch and not self._may_join(batch, delivery):
+                yield batch
+                held_keys.update(map(self._key, filter(self.needs, batch)))
+                batch = []
+            is_scheduled = delivery.revision in self.progress.scheduled
+            if is_scheduled or any(each.needs(delivery) for each in earlier):
+                held_keys.add(self._key(delivery))
+            if self._key(delivery) not in held_keys:
+                batch.append(delivery)
+        if batch:
+            yield batch
+
+    def settle(self, revisions: Sequence[int], outcome: Outcome) -> _State:
+        state: _State = "completed" if isinstance(outcome, Succeeded) else "scheduled"
+        if isinstance(outcome, Failed):
+            state = self._count_failure(revisions, outcome)
+            if state == "dead":
+                self.progress.dead_letters |= dict.fromkeys(revisions, outcome.error)
+        if state != "scheduled":
+            self.progress.finished.update(revisions)
+        elif len(revisions) == 1 or not isinstance(outcome, Failed):  # a failed batch splits now
+            self.progress.scheduled.update(revisions)
+        return state
+
+    def _count_failure(self, revisions: Sequence[int], failed: Failed) -> _State:
+        failures = self.progress.failures
+        if failed.never_blocks:  # its effects were rejected
+            return "dead"
+        if len(revisions) > 1:
+            failures.update(dict.fromkeys(revisions, 0))
+            return "scheduled"
+        (revision,) = revisions
+        failures[revision] = failures.get(revision, 0) + 1
+        is_last = failed.final or failures[revision] >= self._max_attempts
+        if not is_last or self._on_failure == "block":
+            return "scheduled"
+        return "skipped" if self._on_failure == "skip" else "dead"
+
+    def _may_join(self, batch: Sequence[Delivery], delivery: Delivery) -> bool:
+        has_failed = self.progress.failures.keys() & {batch[0].revision, delivery.revision}
+        return len(batch) < self.batch_max and not has_failed
+
+    def _key(self, delivery: Delivery) -> str:
+        return "" if self._has_one_order else delivery.order_key
+
+
+class HookAttempt(FakeAttempt[HookRun]):
+    """One attempt at an event or a batch. Implements `JobChannel`."""
+
+    def __init__(
+        self, state: FakeState, client: BlockingClient, hook: _Hook, batch: Sequence[Delivery]
+    ) -> None:
+        self._hook = hook
+        self._log = ""
+        revision = batch[-1].revision
+        context = HookContext(
+            deliveries=tuple(batch),
+            handler=hook.name,
+            attempt=1 + hook.progress.failures.get(revision, 0),
+            fencing_token=1,
+            cluster_id=state.cluster_id,
+            log=WorkerLog(revision, self),
+            is_batch=hook.batch_max > 1,
+            clients=self,
+            job=self,
+        )
+        super().__init__(state, client, hook.function, context)
+
+    def record(self, outcome: Outcome) -> HookRun:
+        events = self._context.events
+        return HookRun(
+            handler=self._hook.name,
+            events=events,
+            attempt=self._context.attempt,
+            state=self._hook.settle([event.revision for event in events], outcome),
+            error=outcome.error if isinstance(outcome, Failed) else None,
+            log=self._log,
+        )
+
+    def report(self, text: str, percent: int | None) -> None:
+        self._log += text
+
+
+class FakeHooks:
+    """The handlers that a test has run. Each begins at the start of the log."""
+
+    def __init__(self, state: FakeState, client: BlockingClient) -> None:
+        self.progress: dict[str, Progress] = {}
+        self._state = state
+        self._client = client
+
+    def attempts(self, functions: Sequence[Any], scheduled: bool) -> Iterator[HookAttempt]:
+        """Yield each attempt that can start, including those for the events that they cause."""
+        if not functions or not all(hasattr(each, MARK) for each in functions):
+            raise TypeError("expected functions with @hook, as in run_hooks(note_order)")
+        hooks = [_Hook(each, getattr(each, MARK), self.progress) for each in functions]
+        if scheduled:
+            for hook in hooks:
+                hook.progress.scheduled.clear()
+        # For each hop, `after` may need a round for each hook, and a split batch another.
+        for _ in range(2 * len(hooks) * (EFFECT_HOPS_MAX + 1)):
+            with self._state.lock:
+                log = list(map(to_delivery, self._state.events))
+            is_idle = True
+            for hook in hooks:
+                for batch in hook.batches(log, hooks):
+                    is_idle = False
+                    yield HookAttempt(self._state, self._client, hook, batch)
+            if is_idle:
+                return
+        raise RuntimeError(
+            f"the hooks keep triggering each other: a cluster allows {EFFECT_HOPS_MAX} hops"
+        )
+
+
+def _validate(name: str, function: Callable[..., Any], mark: Mark) -> None:
+    options = mark.options
+    known = HookKeywords.__annotations__
+    if mark.pattern is None:
+        raise TypeError(f"{name} has no pattern; for a job, use run_jobs")
+    for key in options.keys() - known.keys():
+        raise TypeError(f'{name}: @hook has no option "{key}"{did_you_mean(key, known)}')
+    if problem := validate_function(function) or validate_hook(function, options.get("batch_max")):
+        raise TypeError(f"{name} {problem}")
+    if "filter" in options:  # only nodes have the condition language
+        raise unsupported(f"the filter of {name}")
