@@ -53,6 +53,10 @@ class ClusterPort(Protocol):
         """Whether every node accepts webhook attempts in checkpoints."""
 
     @property
+    def has_deploys(self) -> bool:
+        """Whether every node supports rollbacks, renames and changes of the partitions."""
+
+    @property
     def advances_floors(self) -> bool:
         """Whether every node accepts `group.advance`."""
 

@@ -20,6 +20,7 @@ from pubsub.group_state import (
     dead_letter_copies,
     deadlines,
     group_settings,
+    inheritance,
     job_tables,
     leasing_groups,
     rates,
@@ -29,7 +30,7 @@ from pubsub.group_state.group_settings import Settings
 from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.retention_rules import compacted
 from tremula.events.topics import validate_name, validate_pattern
-from tremula.groups.assignment import Partition
+from tremula.groups.assignment import Partition, partition_of
 from tremula.limits.events import (
     DEAD_LETTERS_WRITTEN_MAX,
     GROUPS_MAX,
@@ -48,6 +49,7 @@ SCHEMA: Final = (
     + purging.SCHEMA
     + replays.SCHEMA
     + losses.SCHEMA
+    + inheritance.SCHEMA
     + sleeping.SCHEMA
     + job_tables.SCHEMA
     + backoff.SCHEMA
@@ -62,6 +64,7 @@ _TABLES_BY_GROUP: Final = (
     *dead_letter_copies.TABLES_BY_GROUP,
     *replays.TABLES_BY_GROUP,
     *losses.TABLES_BY_GROUP,
+    *inheritance.TABLES_BY_GROUP,
     *job_tables.TABLES_BY_GROUP,
 )
 
@@ -182,6 +185,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
     if isinstance(floor, Rejection):
         return floor
     sleeping.activate(apply, row)
+    inheritance.discard(apply, row)
     apply.connection.execute("DELETE FROM group_completions WHERE group_id = ?", (row.id,))
     if group_settings.load(apply.connection, row.id).is_competing:
         competing_tables.reset(apply.connection, row.id, floor)
@@ -362,14 +366,15 @@ def progress(connection: apsw.Connection, group: str, partition: int) -> tuple[i
     return _floor(connection, group, partition) or 0, completions(connection, group, partition)
 
 
-def is_completed(
-    connection: apsw.Connection, group: str, partition: int, revision: int
-) -> bool | None:
-    """Return whether a group has finished an event in any way; None if the partition is unknown."""
-    floor = _floor(connection, group, partition)
-    if floor is None:
+def is_completed(connection: apsw.Connection, group: str, key: str, revision: int) -> bool | None:
+    """Return whether a group has finished an event in any way; None if the group is unknown."""
+    row = tables.load_group(connection, group)
+    if row is None:
         return None
-    if revision <= floor:
+    partition = partition_of(key, row.partitions)
+    if revision <= (_floor(connection, group, partition) or 0):
+        return True
+    if inheritance.inherited(connection, group, revision - 1).covers(key, revision):
         return True
     found = connection.execute(
         "SELECT 1 FROM consumer_groups AS g JOIN group_completions AS c ON c.group_id = g.id"

@@ -1,7 +1,7 @@
 """The definition of a handler, and the configuration keys that all handler types share."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Final, Self
 
@@ -54,9 +54,8 @@ BUILT_IN: Final = (HandlerType.WEBHOOK, HandlerType.FORWARD)
 class HandlerDefinition:
     """One validated handler, with all defaults applied.
 
-    The fields up to `job_priority` are the handler's policy. The policy is registered in the
-    replicated state, and every node follows it regardless of its own configuration. The code, and
-    whether it must load, are local to each node.
+    The fields up to `job_priority` are the handler's policy, which is registered in the replicated
+    state. The code, and whether it must load, are local to each node.
     """
 
     name: str = tables.required(
@@ -74,7 +73,12 @@ class HandlerDefinition:
         "The kind of handler. `in_process` is a Python function.",
     )
     version: int = setting(
-        integer(1), 1, "Only the same or a higher version replaces the registered policy."
+        integer(1), 1, "While several policies are deployed, the highest version is active."
+    )
+    renamed_from: str | None = setting(
+        parsers.handler_name,
+        None,
+        "The handler's previous name. That handler stops, and this one continues at its position.",
     )
     filter: str | None = setting(
         handler_parsers.condition,
@@ -93,8 +97,8 @@ class HandlerDefinition:
     partitions: int = setting(
         handler_parsers.partitions,
         PARTITIONS_DEFAULT,
-        "The number of partitions that the nodes share: a power of two that cannot be changed"
-        ' later. It is 1 with `order_by = "handler"`, and defaults to 1 with `scope = "leader"`.',
+        "The number of partitions that the nodes share: a power of two."
+        ' It is 1 with `order_by = "handler"`, and defaults to 1 with `scope = "leader"`.',
     )
     order_by: OrderBy = setting(
         choice(OrderBy),
@@ -210,13 +214,20 @@ class HandlerDefinition:
     )
     required: bool = setting(boolean, False, "Do not start the node if the handler cannot load.")
     settings: TypeSettings | None = None  # None if this node may lack the handler's code
+    defined_in: str | None = field(default=None, compare=False)  # its module or file
+    has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether it is a webhook that the cluster defines, and not a file."""
+        return isinstance(self.settings, StoredWebhookSettings)
 
     @property
     def registered_type(self) -> HandlerType:
         """The type in the registered policy. Nodes of the first release know fewer types, so a
         built-in type is registered as a Python function that they lack. They never see webhooks
         that are stored in the cluster."""
-        if isinstance(self.settings, StoredWebhookSettings):
+        if self.is_stored:
             return self.type
         return HandlerType.IN_PROCESS if self.type in BUILT_IN else self.type
 
@@ -260,8 +271,13 @@ class HandlerDefinition:
 
     def policy(self) -> dict[str, object]:
         """Return the registered fields as plain values for msgpack and JSON."""
-        values = self.as_dict() | {"type": self.registered_type.value}
-        return {key: value for key, value in values.items() if key in _POLICY_KEYS}
+        policy = {key: _plain(getattr(self, key)) for key in _POLICY_KEYS}
+        policy["type"] = self.registered_type.value
+        if self.is_stored:
+            del policy["renamed_from"]  # it must match the policies that earlier releases stored
+        if self.defined_in is not None:
+            policy |= {"defined_in": self.defined_in, "has_namesake": self.has_namesake}
+        return policy
 
     def with_policy(self, policy: Mapping[str, Any]) -> "HandlerDefinition":
         """Combine this node's code with a registered policy. Ignore keys of newer releases."""
@@ -285,9 +301,8 @@ class HandlerDefinition:
 
     def as_dict(self) -> dict[str, object]:
         """Return all configuration keys with their values. Keys of other types have defaults."""
-        values = {each.name: getattr(self, each.name) for each in fields(self)}
-        own = values.pop("settings")
-        for settings in filter(None, (*(kind.settings() for kind in HandlerType), own)):
+        values = {key: getattr(self, key) for key in keys_of(HandlerDefinition)}
+        for settings in filter(None, (*(kind.settings() for kind in HandlerType), self.settings)):
             values |= {name: getattr(settings, name) for name in settings.declared_keys()}
         if self.type is not HandlerType.WEBHOOK and not values["retry_pauses"]:
             values["retry_pauses"] = (
@@ -308,7 +323,9 @@ def handler_of(group: str) -> str | None:
     return group.removeprefix(GROUP_PREFIX).partition(NODE_SEPARATOR)[0]
 
 
-_POLICY_KEYS: Final = frozenset(keys_of(HandlerDefinition)) - {"enabled", "required"}
+_POLICY_KEYS: Final = dict.fromkeys(
+    key for key in keys_of(HandlerDefinition) if key not in ("enabled", "required")
+)
 _BUILDERS: Final[Mapping[str, Callable[[Any], object]]] = {
     "pattern": Pattern,
     "type": HandlerType,

@@ -37,7 +37,7 @@ def _pattern_problem(value: str) -> str | None:
 
 def _partitions_problem(count: int) -> str | None:
     is_power_of_two = count & (count - 1) == 0
-    return None if is_power_of_two else "expected a power of two; it cannot be changed later"
+    return None if is_power_of_two else "expected a power of two"
 
 
 def _selector_problem(labels: dict[str, str]) -> str | None:

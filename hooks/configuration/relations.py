@@ -51,6 +51,8 @@ def check_combinations(reader: TableReader) -> None:
         reader.problem("report_executions", f"has no effect for events below {HOOK_TOPIC_PREFIX}")
     if values.get("name") in values.get("after", ()):
         reader.problem("after", "a handler cannot wait for itself")
+    if "renamed_from" in values and values["renamed_from"] == values.get("name"):
+        reader.problem("renamed_from", "expected the previous name, not the handler's own")
 
 
 def _check_type_keys(reader: TableReader, kind: HandlerType) -> None:

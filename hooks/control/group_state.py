@@ -10,9 +10,11 @@ from hooks.control.known_handlers import KnownHandler
 from hooks.control.stage import GroupEventState
 from hooks.execution.service import HookService
 from pubsub import groups
+from pubsub.group_state.heirs import is_addressed_to
 from pubsub.log import read_one
 from tremula.events.addressing import recipient
 from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
+from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 from tremula.values.rejection import Rejection
 
@@ -51,7 +53,7 @@ def deliveries(
     nothing if the original has been deleted.
     """
     own = handler.groups_in_use
-    addressed = [group for group in own if group == recipient(event)]
+    addressed = [group for group in own if is_addressed_to(service.port.connection, event, group)]
     others = [group for group in own if group not in addressed]
     found: list[tuple[Delivery, list[str]]] = []
     read_event = partial(read_one, service.port.read_events)
@@ -71,13 +73,13 @@ def group_states(
     failures: Failures | None = None,
 ) -> list[GroupEventState]:
     """Return an event's state in each of `own_groups`. `failures` comes from `failures_of`."""
-    definition, connection = handler.definition, service.port.connection
-    number = definition.partition_of(delivery.order_key)
+    connection = service.port.connection
     found: list[GroupEventState] = []
     for group in own_groups:
         described = groups.describe(connection, group)
-        if described is None or number >= len(described["partitions"]):
+        if described is None:
             continue
+        number = partition_of(delivery.order_key, len(described["partitions"]))
         partition = described["partitions"][number]
         dead_letters = groups.dead_letters(connection, group, delivery.revision - 1, 1)
         has_dead_letter = bool(dead_letters) and dead_letters[0]["revision"] == delivery.revision
@@ -89,7 +91,7 @@ def group_states(
                 partition=number,
                 owner=partition["owner"],
                 is_completed=bool(
-                    groups.is_completed(connection, group, number, delivery.revision)
+                    groups.is_completed(connection, group, delivery.order_key, delivery.revision)
                 ),
                 is_paused=described["paused"],
                 dead_letter=dead_letters[0] if has_dead_letter else None,

@@ -240,6 +240,8 @@ def _problems(
     problem = service.problems.get(handler.name) or (lane.problem if lane else None)
     if problem is not None and not any(problem in text for text in found):
         found[problem] = None
+    if lane is not None and lane.delay is not None:
+        found[f"{service.port.node}: {lane.delay}"] = None
     local = handler.local
     if handler.registration is None and local is not None and described:
         pattern = described[0]["pattern"]

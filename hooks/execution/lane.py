@@ -40,6 +40,7 @@ class Lane:
         self.progress = progress
         self.membership = Membership.OUT
         self.refusal: str | None = None  # why it could not join
+        self.obstacle: str | None = None  # what a transition waits for before the lane can join
         self.is_dropped = False  # being removed; another lane may replace it
         self.is_flushed = False  # while draining: everything is checkpointed
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
@@ -76,8 +77,8 @@ class Lane:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the lane has joined its group, need not join it, or was rejected."""
-        if not self.is_wanted or self.refusal is not None:
+        """Whether the lane has joined its group, need not join it, or cannot join it now."""
+        if not self.is_wanted or self.refusal or self.obstacle:
             return True
         return self.membership is Membership.MEMBER
 
@@ -85,6 +86,11 @@ class Lane:
     def problem(self) -> str | None:
         """The reason why the handler does not run on this node, if any."""
         return self.placement.problem or self.refusal
+
+    @property
+    def delay(self) -> str | None:
+        """Why the handler waits for a deploy to progress, if it does."""
+        return self.obstacle if self.is_wanted else self.placement.standby
 
     def running(self) -> list[Item]:
         """Return the events that have a running attempt."""

@@ -21,7 +21,9 @@ from hooks.execution.session import RESIDENT_JOINS_MAX, MemberSession
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated import transitions
 from pubsub import groups
+from pubsub.group_state import inheritance
 from pubsub.history import is_paused
 
 _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
@@ -72,7 +74,7 @@ class Lanes:
         for handler in self._in_join_order():
             placement = placement_of(handler, active, node_info)
             if problem := self._problems.get(handler.name):
-                placement = replace(placement, is_member=False, runs_jobs=False, problem=problem)
+                placement = replace(placement, is_member=False, jobs=(), problem=problem)
             if (lane := lanes.pop(handler.name, None)) is not None:
                 self.place(lane, placement)
             elif (lane := self.by_name.get(handler.name)) is not None:
@@ -127,6 +129,9 @@ class Lanes:
             self.problems.pop(lane.name, None)
             self.problems |= {lane.name: lane.problem} if lane.problem else {}
             self._on_change()
+        if owned and not lane.is_on_demand:
+            floor = min(each.floor for each in owned)
+            lane.work.inherited = inheritance.inherited(connection, group, floor)
         return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
@@ -213,6 +218,8 @@ class Lanes:
         before = lane.definition
         if placement == lane.placement:
             return
+        if placement.standby not in (None, lane.placement.standby):
+            self._port.log.warning("handler waits", handler=lane.name, reason=placement.standby)
         lane.placement = placement
         lane.refusal = None
         self.mark_stale([lane])
@@ -233,11 +240,17 @@ class Lanes:
     async def _join(self, lane: Lane) -> None:
         definition = lane.definition
         refusal = await self._session.join(definition, defines=not lane.is_on_demand)
+        lane.obstacle = None
         if refusal is None:
             lane.membership = Membership.MEMBER
             lane.rivals_since_ms = None
             if lane.definition.pattern != definition.pattern:  # it changed during the join
                 self._to_redefine.append(lane.definition)
+        elif refusal.code == transitions.WAITING:
+            lane.obstacle = refusal.detail
+            self._changed(lane)  # a reload must go on, because it may wait for the old service
+            await trio.sleep(self._limits.assignments_poll_ms / 1000)
+            lane.membership = Membership.OUT
         elif refusal.code in _OUTDATED_CODES:
             await trio.sleep(self._limits.rejected_pause_ms / 1000)
             lane.membership = Membership.OUT

@@ -47,6 +47,11 @@ class Predecessors:
                     self._definitions[name] = HandlerDefinition.from_policy(registration.policy)
                 except (ValueError, TypeError, KeyError):
                     continue  # registered by a newer release, so its events are unknown here
+        for name, registration in active.registered.items():
+            if registration.renamed_to is not None:
+                self._definitions.pop(name, None)
+                if successor := self._definitions.get(registration.renamed_to):
+                    self._definitions[name] = successor
         after = {name: definition.after for name, definition in self._definitions.items()}
         self._circular = frozenset(circular(after))
         awaited = {name for names in after.values() for name in names}
@@ -72,13 +77,12 @@ class Predecessors:
             decision = self._decide_filter(definition, delivery)
             if decision is None or decision.kind is Verdict.FILTER:
                 return decision is not None
-        work = self._works.get(name)
+        work = self._works.get(definition.name)
         known = None if work is None else work.is_done(delivery)
         if known is not None:
             return known
-        number = definition.partition_of(delivery.order_key)
         group = definition.group_of(self._node)
-        completed = groups.is_completed(connection, group, number, delivery.revision)
+        completed = groups.is_completed(connection, group, delivery.order_key, delivery.revision)
         return not self._will_get(definition, delivery.revision) if completed is None else completed
 
     def _will_get(self, definition: HandlerDefinition, revision: int) -> bool:

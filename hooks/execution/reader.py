@@ -16,6 +16,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
+from pubsub.group_state.heirs import heirs_of
 from pubsub.log import has_gap, read_one
 from pubsub.pattern_index import PatternIndex
 from pubsub.retention import compacted
@@ -169,15 +170,12 @@ class EventReader:
 
         Other handlers receive `notice` itself as an ordinary event.
         """
-        group = str(recipient(notice))
-        addressee, _ = self._works.get(handler_of(group) or "", (None, ""))
-        if addressee is not None and addressee.definition.group_of(self._port.node) != group:
-            addressee = None
-        others = [work for work in self._route_of(notice.topic, False) if work is not addressee]
+        addressees = self._addressees(str(recipient(notice)))
+        others = [work for work in self._route_of(notice.topic, False) if work not in addressees]
         self._wake(others, notice)
         for work in others:
             work.offer(Delivery(notice, notice.topic, False))
-        if addressee is not None:
+        for addressee in addressees:
             self._wake([addressee], notice)
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
@@ -185,6 +183,17 @@ class EventReader:
             else:
                 addressee.offer(delivery)
         return len(others) + 1
+
+    def _addressees(self, group: str) -> list[HandlerWork]:
+        """Return the handlers that use a group on this node, or continue it."""
+        if handler_of(group) is None:
+            return []
+        found: list[HandlerWork] = []
+        for name in (group, *heirs_of(self._port.connection, group)):
+            work, _ = self._works.get(handler_of(name) or "", (None, ""))
+            if work is not None and work.definition.group_of(self._port.node) == name:
+                found.append(work)
+        return found
 
     def _report_lost(self, readers: Sequence[HandlerWork], found: Sequence[Event]) -> None:
         """Report events that retention deleted before the handlers read them.

@@ -88,6 +88,10 @@ class Registrar:
 
     def recheck(self) -> None:
         """Recheck the registration, because the cluster state may have changed."""
+        for name, known in registrations.load(self._port.connection, self.conflicts).items():
+            report = known.nodes.get(self._port.node)
+            if report is not None and report.same and self._rows is not None:
+                del self.conflicts[name]  # the cluster has fallen back to this node's policy
         self._changed.set()
 
     async def _build_policies(self) -> None:

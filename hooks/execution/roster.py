@@ -1,8 +1,8 @@
-"""Decide from the cluster state which handlers a node runs, and under which policy.
+"""Decide from the cluster state which handlers a node runs.
 
-A handler's code belongs to the node, but its policy belongs to the cluster. A node routes and
-handles events by the registered policy, whatever its own configuration file says. This module only
-reads local state.
+Code runs only under the policy that it declared. The members of a group must agree on its events
+and their order, so a handler whose policy conflicts with the active one is on *standby*. This
+module only reads local state.
 
     scope      members of the group           group
     cluster    every node                     hook.NAME
@@ -12,15 +12,16 @@ reads local state.
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import apsw
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.terms import Scope
-from hooks.replicated import registrations, settings
+from hooks.configuration.terms import ExecutionMode, Scope
+from hooks.replicated import policies, registrations, settings
 from hooks.replicated.registrations import Registration
 from pubsub import history
+from tremula.events.topics import Pattern
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,16 +53,18 @@ class NodeInfo:
     labels: Mapping[str, str]
     is_leader: bool
     has_jobs: bool = True  # every node in the cluster supports jobs
+    has_deploys: bool = True  # see `ClusterPort`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
     """A handler's placement on one node."""
 
-    definition: HandlerDefinition  # this node's code with the active policy
+    definition: HandlerDefinition
     group: str
     is_member: bool  # whether this node should be in the handler's group
-    runs_jobs: bool = False  # whether this node runs the handler's jobs
+    jobs: tuple[HandlerDefinition, ...] = ()  # one for each kind of job that this node runs for it
+    standby: str | None = None  # why it leaves the events to other code, and how to change that
     problem: str | None = None  # why this node cannot run the handler
 
     def is_compatible_with(self, other: "Placement") -> bool:
@@ -79,33 +82,66 @@ def placement_of(
 ) -> Placement:
     """Return the placement of a handler that this node has code for."""
     registration = active.registered.get(handler.name)
-    problem: str | None = None
-    definition = handler
+    idle = Placement(definition=handler, group=handler.group_of(node_info.name), is_member=False)
     if registration is None:
-        return Placement(
-            definition=handler, group=handler.group_of(node_info.name), is_member=False
-        )
-    there, own = registration.policy["type"], handler.registered_type.value
-    if there != own:
-        problem = f'it is registered as a handler of type "{there}", not "{own}"'
-    else:
+        return idle
+    if handler.is_stored and registration.policy["type"] == handler.type:
         try:
-            definition = handler.with_policy(registration.policy)
+            handler = handler.with_policy(registration.policy)
         except (ValueError, TypeError, KeyError) as error:
-            problem = f"its registered policy needs a newer release: {error}"
-    fits = problem is None and is_in_scope(definition, node_info)
+            return replace(idle, problem=f"its registered policy needs a newer release: {error}")
+    elif reason := _standby_reason(handler, active, node_info):
+        return replace(idle, standby=f"on standby: {reason}")
     # events wait until jobs are supported
-    fits = fits and (node_info.has_jobs or definition.queue is None)
+    fits = is_in_scope(handler, node_info) and (node_info.has_jobs or handler.queue is None)
+    runs_jobs = fits and registration.enabled and not active.is_paused
     return Placement(
-        definition=definition,
-        group=definition.group_of(node_info.name),
-        is_member=fits and definition.gets_events,
-        runs_jobs=fits
-        and definition.queue is not None
-        and registration.enabled
-        and not active.is_paused,
-        problem=problem,
+        definition=handler,
+        group=handler.group_of(node_info.name),
+        is_member=fits and handler.gets_events,
+        jobs=_job_handlers(handler, registration) if runs_jobs else (),
     )
+
+
+def _standby_reason(
+    handler: HandlerDefinition, active: ActiveConfig, node_info: NodeInfo
+) -> str | None:
+    """Return why a handler must not run under its own policy for now, or None."""
+    registration, own = active.registered[handler.name], handler.policy()
+    policy = registration.policy
+    if registration.renamed_to is not None:
+        return f'"{registration.renamed_to}" has taken its place; it resumes if that one is removed'
+    if handler.renamed_from in active.registered and not node_info.has_deploys:
+        return "renamed_from takes effect when the upgrade of the cluster is finished"
+    if policies.is_namesake(own, policy):
+        return f"the name belongs to the handler in {policy['defined_in']}; rename the other one"
+    has_own_group = handler.scope is Scope.NODE and policy["scope"] == Scope.NODE
+    keys = policies.conflicting_keys(own, policy)
+    if has_own_group or not handler.gets_events or not keys:
+        return None
+    higher = f"version {registration.version + 1}"
+    if node_info.has_deploys:
+        remedy = f"it runs once that definition is no longer deployed anywhere, or with {higher}"
+    elif "partitions" in keys:
+        remedy = "restore the number of partitions, or finish the upgrade of the cluster"
+    else:
+        remedy = f"deploy it with {higher}"
+    origin = f" in {policy['defined_in']}" if policies.has_other_source(own, policy) else ""
+    return f"the active definition{origin} differs in {', '.join(keys)}; {remedy}"
+
+
+def _job_handlers(
+    handler: HandlerDefinition, registration: Registration
+) -> tuple[HandlerDefinition, ...]:
+    """Return a definition for the handler's jobs, and one for those of its previous policy."""
+    current = () if handler.queue is None else (handler,)
+    route = registration.former_jobs
+    if route is None or (route.queue, route.job) == (handler.queue, handler.name):
+        return current
+    former = replace(
+        handler, execution_mode=ExecutionMode.JOB, queue=route.queue, job=Pattern(route.job)
+    )
+    return (*current, former)
 
 
 def _after(registration: Registration) -> list[str]:

@@ -390,14 +390,14 @@ class HookService:
         connection = self.port.connection
         registrar = self.registrar
         if registrar.is_settled:
-            seen = (registrations.change_count(connection), self.port.is_leader, self.port.has_jobs)
+            seen = (registrations.change_count(connection), self._node_info())
             if seen != self._seen:
                 self._seen = seen
                 self._sync_webhooks()
                 self._apply_placements(ActiveConfig.load(connection))
                 assert self._nursery is not None, "it runs"
                 resident = self._lanes.in_order(self._lanes.resident.values())
-                jobs = [lane.definition for lane in resident if lane.placement.runs_jobs]
+                jobs = [handler for lane in resident for handler in lane.placement.jobs]
                 self._workers.set_handlers(jobs, self._nursery)
                 if not self._lanes.may_join:
                     self._lanes.may_join = True
@@ -446,16 +446,23 @@ class HookService:
             self.handlers = self._lanes.handlers = handlers
             self.registrar.set_handlers(handlers)
 
+    def _node_info(self) -> NodeInfo:
+        port = self.port
+        return NodeInfo(
+            name=port.node,
+            labels=port.labels,
+            is_leader=port.is_leader,
+            has_jobs=port.has_jobs,
+            has_deploys=port.has_deploys,
+        )
+
     def _apply_placements(self, active: ActiveConfig) -> None:
         """Decide from the active registrations which handlers run on this node."""
         port = self.port
-        node_info = NodeInfo(
-            name=port.node, labels=port.labels, is_leader=port.is_leader, has_jobs=port.has_jobs
-        )
         # The group of a closed lane may be that of a webhook which now runs on demand.
         self._on_demand.note_changes(self._lanes.close_gone())
-        self._lanes.apply_placements(active, node_info)
-        works = [lane.work for lane in self._lanes.resident.values()]
+        self._lanes.apply_placements(active, self._node_info())
+        works = [lane.work for lane in self._lanes.resident.values() if not lane.placement.standby]
         self._reader.set_publish_topics(active.publish_topics)
         self._after_rules.update(active, works)
 

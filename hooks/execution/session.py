@@ -16,8 +16,9 @@ import trio
 from hooks.configuration.definition import HandlerDefinition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated import transitions
 from pubsub import groups
-from pubsub.group_state.group_tables import load_group
+from pubsub.group_state.group_tables import Group, load_group
 from tremula.groups.lease import MemberLease
 from tremula.values.rejection import Rejection
 
@@ -72,7 +73,9 @@ class MemberSession:
         while True:
             try:
                 is_new = defines and not self._is_defined(definition)
-                result: object = await self.define(definition) if is_new else None
+                result: object = None
+                if is_new:
+                    result = self._find_obstacle(definition) or await self.define(definition)
                 if not isinstance(result, Rejection):
                     self._has_sent_join = True
                     sent_ms = _now_ms()
@@ -82,6 +85,9 @@ class MemberSession:
                 continue
             if isinstance(result, Rejection):
                 return result
+            if defines and self._group_in_transition(definition):  # a deploy overtook the join
+                await self.remove_member(group, self.member)
+                return Rejection(transitions.WAITING, "waiting for another deploy")
             self._groups[group] = None
             self._memberships += 1
             self._renew(sent_ms)
@@ -139,8 +145,18 @@ class MemberSession:
 
     def _is_defined(self, definition: HandlerDefinition) -> bool:
         row = load_group(self._port.connection, definition.group_of(self._port.node))
-        wanted = definition.pattern.text, definition.partitions
-        return row is not None and (row.pattern, row.partitions) == wanted
+        has_pattern = row is not None and row.pattern == definition.pattern.text
+        return has_pattern and self._group_in_transition(definition) is None
+
+    def _group_in_transition(self, definition: HandlerDefinition) -> Group | None:
+        connection = self._port.connection
+        row = load_group(connection, definition.group_of(self._port.node))
+        return row if row and transitions.is_due(connection, row, definition.partitions) else None
+
+    def _find_obstacle(self, definition: HandlerDefinition) -> Rejection | None:
+        """Check the local state, so that a long wait writes nothing to the log."""
+        row = self._group_in_transition(definition) if self._port.has_deploys else None
+        return None if row is None else transitions.find_obstacle(self._port.connection, row)
 
     def _join_arguments(self, group: str) -> Sequence[Any]:
         arguments = [group, self.member, self._limits.member_ttl_ms]

@@ -30,6 +30,7 @@ from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.retry import JITTER, backoff_ms, is_last
 from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.limits import HookLimits
+from pubsub.group_state import inheritance
 from pubsub.groups import Assignment
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
@@ -65,6 +66,7 @@ class HandlerWork:
         """
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
+        self.inherited = inheritance.NOTHING  # what was completed before a transition
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.running = 0
@@ -211,6 +213,7 @@ class HandlerWork:
             or revision <= partition.scanned
             or revision in partition.completed_above
             or revision in partition.open
+            or (revision <= self.inherited.last_revision and self.inherited.covers(key, revision))
         ):
             return
         if (

@@ -18,7 +18,8 @@ from hooks.replicated import attempt_log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.group_state.group_tables import truncate_error
-from tremula.events.addressing import recipient, redelivery_meta
+from pubsub.group_state.heirs import is_addressed_to
+from tremula.events.addressing import redelivery_meta
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
 from tremula.events.event import HOOK_EXECUTED, HOOK_FAILED
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
@@ -74,6 +75,6 @@ def _delivery(apply: Apply, group: str, revision: int) -> Delivery | None:
     event = apply.event_at(revision)
     if event is None:
         return None
-    if recipient(event) == group:
+    if is_addressed_to(apply.connection, event, group):
         return to_redelivery(event, apply.event_at)
     return to_delivery(event)

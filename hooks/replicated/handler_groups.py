@@ -2,8 +2,8 @@
 
 A handler has one group, or one per node with node scope. Disabling a handler *holds* its groups,
 which is separate from pausing them. A group becomes unused when no node has the handler, its own
-node does not have it, or the scope has changed. An unused group keeps its position and its dead
-letters, but retention does not wait for it.
+node does not have it, or the scope or name has changed. An unused group keeps its position and its
+dead letters, but retention does not wait for it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -55,7 +55,8 @@ def usage(connection: apsw.Connection, handler: str, own_groups: Iterable[str]) 
     With node scope, a group is in use if its node has the handler or has never registered.
     """
     row: Any = connection.execute(
-        "SELECT removed, scope FROM hooks WHERE name = ?", (handler,)
+        "SELECT removed OR name IN (SELECT old FROM hook_renames), scope FROM hooks WHERE name = ?",
+        (handler,),
     ).fetchone()
     if row is None:
         return dict.fromkeys(own_groups, True)
@@ -117,7 +118,7 @@ def remove_of_node(apply: Apply, node: str) -> None:
 
 
 def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -> int | Rejection:
-    """`group.define`: define a group, taking its handler's state into account.
+    """Define a group, taking its handler's state into account.
 
     A disabled handler's group starts out held. A removed handler's group does not block retention.
     """
@@ -128,7 +129,7 @@ def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -
         return floor
     handler = handler_of(group)
     if handler is not None:
-        if _is_disabled(apply.connection, handler):
+        if is_disabled(apply.connection, handler):
             group_control.hold(apply, group)
         if not usage(apply.connection, handler, [group])[group]:
             group_control.protect(apply, group, False)
@@ -138,7 +139,7 @@ def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -
 def resume(apply: Apply, group: Any) -> bool | Rejection:
     """`group.resume`: resume a group. One that a disabled handler holds resumes with it."""
     handler = handler_of(group) if isinstance(group, str) else None
-    if handler is not None and _is_disabled(apply.connection, handler):
+    if handler is not None and is_disabled(apply.connection, handler):
         described = groups.describe(apply.connection, group)
         if not (described and described["paused"] and described["held"]):
             detail = f'handler "{handler}" is disabled; enable it instead'
@@ -165,7 +166,8 @@ def _check_webhook_group(
     return Rejection("definition_conflict", detail)
 
 
-def _is_disabled(connection: apsw.Connection, handler: str) -> bool:
+def is_disabled(connection: apsw.Connection, handler: str) -> bool:
+    """Return whether a handler is registered and disabled."""
     enabled: Any = connection.execute("SELECT enabled FROM hooks WHERE name = ?", (handler,)).get
     return bool(enabled == 0)
 

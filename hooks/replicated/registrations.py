@@ -1,14 +1,14 @@
-"""The cluster's registered handlers, and the policy that every node applies to each.
+"""The cluster's registered handlers, and the active policy of each.
 
     hook.register [node, [[policy, enabled, problem], ...]]   one node's complete list
 
-A *policy* is the part of a handler's definition that must be the same on all nodes: its pattern,
-filter, scope, retries and so on, but not its code.
+A *policy* is a handler's definition without its code: its pattern, filter, scope, retries and so
+on. A newly declared policy becomes active unless the active one has a higher version. A policy that
+no node declares any more gives way to one that is declared, which is how a rollback takes effect.
 
-The active policy is the most recently registered one with the highest version. An older version is
-ignored, and its node is shown as differing. A handler that no node reports any more is *removed*.
-Retention no longer waits for its groups, but their positions and dead letters remain until the
-handler returns or is forgotten (`switches.forget`).
+A handler that no node reports any more is *removed*. Retention no longer waits for its groups, but
+their positions and dead letters remain until the handler returns or is forgotten
+(`switches.forget`).
 
 Operations (first argument `apply`) are deterministic and never raise on bad input. Queries (first
 argument `connection`) can be called from anywhere.
@@ -23,7 +23,7 @@ import msgpack
 
 from hooks.configuration.definition import HandlerType, group_name
 from hooks.limits import HOOKS_MAX
-from hooks.replicated import handler_groups, owners, settings
+from hooks.replicated import deploys, handler_groups, owners, policies, settings
 from hooks.replicated.registration_report import ReportedHandler, parse
 from pubsub import groups
 from pubsub.apply import Apply
@@ -102,13 +102,15 @@ class Registration:
 
     name: str
     version: int
-    policy: Mapping[str, Any]  # active on every node (`HandlerDefinition.with_policy`)
+    policy: Mapping[str, Any]  # the active one
     enabled: bool
     disabled_reason: str | None
     removed: bool  # no node has it any more
     revision: int  # the event that activated the policy
     nodes: Mapping[str, NodeReport]  # the nodes that have it, by name
     is_on_demand: bool = False  # see ON_DEMAND
+    renamed_to: str | None = None  # the handler that has taken over its position
+    former_jobs: deploys.JobRoute | None = None  # to finish before it reads events again
 
 
 class LoadProblem(NamedTuple):
@@ -164,8 +166,12 @@ def load(
             removed=bool(row.removed),
             revision=row.revision,
             is_on_demand=row.scope == ON_DEMAND,
+            renamed_to=deploys.renamed_to(connection, row.name),
+            former_jobs=deploys.former_jobs(connection, row.name),
             nodes={
-                node: NodeReport(packed is not None and _agrees(packed, row.policy), problem)
+                node: NodeReport(
+                    packed is not None and policies.agrees(packed, row.policy), problem
+                )
                 for node, packed, problem in reports
             },
         )
@@ -231,10 +237,13 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
         [(node, item.name, item.packed, item.problem) for item in reported],
     )
     first_revision = apply.revision
+    running_before = {name: packed for name, packed, known in before if known is None}
     results: list[list[Any]] = []
     for item in reported:
         accepted = item._replace(policy=None) if _is_overruled(apply, item) else item
-        results.append(register_handler(apply, node, accepted, own_groups.get(item.name, [])))
+        is_new = item.problem is None and item.packed != running_before.get(item.name)
+        its_groups = own_groups.get(item.name, [])
+        results.append(_register_reported(apply, node, accepted, its_groups, is_new=is_new))
         if item.problem is not None and item.problem != problems_before.get(item.name):
             data = (item.name, node, item.problem)
             apply.emit(HOOK_LOAD_FAILED, None, data, apply.meta)
@@ -245,6 +254,7 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     if int(connection.execute(f"SELECT count(*) FROM {RESIDENT_SQL}").get) > HOOKS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {HOOKS_MAX} handlers")
     _remove_unreported(apply, node, problems_before)
+    _review(apply, node, sorted(problems_before.keys() - {item.name for item in reported}))
     handler_groups.settle(apply, used_before)
     after = sorted((item.name, item.packed, item.problem) for item in reported)
     if apply.revision != first_revision or after != before:
@@ -264,10 +274,21 @@ def remove_node(apply: Apply, node: str) -> None:
     connection.execute("DELETE FROM hook_nodes WHERE node = ?", (node,))
     connection.execute("DELETE FROM hook_members WHERE node = ?", (node,))
     _remove_unreported(apply, node, names)
+    _review(apply, node, names)
     handler_groups.settle(apply, used_before)
     handler_groups.remove_of_node(apply, node)
     settings.forget_node(connection, node)
     record_change(connection)
+
+
+def migrate(apply: Apply, old_version: int) -> None:
+    """Carry out the deploys that older entries could not, in the first entry that can."""
+    if old_version < deploys.SINCE <= apply.version:
+        names = resident_names(apply.connection)
+        _review(apply, "", names)
+        for name, registration in load(apply.connection, names).items():
+            if not registration.removed:
+                _take_over(apply, name, registration.policy.get("renamed_from"))
 
 
 def record_change(connection: apsw.Connection) -> None:
@@ -285,9 +306,97 @@ def concerns_residents(connection: apsw.Connection, name: str) -> bool:
 
 
 def register_handler(
-    apply: Apply, node: str, item: ReportedHandler, own_groups: list[str]
+    apply: Apply,
+    node: str,
+    item: ReportedHandler,
+    own_groups: list[str],
+    *,
+    is_rollback: bool = False,
 ) -> list[Any]:
-    """Register one handler from a node's list, and return its row of the result."""
+    """Deploy one handler, and return its row of the result.
+
+    `is_rollback` says that the code which has superseded it, under any name, is gone.
+    """
+    name, version, verdict, reason = _register_policy(apply, node, item, own_groups, is_rollback)
+    if apply.version >= deploys.SINCE and item.policy and not item.problem and verdict != KEPT:
+        if is_rollback:
+            _take_over(apply, name, deploys.renamed_to(apply.connection, name))
+        _take_over(apply, name, item.policy.get("renamed_from"))
+    return [name, version, verdict, reason]
+
+
+def _register_reported(
+    apply: Apply, node: str, item: ReportedHandler, own_groups: list[str], *, is_new: bool
+) -> list[Any]:
+    """Register one item of a node's list. Unless it `is_new`, it displaces no declared policy."""
+    if apply.version < deploys.SINCE:
+        return register_handler(apply, node, item, own_groups)
+    is_elected = _fall_back(apply, node, item.name) == node
+    row = find(apply.connection, item.name)
+    if is_new or row is None or row.removed or item.packed is None or item.policy is None:
+        _, version, verdict, reason = register_handler(apply, node, item, own_groups)
+        return [item.name, version, REGISTERED if is_elected else verdict, reason]
+    if policies.agrees(item.packed, row.policy):
+        return [item.name, row.version, REGISTERED if is_elected else SAME, None]
+    return [item.name, row.version, KEPT, f"another definition of version {row.version} is active"]
+
+
+def _review(apply: Apply, node: str, names: Iterable[str]) -> None:
+    """Undo the deploys that no node declares any more."""
+    if apply.version >= deploys.SINCE:
+        for name in names:
+            _fall_back(apply, node, name)
+        deploys.review_renames(apply)
+
+
+def _fall_back(apply: Apply, node: str, name: str) -> str | None:
+    """Replace an active policy that no node declares. Return the node of its successor, if any."""
+    row = find(apply.connection, name)
+    if row is None or row.is_webhook or owners.find(apply.connection, name) is not None:
+        return None
+    rows = apply.connection.execute(
+        "SELECT node, policy, problem FROM hook_nodes WHERE name = ? AND policy NOT NULL"
+        " ORDER BY node",
+        (name,),
+    )
+    successor = policies.fallback([policies.Declaration(*each) for each in rows], row.policy, node)
+    if successor is None:
+        return None
+    _activate(apply, successor.node, row, successor.packed)
+    record_change(apply.connection)
+    return successor.node
+
+
+def _take_over(apply: Apply, name: str, former_name: object) -> None:
+    """Give a handler the position that it had under another name, if there is one."""
+    former = find(apply.connection, former_name) if isinstance(former_name, str) else None
+    if former is None or former.name == name or former.is_webhook:
+        return
+    if deploys.rename(apply, former.name, name):
+        record_change(apply.connection)
+
+
+def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> None:
+    """Replace a handler's active policy."""
+    policy = msgpack.unpackb(packed)
+    change = "back" if row.removed else "changed"
+    revision = _emit_registered(apply, row.name, policy["version"], node, change)
+    apply.connection.execute(
+        "UPDATE hooks SET version = ?, policy = ?, scope = ?, removed = 0, revision = ?"
+        " WHERE name = ?",
+        (policy["version"], packed, policy["scope"], revision, row.name),
+    )
+    if _has_transitions(apply, row) and deploys.renamed_to(apply.connection, row.name) is None:
+        deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
+
+
+def _has_transitions(apply: Apply, row: StoredHandler) -> bool:
+    return apply.version >= deploys.SINCE and not row.is_webhook
+
+
+def _register_policy(
+    apply: Apply, node: str, item: ReportedHandler, own_groups: list[str], is_rollback: bool
+) -> list[Any]:
     connection = apply.connection
     row = find(connection, item.name)
     if item.policy is None:
@@ -306,16 +415,10 @@ def register_handler(
             handler_groups.hold(apply, own_groups)
         return [item.name, version, REGISTERED, None]
     reason = None
-    if not _agrees(item.packed, row.policy):
-        reason = _replacement_problem(connection, row, item.policy, own_groups)
+    if not policies.agrees(item.packed, row.policy):
+        reason = None if is_rollback else _replacement_problem(apply, row, item.policy, own_groups)
         if reason is None:
-            change = "back" if row.removed else "changed"
-            revision = _emit_registered(apply, item.name, version, node, change)
-            connection.execute(
-                "UPDATE hooks SET version = ?, policy = ?, scope = ?, removed = 0, revision = ?"
-                " WHERE name = ?",
-                (version, item.packed, scope, revision, item.name),
-            )
+            _activate(apply, node, row, item.packed)
             return [item.name, version, REGISTERED, None]
     if row.removed:
         _restore(apply, node, row)
@@ -330,14 +433,20 @@ def register_handler(
 
 
 def _replacement_problem(
-    connection: apsw.Connection, row: StoredHandler, policy: dict[str, Any], own_groups: list[str]
+    apply: Apply, row: StoredHandler, policy: dict[str, Any], own_groups: list[str]
 ) -> str | None:
     """Return why `policy` cannot replace the active one, or None if it can."""
     if policy["version"] < row.version:
         return f"version {row.version} is active; this node has version {policy['version']}"
+    if _has_transitions(apply, row):
+        active = msgpack.unpackb(row.policy)
+        is_rival = policy["version"] == row.version and policies.has_other_source(policy, active)
+        if is_rival or policies.is_namesake(policy, active):
+            return f"the name belongs to the handler in {active['defined_in']}"
+        return None
     for group in own_groups:
         if handler_groups.matches_scope(group, policy["scope"]):
-            described = groups.describe(connection, group)
+            described = groups.describe(apply.connection, group)
             count = len(described["partitions"]) if described else policy["partitions"]
             if count != policy["partitions"]:
                 return f'partitions: group "{group}" has {count}, which cannot be changed'
@@ -384,7 +493,7 @@ def _is_overruled(apply: Apply, item: ReportedHandler) -> bool:
     if item.policy["type"] != WEBHOOK_TYPE:
         is_webhook = apply.version >= WEBHOOK_NAMES_SINCE and row is not None and row.is_webhook
         return is_webhook or owners.find(apply.connection, item.name) is not None
-    return row is not None and not _agrees(item.packed, row.policy)
+    return row is not None and not policies.agrees(item.packed, row.policy)
 
 
 def _is_deleted(connection: apsw.Connection, item: ReportedHandler) -> bool:
@@ -401,18 +510,3 @@ def find(connection: apsw.Connection, name: str) -> StoredHandler | None:
     """Return the stored row of a registered handler, or None."""
     row = connection.execute("SELECT * FROM hooks WHERE name = ?", (name,)).fetchone()
     return None if row is None else StoredHandler(*row)
-
-
-def _agrees(packed: bytes, packed_active: bytes) -> bool:
-    """Return whether every key of a packed policy has the same value in the active one.
-
-    It may have fewer keys. A node of an older release does not know all of them, and must not erase
-    what newer nodes have registered.
-    """
-    if packed == packed_active:
-        return True
-    policy, active = msgpack.unpackb(packed), msgpack.unpackb(packed_active)
-    return all(
-        key in active and msgpack.packb(active[key]) == msgpack.packb(value)
-        for key, value in policy.items()
-    )

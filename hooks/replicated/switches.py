@@ -11,7 +11,7 @@ and never raise on bad input.
 from typing import Any, Final
 
 from hooks.limits import REASON_BYTES_MAX
-from hooks.replicated import abandoned, handler_groups
+from hooks.replicated import abandoned, deploys, handler_groups
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
@@ -104,6 +104,7 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
     for table in ("hooks", "failing_handlers"):
         connection.execute(f"DELETE FROM {table} WHERE name = ?", (handler,))
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))
+    deploys.forget(apply, handler)
     record_change(connection)
     return True
 

@@ -22,7 +22,7 @@ from hooks.webhooks.state import Contents, StoredWebhook
 
 KEPT: Final = "kept by the cluster"
 """The placeholder for a file name whose content is in the replicated state."""
-RESERVED_KEYS: Final = ("name", "type", "version", "enabled", "required")
+RESERVED_KEYS: Final = ("name", "type", "version", "renamed_from", "enabled", "required")
 """Keys that the cluster sets itself, and that a stored definition may not have."""
 JOB_KEYS: Final = ("queue", "job", "job_priority", "execution_mode")
 

@@ -14,6 +14,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.event_summaries import summarize
+from pubsub.group_state import inheritance
 from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_partitions
 from pubsub.log import Batch
 from tremula.events.addressing import ADDRESSED
@@ -68,6 +69,7 @@ class _LaggingGroup:
             partition.floor for partition in load_partitions(connection, group_id)
         ]
         self._completed: frozenset[int] | None = None
+        self._inherited = inheritance.inherited(connection, name, min(self._floors, default=0))
         self._connection = connection
 
     def still_needs(self, revision: int, key: str) -> bool:
@@ -79,7 +81,7 @@ class _LaggingGroup:
                 "SELECT revision FROM group_completions WHERE group_id = ?", (self.id,)
             )
             self._completed = frozenset(revision for (revision,) in rows)
-        return revision not in self._completed
+        return revision not in self._completed and not self._inherited.covers(key, revision)
 
 
 class LossCounter:

@@ -13,8 +13,9 @@ import msgpack
 
 from pubsub import log
 from pubsub.apply import Apply
+from pubsub.group_state.heirs import is_addressed_to
 from pubsub.group_state.job_tables import event_of
-from tremula.events.addressing import recipient, resolve
+from tremula.events.addressing import resolve
 from tremula.events.event import Event, compress_meta, expand_meta
 from tremula.limits.events import DEAD_LETTER_COPIES_BYTES_MAX
 
@@ -66,7 +67,9 @@ def save(apply: Apply, group_id: int, revisions: Iterable[int]) -> None:
     """Copy events that a group has just dead-lettered."""
     connection = apply.connection
     group = _name_of(connection, group_id)
-    copies = ((each, _from_log(group, each, apply.event_at)) for each in revisions)
+    copies = (
+        (each, _from_log(apply.connection, group, each, apply.event_at)) for each in revisions
+    )
     apply.copied_bytes += _store(connection, group_id, copies)
 
 
@@ -144,16 +147,16 @@ def _without_copy(
     job = event_of(connection, group, revision)
     if job is not None:
         return EventCopy(job, 0, False)
-    return _from_log(group, revision, read or partial(log.event_at, connection))
+    return _from_log(connection, group, revision, read or partial(log.event_at, connection))
 
 
-def _from_log(group: str, revision: int, read: Read) -> EventCopy | None:
+def _from_log(
+    connection: apsw.Connection, group: str, revision: int, read: Read
+) -> EventCopy | None:
     failed_event = read(revision)
     if failed_event is None:
         return None
-    named = recipient(failed_event)
-    if named is not None and named != group:
-        # addressed to another group, so it is an ordinary event here
+    if not is_addressed_to(connection, failed_event, group):  # so it is an ordinary event here
         return EventCopy(failed_event, 0, False)
     found = resolve(failed_event, read)
     return None if found is None else EventCopy(found.event, found.redrives, False)

@@ -17,10 +17,11 @@ from hooks.ports import Unavailable
 from hooks.replicated import (
     attempt_log,
     completion,
-    handler_groups,
+    deploys,
     registrations,
     settings,
     switches,
+    transitions,
 )
 from hooks.replicated.trigger import trigger
 from hooks.webhooks import failure_state
@@ -50,6 +51,7 @@ class FakeCluster:
             groups.SCHEMA,
             retention_rules.SCHEMA,
             registrations.SCHEMA,
+            deploys.SCHEMA,
             failure_state.SCHEMA,
             settings.SCHEMA,
             webhook_state.SCHEMA,
@@ -64,10 +66,10 @@ class FakeCluster:
         self.members = [("a", "10.0.0.1:7471"), ("b", "10.0.0.2:7471")]
         self.emits_registrations = False  # off, so that tests count only their own events
         self._apply = Apply(self.connection, self._run)
-        self._apply.version = REPORTED_SINCE
+        self.version = REPORTED_SINCE  # of its entries
         self._log_index = 0
         self._operations: dict[str, Callable[..., Any]] = {
-            "group.define": handler_groups.define,
+            "group.define": transitions.define,
             "group.join": membership.join,
             "group.keepalive": membership.keepalive,
             "group.leave": membership.leave,
@@ -77,6 +79,7 @@ class FakeCluster:
             "group.seek": groups.seek,
             "hook.trigger": trigger,
             "hook.register": registrations.register,
+            "migrate": registrations.migrate,
             "hook.enable": switches.enable,
             "hook.disable": switches.disable,
             "hook.forget": switches.forget,
@@ -98,6 +101,7 @@ class FakeCluster:
         self._log_index += 1
         now_ms = int(trio.current_time() * 1000)
         apply = self._apply
+        apply.version = self.version
         first = apply.revision + 1
         apply.begin(self._log_index, now_ms, now_ms, apply.revision)
         with self.connection:
@@ -248,6 +252,10 @@ class FakePort:
 
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.monotonic_ms()
+
+    @property
+    def has_deploys(self) -> bool:
+        return self.cluster.version >= deploys.SINCE
 
     @property
     def is_leader(self) -> bool:

@@ -119,6 +119,7 @@ def test_everything_that_the_decorator_is_given_is_checked() -> None:
         "orders.*",
         name="h",
         version=2,
+        renamed_from="old",
         filter="event.hops == 0",
         scope="selector",
         selector={"zone": "a"},

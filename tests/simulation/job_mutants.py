@@ -313,7 +313,7 @@ JOB_MUTANTS = [
         "outlived its queue", pinned={**QUEUES, "faults": {}},
     ),
     Mutant(
-        edit("any_node_runs_a_job", roster.placement_of, "runs_jobs=fits", "runs_jobs=True"),
+        edit("any_node_runs_a_job", roster.placement_of, "runs_jobs = fits", "runs_jobs = True"),
         "the selector excludes it", pinned=HANDLERS,
     ),
     Mutant(

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 @Request(
     "group.define",
     MUTATION,
-    "hooks.replicated.handler_groups:define",
+    "hooks.replicated.transitions:define",
     "group.define()",
     BOUNDED,
     revocable=True,

@@ -9,7 +9,7 @@ import apsw
 from cluster.core.machine.access.preconditions import Values, dead_letters
 from cluster.core.machine.plugins import MachinePlugin
 from hooks.configuration.definition import group_name
-from hooks.replicated import handler_groups, registrations
+from hooks.replicated import deploys, handler_groups, registrations
 
 
 def _handler_view(connection: apsw.Connection, name: str) -> Values:
@@ -26,7 +26,11 @@ def _inherit_groups(connection: apsw.Connection, node: str, names: list[str]) ->
 
 
 PLUGIN: Final = MachinePlugin(
-    schemas=(registrations.SCHEMA,),
+    schemas=(
+        registrations.SCHEMA,
+        deploys.SCHEMA,
+    ),
+    on_upgrade=(registrations.migrate,),
     on_node_removed=(registrations.remove_node,),
     on_members_replaced=(_inherit_groups,),
     views={"handler": _handler_view},

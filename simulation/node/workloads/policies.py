@@ -26,7 +26,6 @@ from simulation.node.workloads.policy_timing import ProbeCheck
 from tremula import effects
 from tremula.client import Client
 from tremula.events.event import Event
-from tremula.groups.assignment import partition_of
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.exceptions import GiveUp
@@ -120,11 +119,11 @@ class Policies(ClientsWorkload):
         if node is None:
             return False
         events = (event for event in self.world.archive.events if event.topic == TOPIC)
-        positions = [(partition_of(e.key or "", PARTITIONS), e.revision) for e in events]
+        positions = [(e.key or "", e.revision) for e in events]
         return all(
-            groups.is_completed(node.machine.connection, group_name(name), partition, revision)
+            groups.is_completed(node.machine.connection, group_name(name), key, revision)
             for name in POLICIES
-            for partition, revision in positions
+            for key, revision in positions
         )
 
     def check(self, events: Sequence[Event]) -> None:

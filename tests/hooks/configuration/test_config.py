@@ -87,7 +87,7 @@ def test_the_keys_of_the_original_specification_are_accepted() -> None:
         ({**SHELL, "timeout_ms": 30_001}, "timeout_ms: expected an integer from 1 to 30000"),
         ({**SHELL, "timeout_ms": True}, "timeout_ms: expected an integer from 1 to 30000"),
         ({**SHELL, "retry_count": -1}, "retry_count: expected an integer from 0 to 10"),
-        ({**SHELL, "partitions": 12}, "partitions: expected a power of two; it cannot be changed"),
+        ({**SHELL, "partitions": 12}, "partitions: expected a power of two"),
         ({**SHELL, "start": "lates"}, '(did you mean "latest"?)'),
         ({**SHELL, "start": 0}, 'start: expected "latest", "earliest" or a revision of at least'),
         (

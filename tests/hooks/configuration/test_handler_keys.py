@@ -68,6 +68,7 @@ GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
     ("queue", "imports", "imports", SUBMITS),
     ("job", "send.*", Pattern("send.*"), WORKS),
     ("job_priority", "critical", "critical", SUBMITS),
+    ("renamed_from", "old", "old", SHELL),
     ("enabled", False, False, SHELL),
     ("required", True, True, SHELL),
     ("handler_id", "g", "g", PYTHON),
@@ -156,7 +157,7 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
         "selector: 'a b': expected 1 to 63 of the characters A-Z a-z",
         {**SHELL, "scope": "selector"},
     ),
-    ("partitions", 12, "partitions: expected a power of two; it cannot be changed", SHELL),
+    ("partitions", 12, "partitions: expected a power of two", SHELL),
     ("partitions", 0, "partitions: expected an integer from 1 to 256", SHELL),
     ("order_by", "keys", 'did you mean "key"?', SHELL),
     ("start", "earlest", 'did you mean "earliest"?', SHELL),
@@ -218,6 +219,7 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
     ("queue", "a b", "queue: no whitespace", SUBMITS),
     ("job", "send..x", "job: segment 2 is empty", WORKS),
     ("job", "hooks.kv.*", 'job: the prefix "hooks." is reserved for the cluster', WORKS),
+    ("renamed_from", 7, "renamed_from: expected", SHELL),
     ("job_priority", "hihg", 'did you mean "high"?', SUBMITS),
     ("enabled", 1, "enabled: expected true or false", SHELL),
     ("required", "yes", "required: expected true or false", SHELL),
@@ -396,7 +398,7 @@ def defaults() -> dict[str, object]:
     """Return the default of every key, both common and type-specific."""
     classes = (HandlerDefinition, *(kind.settings for kind in HandlerType))
     found = {field.name: field.default for each in classes for field in fields(each)}
-    del found["settings"]
+    del found["settings"], found["defined_in"], found["has_namesake"]
     return found
 
 

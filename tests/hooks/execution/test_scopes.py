@@ -318,9 +318,9 @@ async def test_handler_of_a_different_type_than_registered_does_not_run(clock: M
         fleet.cluster.do("hook.register", "z", [[policy, True, None]])
         (a,) = await fleet.start("a")
         fleet.cluster.put("k")
-        await until(lambda: 'type "shell"' in a.service.problems.get("h", ""))
+        await until(lambda: "differs in type" in str(a.service.lanes[0].delay))
         await trio.sleep(10)
         assert fleet.begun == []
         found = registrations.load(fleet.cluster.connection)["h"]
         assert found.policy["type"] == "shell"
-        assert 'type "shell"' in str(found.nodes["a"].problem)
+        assert not found.nodes["a"].same

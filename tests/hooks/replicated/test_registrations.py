@@ -138,6 +138,36 @@ def test_the_last_policy_of_a_version_wins_and_an_older_version_does_not() -> No
     assert registration_of(driver).revision == 3
 
 
+def test_a_rollback_takes_effect_when_the_newer_version_is_gone() -> None:
+    """The last node with version 2 decides, whether it gets the old file or loses the handler."""
+    for last in ([policy()], []):
+        driver = Driver()
+        for node in "ab":
+            register(driver, node, policy(version=2, pattern="new"))
+        assert register(driver, "a", policy())[0][2] == "kept"
+        register(driver, "b", *last)
+        assert registration_of(driver).policy == policy()
+
+
+def test_an_upgrade_activates_a_policy_that_older_entries_refused() -> None:
+    """Its event is logged even if the first command of the new version is rejected."""
+    driver = Driver(version=12)
+    register(driver, "a", policy(version=2))
+    register(driver, "a", policy())
+    driver.version = 13
+    assert driver.do("hook.forget", "unknown").code == "unknown_handler"
+    assert hook_events(driver)[-1] == ("registered", "audit", 1, "a", "changed")
+
+
+def test_a_policy_whose_code_did_not_load_displaces_none() -> None:
+    """The nodes that can run the handler would otherwise go on standby."""
+    driver = Driver()
+    register(driver, "a", policy())
+    driver.do("hook.register", "b", [[policy(pattern="new"), True, "no such function"]])
+    assert registration_of(driver).policy == policy()
+    assert register(driver, "b", policy(pattern="new"))[0][2] == "registered"
+
+
 def test_older_node_does_not_remove_unknown_policy_keys() -> None:
     """During an upgrade, nodes of both releases agree on a policy, whichever registers first."""
     driver = Driver()
@@ -165,8 +195,8 @@ def test_key_order_does_not_matter() -> None:
 
 
 def test_partition_count_cannot_change_while_the_group_exists() -> None:
-    """A policy with another partition count could not run, so the existing one stays active."""
-    driver = Driver()
+    """Older entries cannot repartition a group, so the existing policy stays active."""
+    driver = Driver(version=12)
     register(driver, "a", policy())
     define(driver, "hook.audit")
     ((_, _, status, reason),) = register(driver, "b", policy(partitions=8, timeout_ms=7))
@@ -205,8 +235,8 @@ def test_removed_handler_does_not_block_retention() -> None:
 
 
 def test_older_version_restores_a_removed_handler_with_its_newer_policy() -> None:
-    """An older version restores a removed handler, but the newest policy stays active."""
-    driver = Driver()
+    """In older entries, a lower version restores a removed handler, but not its own policy."""
+    driver = Driver(version=12)
     register(driver, "a", policy(version=2))
     define(driver, "hook.audit")
     register(driver, "a")

@@ -173,7 +173,7 @@ steps = st.one_of(
 
 def run(script: list[tuple[Any, ...]]) -> Driver:
     """Run the steps, comparing the state with the model after each."""
-    driver, model = Driver(), Model()
+    driver, model = Driver(version=12), Model()  # tests/hooks/deploys covers rollbacks
     driver.membership("added_voter", "c", "c:1", MEMBERS)
     for step in script:
         refused, expected = do(driver, model, step)
@@ -199,7 +199,7 @@ def test_state_matches_the_model(script: list[tuple[Any, ...]]) -> None:
 def test_state_can_be_rebuilt_from_events(script: list[tuple[Any, ...]]) -> None:
     """The events alone determine each handler's active version and whether it is removed or
     disabled, and no event is redundant."""
-    driver, model = Driver(), Model()
+    driver, model = Driver(version=12), Model()  # tests/hooks/deploys covers rollbacks
     driver.membership("added_voter", "c", "c:1", MEMBERS)
     for step in script:
         do(driver, model, step)

@@ -37,7 +37,7 @@ class ScriptedReceiver(Receiver):
 def port() -> FakePort:
     port = FakePort(FakeCluster(), "a")
     port.has_deliveries = True
-    port.cluster._apply.version = attempt_log.SINCE
+    port.cluster.version = attempt_log.SINCE
     return port
 
 

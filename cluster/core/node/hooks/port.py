@@ -30,6 +30,7 @@ from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn
 from hooks.registry import Registry
+from hooks.replicated import deploys
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.jobs.consumer import Jobs
@@ -208,6 +209,10 @@ class HookPort:
     @property
     def has_deliveries(self) -> bool:
         return self._replica.machine.entry_version >= DELIVERIES_SINCE
+
+    @property
+    def has_deploys(self) -> bool:
+        return self._replica.machine.entry_version >= deploys.SINCE
 
     @property
     def advances_floors(self) -> bool:

@@ -1,0 +1,219 @@
+"""Keep a handler's backlog when a deploy gives it other groups, another name or another queue.
+
+This is the first half of a *transition*: it records what the new policy must take over. The old
+code may still be running, so the second half waits for the first new member (`transitions`).
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgpack
+
+from hooks.configuration.definition import NODE_SEPARATOR, group_name
+from hooks.configuration.terms import ExecutionMode, Scope
+from hooks.replicated import handler_groups
+from pubsub import groups
+from pubsub.apply import Apply
+from pubsub.consumer_groups import group_control
+from pubsub.group_state import group_settings, inheritance
+from pubsub.group_state.group_tables import Group, load_group, load_partitions, store_partitions
+
+SINCE: Final = 13  # entry version
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS hook_renames(
+    old TEXT NOT NULL,               -- a handler that does not run, because ...
+    new TEXT NOT NULL,               -- ... this one has its position
+    PRIMARY KEY(old, new)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS hook_former_jobs(
+    name TEXT PRIMARY KEY,           -- a handler that finishes these jobs before it reads events
+    queue TEXT NOT NULL,
+    job TEXT NOT NULL,
+    order_by TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+"""
+
+Policy = Mapping[str, Any]
+
+
+class JobRoute(NamedTuple):
+    """How a handler's events become jobs. Only jobs of the same route stay in order."""
+
+    queue: str
+    job: str
+    order_by: str
+
+
+def renamed_to(connection: apsw.Connection, name: str) -> str | None:
+    """Return the handler that has taken over this one's position, if any."""
+    query = "SELECT min(new) FROM hook_renames WHERE old = ?"
+    found: str | None = connection.execute(query, (name,)).get
+    return found
+
+
+def former_jobs(connection: apsw.Connection, name: str) -> JobRoute | None:
+    """Return the route of an earlier policy whose jobs the handler must still finish."""
+    query = "SELECT queue, job, order_by FROM hook_former_jobs WHERE name = ?"
+    row = connection.execute(query, (name,)).get
+    return None if row is None else JobRoute(*row)
+
+
+def end_former_jobs(apply: Apply, name: str) -> None:
+    """Record that a handler no longer waits for the jobs of an earlier policy."""
+    apply.connection.execute("DELETE FROM hook_former_jobs WHERE name = ?", (name,))
+
+
+def begin_transition(apply: Apply, old: Policy, new: Policy) -> None:
+    """Let the policy `new` continue where `old` stops."""
+    _pass_jobs(apply, old, new)
+    changes_groups = (old["scope"] == Scope.NODE) != (new["scope"] == Scope.NODE)
+    if changes_groups or old["name"] != new["name"]:
+        _pass_groups(apply, old, new)
+
+
+def rename(apply: Apply, old: str, new: str) -> bool:
+    """Stop the handler `old` and give its position to `new`. Return False if that has it."""
+    execute = apply.connection.execute
+    if execute("SELECT 1 FROM hook_renames WHERE old = ? AND new = ?", (old, new)).get:
+        return False
+    execute("DELETE FROM hook_renames WHERE old = ?", (new,))
+    execute("UPDATE OR REPLACE hook_renames SET new = ? WHERE new = ?", (new, old))
+    execute("INSERT INTO hook_renames VALUES(?, ?)", (old, new))
+    execute(
+        "UPDATE hooks SET (enabled, disabled_reason) ="
+        " (SELECT enabled, disabled_reason FROM hooks WHERE name = ?) WHERE name = ?",
+        (old, new),
+    )
+    begin_transition(apply, _policy_of(apply, old), _policy_of(apply, new))
+    return True
+
+
+def review_renames(apply: Apply) -> None:
+    """Let a former name run again if a node declares it, and its successor has given it up."""
+    connection = apply.connection
+    rows: list[Any] = connection.execute(
+        "SELECT old, new FROM hook_renames"
+        " WHERE EXISTS (SELECT 1 FROM hook_nodes WHERE name = old AND policy NOT NULL)"
+        " ORDER BY old, new"
+    ).fetchall()
+    for old, new in rows:
+        if _is_withdrawn(connection, new):  # a rollback
+            rename(apply, new, old)
+        elif _policy_of(apply, new).get("renamed_from") != old:  # they are two handlers now
+            connection.execute("DELETE FROM hook_renames WHERE old = ? AND new = ?", (old, new))
+            for group in _groups_of(connection, _policy_of(apply, old)):
+                inheritance.detach(apply, group)
+                group_control.protect(apply, group.name, True)
+
+
+def forget(apply: Apply, name: str) -> None:
+    """Delete what is recorded about a handler."""
+    apply.connection.execute("DELETE FROM hook_renames WHERE ? IN (old, new)", (name,))
+    end_former_jobs(apply, name)
+
+
+def _is_withdrawn(connection: apsw.Connection, name: str) -> bool:
+    """Return whether a handler is removed, or only listed by nodes that have not loaded it."""
+    query = (
+        "SELECT removed OR (SELECT min(policy IS NULL) FROM hook_nodes WHERE name = ?1)"
+        " FROM hooks WHERE name = ?1"
+    )
+    return bool(connection.execute(query, (name,)).get)
+
+
+def _pass_jobs(apply: Apply, old: Policy, new: Policy) -> None:
+    # A policy that still waits for the jobs of an earlier one has submitted none itself.
+    route = former_jobs(apply.connection, old["name"]) or _route_of(old)
+    end_former_jobs(apply, old["name"])
+    if route is not None and route != _route_of(new):
+        query = "REPLACE INTO hook_former_jobs VALUES(?, ?, ?, ?)"
+        apply.connection.execute(query, (new["name"], *route))
+
+
+def _route_of(policy: Policy) -> JobRoute | None:
+    if policy.get("execution_mode") != ExecutionMode.JOB:
+        return None
+    return JobRoute(str(policy.get("queue")), policy["name"], str(policy.get("order_by")))
+
+
+def _pass_groups(apply: Apply, old: Policy, new: Policy) -> None:
+    connection = apply.connection
+    former = _groups_of(connection, old)
+    links: list[tuple[Group, Group, bool]] = []
+    for name in _group_names(connection, old, new):
+        sources = [group for group in former if _may_continue(name, group.name)]
+        heir = _prepare_heir(apply, name, new, sources) if sources else None
+        if heir is not None:
+            links += [(heir, *link) for each in sources for link in _links(connection, heir, each)]
+    for group in former:
+        connection.execute("DELETE FROM group_sources WHERE group_id = ?", (group.id,))
+        group_control.protect(apply, group.name, False)
+    for heir, source, is_pending in links:
+        inheritance.add_source(apply, heir, source, is_pending=is_pending)
+
+
+def _links(connection: apsw.Connection, heir: Group, source: Group) -> list[tuple[Group, bool]]:
+    """Return `source` and the groups that it continues, each with whether it may be ahead."""
+    pending = {each.id for each in inheritance.sources(connection, source, pending_only=True)}
+    earlier = [
+        (each, each.id in pending)
+        for each in inheritance.sources(connection, source, pending_only=False)
+        if each.id != heir.id and _may_continue(heir.name, each.name)
+    ]
+    # A source that still waits for the heir's position has never run.
+    return [(source, heir.id not in pending), *earlier]
+
+
+def _prepare_heir(apply: Apply, name: str, policy: Policy, sources: list[Group]) -> Group | None:
+    """Return a group that keeps the events of `sources` from retention, and is paused or held like
+    them. Return None if the cluster has too many groups."""
+    connection = apply.connection
+    heir = load_group(connection, name)
+    if heir is None:
+        groups.define(apply, name, policy["pattern"], policy["partitions"], "latest", 0)
+        heir = load_group(connection, name)
+        if heir is None:
+            return None
+        floor = min(each.floor for one in sources for each in load_partitions(connection, one.id))
+        partitions = [each._replace(floor=floor) for each in load_partitions(connection, heir.id)]
+        store_partitions(connection, heir.id, partitions)
+    group_control.protect(apply, name, True)
+    if all(group_settings.is_paused(connection, each.id) for each in sources):
+        group_control.pause(apply, name)
+    else:
+        group_control.resume(apply, name)
+    if handler_groups.is_disabled(connection, policy["name"]):
+        group_control.hold(apply, name)
+    else:
+        group_control.release(apply, name)
+    return heir
+
+
+def _group_names(connection: apsw.Connection, old: Policy, new: Policy) -> list[str]:
+    """Return the groups that `new` will use once all nodes have it."""
+    if new["scope"] != Scope.NODE:
+        return [group_name(new["name"])]
+    rows = connection.execute(
+        "SELECT DISTINCT node FROM hook_nodes WHERE name IN (?, ?) ORDER BY node",
+        (old["name"], new["name"]),
+    )
+    return [group_name(new["name"], node) for (node,) in rows]
+
+
+def _may_continue(group: str, source: str) -> bool:
+    """Return False for the groups of two nodes, each of which must handle all events."""
+    nodes = {name.partition(NODE_SEPARATOR)[2] for name in (group, source)}
+    return len(nodes - {""}) <= 1
+
+
+def _groups_of(connection: apsw.Connection, policy: Policy) -> list[Group]:
+    names = handler_groups.of_handler(connection, policy["name"])
+    used = [name for name in names if handler_groups.matches_scope(name, policy["scope"])]
+    return list(filter(None, (load_group(connection, name) for name in used)))
+
+
+def _policy_of(apply: Apply, name: str) -> Policy:
+    packed = apply.connection.execute("SELECT policy FROM hooks WHERE name = ?", (name,)).get
+    policy: Policy = msgpack.unpackb(packed)
+    return policy

@@ -1,0 +1,77 @@
+"""Compare the policies that nodes and workers declare for one handler. Pure code, no I/O."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+_LOCAL_KEYS: Final = frozenset((
+    "version", "start", "priority", "concurrency", "timeout_ms", "retry_count", "breaker_failures",
+    "breaker_open_ms", "job_priority", "defined_in", "has_namesake",
+))  # fmt: skip
+"""The keys in which the members of a group may differ, because they decide neither which events
+are handled nor in which order. All others are *shared*."""
+
+
+class Declaration(NamedTuple):
+    """The policy that one node has for a handler."""
+
+    node: str
+    packed: bytes
+    problem: str | None  # why it does not run there
+
+    @property
+    def policy(self) -> dict[str, Any]:
+        return dict(msgpack.unpackb(self.packed))
+
+
+def agrees(packed: bytes, packed_active: bytes) -> bool:
+    """Return whether every key of a packed policy has the same value in the active one.
+
+    It may have fewer keys. A node of an older release does not know all of them, and must not erase
+    what newer nodes have registered.
+    """
+    if packed == packed_active:
+        return True
+    policy, active = msgpack.unpackb(packed), msgpack.unpackb(packed_active)
+    return all(
+        key in active and msgpack.packb(active[key]) == msgpack.packb(value)
+        for key, value in policy.items()
+    )
+
+
+def conflicting_keys(policy: Mapping[str, Any], active: Mapping[str, Any]) -> list[str]:
+    """Return the shared keys whose values differ."""
+    shared = (policy.keys() & active.keys()) - _LOCAL_KEYS
+    return sorted(key for key in shared if policy[key] != active[key])
+
+
+def has_other_source(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:
+    """Return whether two policies are known to come from different modules or files."""
+    return (
+        "defined_in" in policy
+        and "defined_in" in active
+        and policy["defined_in"] != active["defined_in"]
+    )
+
+
+def is_namesake(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:
+    """Return whether a node has two handlers of this name, and loaded the one that came later."""
+    return bool(policy.get("has_namesake")) and has_other_source(policy, active)
+
+
+def fallback(
+    declared: Sequence[Declaration], packed_active: bytes, node: str
+) -> Declaration | None:
+    """Choose the successor of an active policy that nothing declares any more, or return None.
+
+    `node` has made the newest declaration.
+    """
+    if any(agrees(each.packed, packed_active) for each in declared):
+        return None
+    active = msgpack.unpackb(packed_active)
+    return max(
+        (each for each in declared if not is_namesake(each.policy, active)),
+        key=lambda each: (each.problem is None, each.policy["version"], each.node == node),
+        default=None,
+    )

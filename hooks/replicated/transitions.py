@@ -1,0 +1,89 @@
+"""Finish a transition (see `deploys`) when a member of the new policy defines its group.
+
+A group gets other partitions, or the position of other groups, only after the members of the old
+policy have checkpointed and left. So no event runs twice or out of order.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import apsw
+import msgpack
+
+from hooks.configuration.definition import NODE_SEPARATOR, handler_of
+from hooks.replicated import deploys, handler_groups, registrations
+from pubsub.apply import Apply
+from pubsub.group_state import group_settings, inheritance
+from pubsub.group_state.group_tables import Group, load_group
+from tremula.jobs.states import RUNNING
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.values.rejection import Rejection
+
+WAITING: Final = "deploy_waiting"
+
+
+def define(
+    apply: Apply, group: Any, pattern: Any, partitions: Any, *arguments: Any
+) -> int | Rejection:
+    """`group.define`: finish the transition of a handler's group, and define the group."""
+    connection = apply.connection
+    row = load_group(connection, group) if apply.version >= deploys.SINCE else None
+    policy = None if row is None else _declared_policy(connection, row)
+    if row is not None and policy is not None:
+        if row.pattern == policy["pattern"] != pattern:  # from a member that lags behind a deploy
+            detail = f'handler "{policy["name"]}" has the pattern "{row.pattern}"'
+            return Rejection("definition_conflict", detail)
+        if partitions == policy["partitions"] and is_due(connection, row, partitions):
+            if obstacle := find_obstacle(connection, row):
+                return obstacle
+            inheritance.rebuild(apply, row, policy["partitions"])
+            deploys.end_former_jobs(apply, policy["name"])
+            registrations.record_change(connection)
+    return handler_groups.define(apply, group, pattern, partitions, *arguments)
+
+
+def is_due(connection: apsw.Connection, group: Group, partitions: int) -> bool:
+    """Return whether a member with so many partitions must finish a transition before it joins."""
+    return (
+        group.partitions != partitions
+        or bool(inheritance.sources(connection, group, pending_only=True))
+        or deploys.former_jobs(connection, handler_of(group.name) or "") is not None
+    )
+
+
+def find_obstacle(connection: apsw.Connection, group: Group) -> Rejection | None:
+    """Return what a group's transition is waiting for, or None."""
+    for each in (group, *inheritance.sources(connection, group, pending_only=True)):
+        query = "SELECT min(member) FROM group_members WHERE group_id = ?"
+        if member := connection.execute(query, (each.id,)).get:
+            return Rejection(WAITING, f"waiting for {member} to finish under the previous policy")
+    route = deploys.former_jobs(connection, handler_of(group.name) or "")
+    if route is not None and _has_jobs(connection, route):
+        detail = f'waiting for its earlier jobs "{route.job}" in the queue "{route.queue}"'
+        return Rejection(WAITING, detail)
+    return None
+
+
+def _has_jobs(connection: apsw.Connection, route: deploys.JobRoute) -> bool:
+    query = (
+        "SELECT 1 FROM jobs WHERE group_id = (SELECT id FROM consumer_groups WHERE name = ?)"
+        f" AND state <= {RUNNING} AND name = ? LIMIT 1"
+    )
+    return bool(connection.execute(query, (QUEUE_PREFIX + route.queue, route.job)).get)
+
+
+def _declared_policy(connection: apsw.Connection, group: Group) -> Mapping[str, Any] | None:
+    """Return the policy that a group must follow, or None if no deployed handler uses it."""
+    handler = registrations.find(connection, handler_of(group.name) or "")
+    if (
+        handler is None
+        or handler.is_webhook
+        or not handler_groups.matches_scope(group.name, handler.scope)
+        or group_settings.load(connection, group.id).is_competing
+    ):
+        return None
+    node = group.name.partition(NODE_SEPARATOR)[2]
+    query = "SELECT policy FROM hook_nodes WHERE node = ? AND name = ?"
+    own = connection.execute(query, (node, handler.name)).get
+    policy: Mapping[str, Any] = msgpack.unpackb(own or handler.policy)
+    return policy

@@ -1,0 +1,170 @@
+"""Change each setting of a handler forwards and back while events wait, on real processes."""
+
+import json
+import signal
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.tables import keys_of
+from tests.hooks.deploys.changes import CHANGES, NEW_TOPIC, OLD_TOPIC, SHARED, STUCK_KEY, Call
+from tests.real.processes import RealCluster
+from tests.waiting import until
+from tremula.client import Client
+from tremula.errors import Rejected
+
+PLACES = ("a", "b", "c")
+KEYS = (STUCK_KEY, "k1", "k2", "k3")
+APPLICATION = "from tests.hooks.deploys import changes\nglobals().update(changes.handlers{!r})\n"
+NODE = """
+[node.labels]
+at = "{place}"
+
+[limits.hooks]
+member_ttl_ms = 60000  # a busy machine must not cause repeats
+leader_drain_ms = 30000
+
+[hooks]
+directory = "{directory}"
+"""
+
+
+class Application:
+    """Writes the versions of an application, publishes its events, and checks its calls."""
+
+    def __init__(self, folder: Path, names: Iterable[str]) -> None:
+        self.folder = folder
+        self.names = list(names)
+        self._published: list[tuple[str, int]] = []
+        (folder / "calls").touch()
+
+    def write(self, place: str, is_new: bool) -> Path:
+        directory = self.folder / f"code-{place}"
+        directory.mkdir(exist_ok=True)
+        arguments = (str(self.folder), place, is_new, self.names)
+        (directory / ".next").write_text(APPLICATION.format(arguments))
+        (directory / ".next").rename(directory / "application.py")
+        return directory
+
+    async def until_active(self, client: Client, is_new: bool) -> None:
+        """Wait until each handler has its group, and the policy of this version."""
+        for name in self.names:
+            wanted = {"name": name, **CHANGES[name].options(is_new)}
+            listed = ("name", "pattern", "filter", "partitions", "order_by", "scope")
+
+            async def is_active(
+                wanted: dict[str, str] = wanted, keys: Iterable[str] = listed
+            ) -> bool:
+                try:
+                    info = await client.hooks.info(wanted["name"])
+                except Rejected:
+                    return False
+                groups = len(PLACES) if wanted.get("scope") == "node" else 1
+                return len(info["groups"]) >= groups and all(
+                    info["definition"][key] == wanted[key] for key in keys if key in wanted
+                )
+
+            await until(is_active, f"{name} is deployed")
+
+    async def publish(self, client: Client) -> None:
+        for key in KEYS:
+            self._published.append((key, await client.publish(SHARED, b"", key=key)))
+        for topic in (OLD_TOPIC, NEW_TOPIC):
+            await client.publish(topic, b"", key=STUCK_KEY)
+
+    @asynccontextmanager
+    async def backlog(self, client: Client, is_new: bool) -> AsyncIterator[None]:
+        """Keep one key's events waiting during a deploy, so that the partitions drift apart."""
+        (self.folder / STUCK_KEY).touch()
+        await self.publish(client)
+        yield
+        await self.until_active(client, is_new)
+        own = await client.publish(NEW_TOPIC if is_new else OLD_TOPIC, b"", key=KEYS[-1])
+        await self.publish(client)
+        (self.folder / STUCK_KEY).unlink()
+        await until(lambda: not self._unfinished(is_new), lambda: str(self._unfinished(is_new)))
+        for name, calls in self._calls().items():
+            self._check(name, calls)
+            if CHANGES[name].options(is_new)["pattern"] != SHARED:
+                assert own in [call.revision for call in calls], f"{name} missed its own topic"
+
+    def _calls(self) -> dict[str, list[Call]]:
+        found: dict[str, list[Call]] = {name: [] for name in self.names}
+        for line in (self.folder / "calls").read_text().split("\n")[:-1]:
+            call = Call(*json.loads(line))
+            found[call.change].append(call)
+        return found
+
+    def _unfinished(self, is_new: bool) -> list[str]:
+        newest = set(dict(self._published).values())
+        return [
+            name
+            for name, calls in self._calls().items()
+            if sum(call.revision in newest and call.is_new == is_new for call in calls)
+            < len(newest) * (len(PLACES) if _is_per_node(name, is_new) else 1)
+        ]
+
+    def _check(self, name: str, calls: list[Call]) -> None:
+        change = CHANGES[name]
+        sequences = defaultdict(list)
+        for call in calls:
+            options = change.options(call.is_new)
+            assert call.topic != (OLD_TOPIC if call.is_new else NEW_TOPIC), call
+            assert call.batch <= options.get("batch_max", 1), call
+            assert call.place == options.get("selector", {"at": call.place})["at"], call
+            for place in [call.place] if _is_per_node(name, call.is_new) else PLACES:
+                sequences[f"{call.key} for {place}"].append(call.revision)
+            if options.get("order_by") == "handler" and not change.uses("execution_mode"):
+                sequences["all keys"].append(call.revision)
+        for what, revisions in sequences.items():
+            assert revisions == sorted(set(revisions)), f"{name}: {what}"
+        if not change.uses("debounce_ms", "throttle_ms"):
+            handled = {(call.key, call.revision) for call in calls}
+            assert handled >= set(self._published), name
+
+
+def _is_per_node(name: str, is_new: bool) -> bool:
+    return CHANGES[name].options(is_new).get("scope") == "node"
+
+
+def test_each_setting_has_a_change() -> None:
+    """A new setting must be added to `CHANGES`. A function cannot change its type."""
+    assert keys_of(HandlerDefinition).keys() - CHANGES.keys() == {"type"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "ways", [("reload", "restart"), pytest.param(("restart", "reload"), marks=pytest.mark.full)]
+)
+async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str]) -> None:
+    """Each event is handled once and in order, by code that has declared it."""
+    application = Application(tmp_path, CHANGES)
+    cluster = RealCluster(tmp_path)
+    for place in PLACES:
+        directory = application.write(place, is_new=False)
+        cluster.nodes[place].settings = NODE.format(place=place, directory=directory)
+    async with cluster, cluster.client() as client:
+        await application.until_active(client, is_new=False)
+        for is_new, way in zip((True, False), ways, strict=True):
+            async with application.backlog(client, is_new):
+                for place in PLACES:
+                    await deploy(cluster, application, place, is_new, way)
+                    await application.publish(client)
+        await cluster.until_converged()
+
+
+async def deploy(
+    cluster: RealCluster, application: Application, place: str, is_new: bool, way: str
+) -> None:
+    if way == "restart":
+        await cluster.stop(place)
+        application.write(place, is_new)
+        await cluster.start(place)
+    else:
+        application.write(place, is_new)
+        cluster.nodes[place].send_signal(signal.SIGHUP)
+        await cluster.until_logged(place, " reloaded ")
