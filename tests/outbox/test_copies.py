@@ -72,6 +72,20 @@ def test_a_copy_becomes_a_new_database(node: Node, client: Client, url: str, cop
     assert status(staging).refused == 1
 
 
+def test_a_copy_from_before_the_first_relay_is_refused(
+    client: Client, url: str, copy, topic
+) -> None:
+    """Neither database has a name yet, and the copy has a row of its own."""
+    commit(url, publish(topic, "copied"))
+    assert not query(url, "SELECT name FROM tremula_outbox_relay")
+    staging = copy()
+    commit(staging, publish(topic, "staging"))
+    drain(client, url)
+    with pytest.raises(OutboxError, match="outbox adopt new"):
+        drain(client, staging)
+    assert contents(client, topic) == ["copied"]
+
+
 def test_a_move_keeps_the_receipts(client: Client, url: str, copy, topic: str) -> None:
     """A forgotten relay of the original cannot repeat the rows."""
     drain(client, url)

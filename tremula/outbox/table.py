@@ -1,5 +1,6 @@
 """The queries of the relay and the operator on the table `tremula_outbox`."""
 
+import hashlib
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -142,10 +143,21 @@ class RelayTable(Table):
         while not (rows := self._query("SELECT name FROM tremula_outbox_relay")):
             is_mysql = self.database.dialect == "mysql"
             self._change(
-                f"INSERT INTO tremula_outbox_relay VALUES (1, {random_name()}, 0)"
+                f"INSERT INTO tremula_outbox_relay VALUES (1, {self._first_name()}, 0)"
                 + (" ON DUPLICATE KEY UPDATE id = 1" if is_mysql else " ON CONFLICT DO NOTHING")
             )
         return int(rows[0][0])
+
+    def _first_name(self) -> int:
+        """Derive the name from the oldest row, so that a copy with that row gets the same name."""
+        rows = self._query(
+            "SELECT nonce, created_ms FROM tremula_outbox WHERE error IS NULL ORDER BY id LIMIT 1"
+        )
+        if not rows:
+            return random_name()
+        nonce, created_ms = rows[0]
+        digest = hashlib.sha256(f"{nonce} {created_ms}".encode()).digest()
+        return int.from_bytes(digest[:8]) >> 1  # a BIGINT is signed
 
     def claim(self, name: int, token: int) -> None:
         """Store the fencing token of the relay that has won the election for this name."""
