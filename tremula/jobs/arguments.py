@@ -81,6 +81,14 @@ class Arguments:
     def are_optional(self) -> bool:
         return not self._required
 
+    @property
+    def is_none_ambiguous(self) -> bool:
+        """Whether None is a valid first argument that differs from omitting it."""
+        first = next(iter(self._signature.parameters.values()), None)
+        if first is None or first.kind not in _POSITIONAL or first.default is None:
+            return False
+        return self._fits({first.name: None})
+
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any] | None:
         """Return the payload. Raises TypeError or ValueError if a worker could not restore it."""
         if (args or kwargs) and not self:

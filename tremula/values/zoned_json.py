@@ -9,7 +9,7 @@ that looks alike, its first bracket is escaped, which changes nothing for other 
 import json
 import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from tremula.values import exact_json
 
@@ -26,12 +26,14 @@ class PlainTime(str):
     """A time without its suffix, as it is read."""
 
     exact: ExactTime
+    is_in_use: ClassVar[bool] = False  # most processes read none, and need not search for one
 
 
 def dumps(value: object) -> str:
     """Return compact JSON. Raises TypeError or ValueError. Hot path."""
     text = _dump(value)
-    return _dump_parts(value) if ']"' in text and has_exact_time(value) else text
+    may_have_time = PlainTime.is_in_use or ']"' in text
+    return _dump_parts(value) if may_have_time and has_exact_time(value) else text
 
 
 def loads(text: str | bytes) -> Any:
@@ -69,22 +71,28 @@ def _dump(value: object) -> str:
 
 
 def has_exact_time(value: object) -> bool:
-    """Whether JSON data contains a time with a suffix."""
+    """Whether JSON data contains a time that is written with a suffix."""
     if isinstance(value, dict):
         value = [*value, *value.values()]
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return any(map(has_exact_time, value))
-    return type(value) is ExactTime
+    return type(value) in (ExactTime, PlainTime)
 
 
 def _dump_parts(value: object) -> str:
-    if isinstance(value, dict) and all(isinstance(name, str) for name in value):
-        members = (f"{_dump_parts(name)}:{_dump_parts(item)}" for name, item in value.items())
+    if isinstance(value, dict):
+        members = (f"{_dump_name(name)}:{_dump_parts(item)}" for name, item in value.items())
         return f"{{{','.join(members)}}}"
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return f"[{','.join(map(_dump_parts, value))}]"
+    if isinstance(value, PlainTime):  # an untyped reader passes it on
+        value = value.exact
     text = _dump(value)
     return text.replace("[", _BRACKET, 1) if type(value) is ExactTime else text
+
+
+def _dump_name(name: object) -> str:
+    return _dump_parts(name if isinstance(name, str) else _dump(name))
 
 
 def _load(text: str | bytes, as_time: Callable[[str, str], str]) -> Any:
@@ -105,6 +113,7 @@ def _merge(plain: Any, exact: Any, as_time: Callable[[str, str], str]) -> Any:
 
 
 def _plain_time(plain: str, exact: str) -> PlainTime:
+    PlainTime.is_in_use = True
     time = PlainTime(plain)
     time.exact = ExactTime(exact)
     return time

@@ -14,6 +14,7 @@ from tremula.jobs.options import JobOptions, split_target
 from tremula.jobs.payloads import encode_payload
 from tremula.runtime.api.decorators import MARK
 from tremula.values import typed_json
+from tremula.values.typed_json.changes import warn_once
 from tremula.workflows.types import Workflow
 
 Input = TypeVar("Input")
@@ -102,8 +103,14 @@ def start_workflow(
     """Start a run, unless the workflow has one with this `id`. The options are those of a job."""
     given = options if headers is None else {**options, "headers": headers}
     job = definition_of(target)
-    is_omitted = input is None and job is not None and job.arguments.are_optional
-    return _submission(target, [] if is_omitted else [input], {}, id, given)
+    if input is not None or job is None or not job.arguments.are_optional:
+        return _submission(target, [input], {}, id, given)
+    if job.arguments.is_none_ambiguous:
+        warn_once(
+            f'start_workflow takes None as no input, so "{job.name}" runs with its default: pass'
+            " that value, or use submit to pass None"
+        )
+    return _submission(target, [], {}, id, given)
 
 
 def start_child(target: Target, inputs: Sequence[object], keywords: Mapping[str, Any]) -> Effect:

@@ -166,3 +166,38 @@ def test_constraints_outside_a_model_are_reported(caplog: pytest.LogCaptureFixtu
 
     submit(restock, [-1])
     assert "annotations of restock are not checked" in caplog.text
+
+
+async def test_a_forwarded_time_keeps_its_zone(endpoint: str) -> None:
+    """It passes through a job without annotations, and one that takes it as a string."""
+
+    @job("forwarding")
+    async def untyped(job: JobContext):
+        return (await job.client.submit("forwarding", "as_text", job.content())).id
+
+    @job("forwarding")
+    async def as_text(job: JobContext, at: str, note: str):
+        return {1: (at,)}
+
+    async with working(endpoint, untyped, as_text) as client:
+        first = await client.submit("forwarding", "untyped", encode_as(Booking(AT), Booking))
+        second = client.job("forwarding", await first.wait(timeout=LONG))
+        result = await second.wait(timeout=LONG)
+    assert result == {"1": [AT.isoformat()]}
+    assert repr(decode(result["1"], list[datetime])) == repr([AT])
+
+
+def test_none_that_becomes_a_default_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """Only if the job could have taken None."""
+
+    @job("q")
+    def export(job: JobContext, limit: int | None = 10) -> None: ...
+
+    @job("q")
+    def count(job: JobContext, limit: int = 10) -> None: ...
+
+    start_workflow(count)
+    start_workflow(export, 10)
+    assert not caplog.messages
+    assert start_workflow(export, None) == submit(export)
+    assert '"export" runs with its default' in caplog.text

@@ -192,16 +192,16 @@ def test_a_record_for_an_unknown_reader_is_checked_against_its_class() -> None:
 
 
 def test_unset_fields_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """A reader that excludes unset fields would clear the email."""
+    """A reader that excludes unset fields would turn the notifications on."""
 
     class UserPatch(BaseModel):
         email: str | None = None
         notify: bool = True
 
-    store_and_restore(UserPatch(email=None), UserPatch)
+    store_and_restore(UserPatch(email=None, notify=True), UserPatch)
     assert not caplog.messages
     for _ in range(2):
-        store_and_restore([UserPatch(notify=False)], list[UserPatch])
+        store_and_restore([UserPatch(email="a")], list[UserPatch])
     assert caplog.text.count("unset fields of UserPatch") == 1
 
 

@@ -129,7 +129,7 @@ def _compare_records(value: Any, restored: Any, place: Place) -> None:
     fields = records.fields_of(value) | records.private_data_of(value)
     found = records.fields_of(restored) | records.private_data_of(restored)
     if records.is_model(type(value)):
-        _report_unset_fields(value, fields)
+        _report_unset_fields(value)
     for name, item in fields.items():
         if item is not None and found.get(name) is None:
             part = Part(place, restored, name)
@@ -138,13 +138,15 @@ def _compare_records(value: Any, restored: Any, place: Place) -> None:
             _compare_part(item, found.get(name), place, restored, name)
 
 
-def _report_unset_fields(model: Any, fields: dict[str, Any]) -> None:
-    """Warn of a field that a partial update would clear. Other defaults are usually meant."""
-    unset = getattr(type(model), "model_fields", {}).keys() - getattr(model, "model_fields_set", ())
-    if any(name in fields and fields[name] is None for name in unset):
+def _report_unset_fields(model: Any) -> None:
+    """Warn of the fields that a partial update would overwrite.
+
+    They cannot be left out: untyped readers need them, and a default factory would run again.
+    """
+    if getattr(type(model), "model_fields", {}).keys() - getattr(model, "model_fields_set", ()):
         warn_once(
-            f"the unset fields of {_name(type(model))} arrive as set to None: if it is a partial"
-            " update, pass model_dump(exclude_unset=True)"
+            f"the unset fields of {_name(type(model))} arrive as set to their defaults: if it is a"
+            " partial update, pass model_dump(exclude_unset=True)"
         )
 
 

@@ -88,6 +88,8 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
     if isinstance(data, str) and issubclass(kind, PurePath):
         return kind(data)
     if type(data) is PlainTime:
+        if kind is str:
+            return data  # so that it keeps its zone if it is passed on
         data = str(data)
     is_subclass = kind is not bool and issubclass(kind, type(data))
     if is_subclass or (kind is float and type(data) is int):
