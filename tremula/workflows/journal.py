@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from tremula.errors import TremulaError
-from tremula.limits.workflows import RECEIPTS_MAX, WARNING_BYTES_MAX
+from tremula.limits.workflows import JOURNAL_ENTRIES_MAX, RECEIPTS_MAX, WARNING_BYTES_MAX
 from tremula.values.encoding import shorten
 from tremula.workflows.attempt import Attempt, log
-from tremula.workflows.entries import RESTART_ENTRY, WAITING, Entry
+from tremula.workflows.entries import RESTART_ENTRY, TIMER_PREFIX, WAITING, Entry
 from tremula.workflows.replay import Replay
 from tremula.workflows.types import On
 
@@ -90,6 +90,14 @@ class Journal:
             if entry.state == WAITING and entry.number not in still_waiting:
                 await self.reload(name)
         return bool(run["is_cancelling"])
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the cluster would refuse another call. Timers have a limit of their own."""
+        if len(self.entries) < JOURNAL_ENTRIES_MAX:
+            return False
+        timers = sum(name.startswith(TIMER_PREFIX) for name in self.entries)
+        return len(self.entries) - timers >= JOURNAL_ENTRIES_MAX
 
     def require_details(self, feature: str) -> None:
         """Postpone the run if the cluster cannot record a feature yet."""

@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
-from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
 from tremula.runtime.api.exceptions import GiveUp, retry_delay_ms
 from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
@@ -81,7 +80,7 @@ class StepCall(Call):
 
     async def start(self) -> None:
         entry = self.entry
-        if entry is None and len(self.journal.entries) >= JOURNAL_ENTRIES_MAX:
+        if entry is None and self.journal.is_full:
             await self._record(error="not started", retry_ms=0)  # for the cluster's refusal
             return
         number = 1 if entry is None else entry.attempts + 1

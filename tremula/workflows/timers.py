@@ -12,7 +12,7 @@ from math import ceil, inf
 from typing import Final, NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX
-from tremula.limits.workflows import ENTRIES_WAITING_MAX
+from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, TIMER_PREFIX, WAITING, Entry
 from tremula.workflows.journal import Journal
@@ -50,6 +50,7 @@ class Timers:
         self._watched: dict[Timer, None] = {}  # were pending at the last check
         self.expired: list[tuple[str, int]] = []  # names and positions that are not recorded yet
         self._unmatched = set(journal.replay.timers)
+        self._recorded = set(journal.replay.timers)  # including those in `expired`
         self._ticks = 0
         self._is_ticking = False  # no call has begun or ended since a timer fired
 
@@ -73,7 +74,8 @@ class Timers:
         if not self._journal.begun.has_timers or timer not in self._names:
             return False
         is_polling = self._is_ticking and self._ticks >= TICKS_MAX
-        return not is_polling or self._entry_of(timer) is not None
+        is_full = len(self._recorded) >= JOURNAL_ENTRIES_MAX
+        return not (is_polling or is_full) or self._entry_of(timer) is not None
 
     def waiting(self) -> list[str]:
         """Return the names of the recorded timers that are not due."""
@@ -126,6 +128,7 @@ class Timers:
                 self._count_tick()
             elif is_racing:
                 replay.has_branches = True
+                self._recorded.add(name)
                 self.expired.append((name, replay.receive(name) or 0))
                 self._count_tick()
 
@@ -148,6 +151,9 @@ class Timers:
             entry = self._entry_of(timer)
             if entry is not None and entry.state in (WAITING, COMPLETED):
                 continue
+            if entry is None and len(self._recorded) >= JOURNAL_ENTRIES_MAX:
+                continue
+            self._recorded.add(name)
             remaining_ms = ceil((timer.due_at - self._runtime.now()) * 1000)
             await self._sleep(name, max(0, remaining_ms)).start()
             if name.endswith("#1"):  # once for each duration

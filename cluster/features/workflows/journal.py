@@ -27,7 +27,7 @@ from tremula.limits.workflows import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
-from tremula.workflows.entries import CANCELLED, FAILED, READY, WAITING
+from tremula.workflows.entries import CANCELLED, FAILED, READY, TIMER_PREFIX, WAITING
 
 _LEASES: Final = (
     f"SELECT events, ({IS_ERASED} AND id = j.id), j.attempt,"
@@ -87,7 +87,7 @@ def open_entry(
         entry.failures = None
     if entry is not None and entry.state != READY:
         return entry
-    is_long = entry is None and run.next_number - run.first_number >= JOURNAL_ENTRIES_MAX
+    is_long = entry is None and _is_at_entry_limit(apply, run, name)
     if is_long or run.size_bytes >= JOURNAL_BYTES_MAX:
         limit = f"{JOURNAL_ENTRIES_MAX} entries" if is_long else f"{JOURNAL_BYTES_MAX} bytes"
         return Rejection("journal_full", f"a journal has at most {limit}: call run.restart sooner")
@@ -95,6 +95,19 @@ def open_entry(
         detail = f"a run waits for at most {ENTRIES_WAITING_MAX} things at a time: use run.map"
         return Rejection("journal_full", detail)
     return entry or Entry(run.id, run.next_number, run.restarts, name, kind, apply.wall_ms)
+
+
+def _is_at_entry_limit(apply: ApplyContext, run: Run, name: str) -> bool:
+    """Check the number of timers, or else that of the other entries: each has its own limit."""
+    count = run.next_number - run.first_number
+    if count >= JOURNAL_ENTRIES_MAX and apply.version >= details.TIMERS_SINCE:
+        timers = apply.execute(
+            "SELECT count(*) FROM workflow_entries"
+            f" WHERE run = ? AND restarts = ? AND name GLOB '{TIMER_PREFIX}*'",
+            (run.id, run.restarts),
+        ).get
+        count = timers if details.is_timer(apply, name) else count - timers
+    return count >= JOURNAL_ENTRIES_MAX
 
 
 def _count_waiting_like(apply: ApplyContext, run: Run, name: str) -> int:

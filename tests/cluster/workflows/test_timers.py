@@ -67,6 +67,38 @@ def test_a_signal_after_the_timer_goes_to_the_next_wait() -> None:
     simulate(scenario)
 
 
+def test_timers_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run whose calls just fit still completes, although it sets more timers than fit."""
+    for module in (
+        "cluster.features.workflows.journal",
+        "tremula.workflows.journal",
+        timers.__name__,
+    ):
+        monkeypatch.setattr(f"{module}.JOURNAL_ENTRIES_MAX", 4)
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            run = await client.start_workflow("timed/guarded")
+            await cluster.advance("5m")
+            assert await run.wait() == 1
+            entries = (await run.timeline())["entries"]
+            assert len(entries) == 8
+            assert "not recorded" in entries[-2]["warning"]
+
+    simulate(scenario)
+
+
+def test_reading_the_clock_of_the_loop_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """Timers and steps may read it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await (await client.start_workflow("timed/measuring")).wait()
+
+    simulate(scenario)
+    assert caplog.text.count("loop.time() differs") == 1
+
+
 def test_a_polling_loop_does_not_fill_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     """It stops with a warning, and continues when the run resumes."""
     monkeypatch.setattr(timers, "TICKS_MAX", 3)

@@ -153,3 +153,21 @@ async def cleaning(run: Run) -> None:
             await run.wait_for_signal("go")
         finally:
             await run.wait_for_signal("cleaned")
+
+
+@workflow("timed", loop="asyncio")
+async def guarded(run: Run) -> int:
+    for _ in range(3):
+        async with asyncio.timeout(2 * HOUR_S), asyncio.timeout(HOUR_S):
+            await run.sleep("nap", "1m")
+    return await run.step("last", abs, 1)
+
+
+@workflow("timed", loop="asyncio")
+async def measuring(run: Run) -> float:
+    async def read_clock() -> float:
+        return asyncio.get_running_loop().time()
+
+    async with asyncio.timeout(HOUR_S):
+        await run.step("read", read_clock)
+    return asyncio.get_running_loop().time()

@@ -1,21 +1,25 @@
 """Observe the timers that a workflow function sets on an asyncio loop.
 
 No loop lists its timers publicly, and uvloop does not list them at all. So this wraps the two
-methods that set one. Calls from other code pass through.
+methods that set one, and the clock from which a function may compute a deadline.
+Calls from other code pass through.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final
 
+from tremula.values.typed_json.changes import warn_once
 from tremula.workflows.runtimes.base import Timer
 
 OBSERVER: Final[ContextVar[Callable[[Timer], None] | None]] = ContextVar("observer", default=None)
 """Gets the timers that are set in this context."""
+_TIMER_LIBRARIES: Final = ("asyncio", "anyio", "async_timeout", "tremula")  # they need the clock
 
 
 def observe(loop: Any) -> None:
@@ -24,7 +28,23 @@ def observe(loop: Any) -> None:
         return
     loop.call_at = _observed_call_at(loop.call_at)
     loop.call_later = _observed_call_later(loop.call_later, loop)
+    loop.time = _observed_time(loop.time)
     loop.tremula_observes_timers = True
+
+
+def _observed_time(original: Callable[[], float]) -> Callable[[], float]:
+    def time() -> float:
+        if OBSERVER.get() is not None:
+            caller = sys._getframe(1)
+            module = caller.f_globals.get("__name__", "")
+            if module.partition(".")[0] not in _TIMER_LIBRARIES:
+                warn_once(
+                    f"{module}, line {caller.f_lineno}: loop.time() differs in each replay, so a"
+                    " workflow cannot measure its waits with it: use run.now, or asyncio.timeout"
+                )
+        return original()
+
+    return time
 
 
 def _observed_call_at(original: Callable[..., Any]) -> Callable[..., Any]:
