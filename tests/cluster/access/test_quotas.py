@@ -132,6 +132,9 @@ def test_schedules_and_replays_are_charged_to_their_author() -> None:
     replay = driver.do("replay.start", "g", first, actor=CI)
     assert driver.do("replay.step", replay, 100, actor="system") == 0
     assert driver.connection.execute("SELECT state FROM replays").get == "cancelled"
+    message, fields = driver.machine.warnings[-1]
+    assert "quota is used up" in message
+    assert fields == {"replay": replay, "group": "g", "next_revision": first}
 
 
 def test_an_admin_with_a_quota_cannot_escape_it(tmp_path: Path) -> None:
