@@ -2,25 +2,53 @@
 
 The jobs of a tenant get increasing turn numbers, and a new tenant starts at the turn that is being
 dispatched. So each tenant runs one job before any runs its next, however many it has submitted.
-Jobs without a tenant have turn 0 and run in submission order.
+Jobs without a tenant take turns as one more tenant. While there is no other, they all have turn 0
+and run in submission order.
 """
 
 from typing import Final
+
+import apsw
 
 from pubsub.apply import Apply
 from tremula.jobs.states import READY
 
 KEY_ORDER_SINCE: Final = 12
 """Before this entry version, a tenant's job could overtake the held jobs of its order key."""
+MIXED_SINCE: Final = 13
+"""Before this entry version, jobs without a tenant always had turn 0, and could starve the rest."""
+_NO_TENANT: Final = ""  # not a valid name
 
 
 def next_turn(
     apply: Apply, group_id: int, priority: int, tenant: str | None, order_key: str | None
 ) -> int:
-    """Assign the turn of a job that becomes ready."""
-    if tenant is None:
+    """Assign the turn of a job that becomes ready. Hot path."""
+    if tenant is None and apply.version < MIXED_SINCE:
         return 0
     connection = apply.connection
+    turn = 0
+    if tenant is not None or _has_tenants(connection, group_id, priority):
+        turn = _take_turn(connection, group_id, priority, tenant or _NO_TENANT)
+    if order_key is None or apply.version < KEY_ORDER_SINCE:
+        return turn
+    jobs = "jobs INDEXED BY jobs_key_turns WHERE tenant = :tenant"
+    if tenant is None:
+        jobs = "jobs INDEXED BY jobs_mixed_key_turns WHERE tenant IS NULL AND turn > 0"
+    last_of_key = connection.execute(  # it may be from before the turns were reset
+        f"SELECT max(turn) FROM {jobs} AND group_id = :group AND order_key = :key"
+        " AND priority = :priority AND state IN (1, 2)",
+        {"group": group_id, "key": order_key, "tenant": tenant, "priority": priority},
+    ).get
+    return max(turn, last_of_key or 0)
+
+
+def _has_tenants(connection: apsw.Connection, group_id: int, priority: int) -> bool:
+    query = "SELECT 1 FROM job_turns WHERE group_id = ? AND priority = ? LIMIT 1"
+    return bool(connection.execute(query, (group_id, priority)).get)
+
+
+def _take_turn(connection: apsw.Connection, group_id: int, priority: int, tenant: str) -> int:
     current: int | None = connection.execute(
         "SELECT turn FROM jobs WHERE group_id = ? AND state = ? AND priority = ?"
         " ORDER BY turn, id LIMIT 1",
@@ -30,6 +58,8 @@ def next_turn(
         connection.execute(
             "DELETE FROM job_turns WHERE group_id = ? AND priority = ?", (group_id, priority)
         )
+        if tenant == _NO_TENANT:
+            return 0
     own = connection.execute(
         "SELECT turn FROM job_turns WHERE group_id = ? AND priority = ? AND tenant = ?",
         (group_id, priority, tenant),
@@ -39,11 +69,4 @@ def next_turn(
         "INSERT OR REPLACE INTO job_turns VALUES(?, ?, ?, ?)",
         (group_id, priority, tenant, turn + 1),
     )
-    if order_key is None or apply.version < KEY_ORDER_SINCE:
-        return turn
-    last_of_key = connection.execute(  # it may be from before the turns were reset
-        "SELECT max(turn) FROM jobs INDEXED BY jobs_key_turns WHERE group_id = ? AND order_key = ?"
-        " AND tenant = ? AND priority = ? AND state IN (1, 2)",
-        (group_id, order_key, tenant, priority),
-    ).get
-    return max(turn, last_of_key or 0)
+    return turn

@@ -98,6 +98,8 @@ CREATE INDEX IF NOT EXISTS jobs_held ON jobs(group_id, held_by, priority, turn, 
     WHERE held_by IS NOT NULL;
 CREATE INDEX IF NOT EXISTS jobs_key_turns ON jobs(group_id, order_key, tenant, priority, turn)
     WHERE order_key IS NOT NULL AND tenant IS NOT NULL AND state IN (1, 2);
+CREATE INDEX IF NOT EXISTS jobs_mixed_key_turns ON jobs(group_id, order_key, priority, turn)
+    WHERE order_key IS NOT NULL AND tenant IS NULL AND turn > 0 AND state IN (1, 2);
 CREATE TABLE IF NOT EXISTS job_contents(
     id INTEGER PRIMARY KEY,
     content BLOB NOT NULL            -- msgpack [payload, content type, headers, policy, meta]

@@ -143,7 +143,7 @@ JOB_MUTANTS = [
         "every tenth job", pinned=QUEUES,
     ),
     Mutant(
-        edit("a_tenant_keeps_its_turn", fairness.next_turn,
+        edit("a_tenant_keeps_its_turn", fairness._take_turn,
              "turn + 1", "turn"),
         "tenants take turns|in order of submission", pinned=QUEUES,
     ),

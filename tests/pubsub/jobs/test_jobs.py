@@ -120,6 +120,27 @@ def test_a_tenant_with_many_jobs_does_not_hold_up_the_others() -> None:
     assert queue.claim(6) == [many[10], few[0], many[11], few[1], many[12], few[2]]
 
 
+@pytest.mark.parametrize(("version", "served"), [(12, 1), (operations.VERSION, 3)])
+def test_jobs_without_a_tenant_do_not_starve_tenants(version: int, served: int) -> None:
+    """Older entries keep their order."""
+    queue = Queue(version)
+    of_tenant = {queue.submit(tenant="acme") for _ in range(3)}
+    for _ in range(10):
+        queue.submit()
+    assert len(of_tenant.intersection(queue.claim(6))) == served
+
+
+def test_a_key_keeps_its_order_when_the_last_tenant_is_done() -> None:
+    """The turns start again while a job of the key is held with a later one."""
+    queue = Queue()
+    of_tenant = queue.submit(tenant="acme")
+    first, second = queue.submit(key="k"), queue.submit(key="k")
+    assert queue.claim(9) == [of_tenant, first]
+    third = queue.submit(key="k")
+    queue.settle(first, "ack")
+    assert queue.run() + queue.run() == [second, third]
+
+
 def test_jobs_of_a_key_run_one_at_a_time_and_in_order() -> None:
     """A failed job stays first for its key."""
     queue = Queue(backoff_ms=[1_000])
