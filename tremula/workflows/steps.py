@@ -110,6 +110,8 @@ class StepCall(Call):
                 retry_ms = None
             if retry_ms is not None and retry_delay_ms(error) is not None:
                 retry_ms = retry_delay_ms(error)
+            if retry_ms is None:
+                self.attempt.step_errors[self.name] = error
             await self._record(error=_describe(error), retry_ms=retry_ms)
             return
         try:

@@ -29,7 +29,7 @@ from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
 from tremula.runtime.loading.routes import Routes, checked_definition, policy_of
-from tremula.runtime.queues.attempt import Attempt
+from tremula.runtime.queues.attempt import TIMEOUT, Attempt
 from tremula.runtime.queues.clients import WorkerClients
 from tremula.runtime.queues.job_thread import JobInThread, JobThread
 from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
@@ -133,7 +133,7 @@ class ThreadExecutor:
         outcome = None
         try:
             with self._scopes[attempt] as scope:
-                outcome = await self._call(route, attempt.job, context, scope, call)
+                outcome = await self._call(route, attempt, context, scope, call)
         except BaseException as error:  # it would end every worker that takes this job
             if any(isinstance(each, trio.Cancelled) for each in errors_in(error)):
                 raise
@@ -154,15 +154,26 @@ class ThreadExecutor:
         attempt.end(outcome)
 
     async def _call(
-        self, route: _Route, job: Job, context: JobContext, scope: trio.CancelScope, call: _Call
+        self,
+        route: _Route,
+        attempt: Attempt,
+        context: JobContext,
+        scope: trio.CancelScope,
+        call: _Call,
     ) -> Outcome:
+        def is_overdue() -> bool:
+            return attempt.stop_reason == TIMEOUT
+
+        job = attempt.job
         function = route.function
         begun: Awaitable[Outcome] | None = None
         if not route.is_async:
             attach(context, leased=JobInThread(job))
             thread = self._idle.pop() if self._idle else JobThread()
             call.wait = thread.wait
-            returned = await thread.run(partial(copy_context().run, call_sync, function, context))
+            returned = await thread.run(
+                partial(copy_context().run, call_sync, function, context, is_overdue)
+            )
             call.wait = None
             self._idle.append(thread)
             if isinstance(returned, Outcome):
@@ -176,9 +187,9 @@ class ThreadExecutor:
             context.leased.become(async_job)
         attach(context, leased=async_job, scope=None if access else scope)
         if access is None:
-            return await (begun or call_async(function, context))
+            return await (begun or call_async(function, context, is_overdue))
         return await _await_on_asyncio(
-            lambda: begun or call_async(function, context), access.loop, call
+            lambda: begun or call_async(function, context, is_overdue), access.loop, call
         )
 
     def _context(self, attempt: Attempt) -> JobContext:
