@@ -106,6 +106,9 @@ TYPE_ONLY_IMPORTS = {"cluster/core/raft/consensus.py": {"random"}}  # the genera
 NOT_USED_BY_APPLY = {
     # creates the database file
     ("cluster.core.machine.state", "cluster.core.system.private_files"),
+    # for `submission`; apply only reads the jobs that it has made
+    ("hooks.attempts.job_submission", "hooks.attempts.attempt"),
+    ("hooks.attempts.job_submission", "tremula.effects"),
 }
 
 # All that the Raft package may import from the rest: no state machine, server or node.

@@ -4,8 +4,6 @@ Each step is a job, so it is retried if it fails. Its effects are committed with
 so a node crash neither loses an order nor packs one twice.
 """
 
-import json
-
 from tremula import Effect, GiveUp, HookContext, hook, job, publish, put, submit
 
 
@@ -31,8 +29,8 @@ async def charge(context: HookContext) -> list[Effect]:
 def pack(context: HookContext) -> list[Effect]:
     """Publish the event that the webhook in orders.toml sends to the warehouse."""
     order = context.content()
-    packed = json.dumps({"order": order["id"], "items": order["items"]})
+    packed = {"order": order["id"], "items": order["items"]}
     return [
         put(f"orders/{order['id']}", "packed"),
-        publish("orders.packed", packed, key=str(order["id"]), content_type="application/json"),
+        publish("orders.packed", packed, key=str(order["id"])),
     ]

@@ -1,5 +1,6 @@
 """An asyncio handler that runs on the nodes, and records shipments in Postgres."""
 
+from dataclasses import dataclass
 from pathlib import Path
 
 import asyncpg
@@ -22,16 +23,21 @@ async def disconnect() -> None:
     await pool.close()
 
 
+@dataclass
+class Printed:
+    order: int
+    label: str
+
+
 @hook("labels.printed")
-async def ship(context: HookContext) -> None:
-    printed = context.content()
+async def ship(context: HookContext, printed: Printed) -> None:
     async with pool.acquire() as connection, connection.transaction():
         if not await inbox.record(connection, context):
             return  # a redelivery must not count twice
         item = await connection.fetchval(
             "UPDATE shop_order SET status = 'shipped', label = $2 WHERE id = $1 RETURNING item",
-            printed["order"],
-            printed["label"],
+            printed.order,
+            printed.label,
         )
         await connection.execute(
             "INSERT INTO shop_sales (item, shipped) VALUES ($1, 1)"

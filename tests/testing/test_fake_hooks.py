@@ -78,7 +78,7 @@ async def test_a_deleted_key_is_none(fake_cluster: FakeCluster) -> None:
     fake_cluster.client.delete("k")
     await fake_cluster.run_hooks_async(mirror, raise_errors=False)
     assert seen == [("main", None)]
-    assert "does not fit" in fake_cluster.dead_letters("mirror")[misfit]
+    assert 'field "cents"' in fake_cluster.dead_letters("mirror")[misfit]
 
 
 def test_a_failure_holds_only_its_key(fake_cluster: FakeCluster) -> None:

@@ -80,7 +80,7 @@ class HookContext:
     traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
     scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
-    job: JobChannel | None = None  # see `progress` and `cancelled`
+    job: JobChannel | None = None  # gets log records and `progress`, and knows `cancelled`
     # request records that a webhook adds
     exchange: list[Exchange] = field(default_factory=list, repr=False)
 
@@ -134,7 +134,7 @@ class HookContext:
     def progress(self, percent: int | None = None, text: str = "") -> bool:
         """Report a job's progress and add a line to its log, without waiting.
 
-        Return False if the job was cancelled. Outside a job this does nothing.
+        Return False if the job was cancelled. A hook has no percentage.
         """
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
             raise ValueError(f"percent: an integer from 0 to 100, got {percent!r}")

@@ -141,9 +141,9 @@ class _Attempt:
         try:
             if self._entered is not None:
                 self._exit_middleware(self._entered, error if is_stopped else None)
+            self._finish(has_raised=error is not None and not is_stopped)
         finally:
             CURRENT.set(self._outer_context)
-            self._finish(has_raised=error is not None and not is_stopped)
         return not is_stopped
 
     def _finish(self, *, has_raised: bool) -> None:

@@ -76,11 +76,21 @@ def _format_record(record: logging.LogRecord) -> str:
 
 
 def worker_log_handler() -> logging.Handler:
-    """Return a handler for standard error that shows the job's id in each line."""
+    """Return a handler for standard error that shows the job or the hook in each line."""
     handler = logging.StreamHandler()
-    layout = "%(asctime)s %(levelname)s [job %(job_id)s] %(name)s: %(message)s"
-    handler.setFormatter(logging.Formatter(layout, defaults={"job_id": "-"}))
+    handler.addFilter(_add_subject)
+    layout = "%(asctime)s %(levelname)s [%(tremula_subject)s] %(name)s: %(message)s"
+    handler.setFormatter(logging.Formatter(layout))
     return handler
+
+
+def _add_subject(record: logging.LogRecord) -> bool:
+    fields = vars(record)
+    if "hook" in fields and "revision" in fields:
+        fields["tremula_subject"] = f"hook {fields['hook']} {fields['revision']}"
+    else:
+        fields["tremula_subject"] = f"job {fields.get('job_id', '-')}"
+    return True
 
 
 class WorkerLog:

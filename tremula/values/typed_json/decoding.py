@@ -50,21 +50,23 @@ def decode(data: Any, hint: Any) -> Any:
     if type(data) is hint or hint is Any:
         return data
     kind, arguments = hints.resolve(hint)
+    detail = ""  # why the closest member of a union does not fit, which may name a field
     if kind in hints.UNIONS:
         for member in sorted(arguments, key=partial(_distance, data)):
             try:
                 return decode(data, member)
             except hints.UnknownName:  # this member may be the right one
                 raise
-            except _MISMATCH:
-                continue
+            except _MISMATCH as error:
+                if not detail and member is not type(None) and isinstance(data, dict | list):
+                    detail = f": {error}"
     elif kind is Literal:
         matches = [each for each in arguments if encode(each) == data]
         if matches:
             return min(matches, key=lambda each: type(each) is not type(data))  # 1 equals True
     else:
         return _decode_class(data, _CONCRETE.get(kind, kind), arguments)
-    raise TypeError(f"expected {hint}, got {type(data).__name__}")
+    raise TypeError(f"expected {hint}, got {type(data).__name__}{detail}")
 
 
 def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
