@@ -35,6 +35,11 @@ PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then
 PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go into one event
 RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for disabling a webhook
 
+# Hooks in workers.
+OWNER_HOOKS_MAX: Final = 100  # handlers of one principal, and hooks of one worker
+WORKER_HOOKS_MAX: Final = 400  # of all principals, so that the nodes can still register theirs
+WORKER_BUFFERED_BYTES_MAX: Final = 16 * MIB  # the events that a node buffers for one worker
+
 # Schedules
 SCHEDULES_MAX: Final = 10_000  # schedules in the cluster, and lines in a crontab
 SCHEDULE_BYTES_MAX: Final = 1 * MIB  # packed, including its effects
@@ -94,7 +99,7 @@ SCHEMA_BYTES_MAX: Final = 8 * KIB  # as JSON without spaces
 SUBSCHEMAS_MAX: Final = 256  # subschemas, counted once for each reference
 SCHEMAS_CACHED_MAX: Final = VETOES_MAX  # compiled schemas per process
 
-assert RESIDENT_WEBHOOKS_MAX <= HOOKS_MAX, "each resident webhook is a handler"
+assert RESIDENT_WEBHOOKS_MAX + WORKER_HOOKS_MAX < HOOKS_MAX, "each of these is a handler"
 assert HOOKS_MAX <= GROUPS_MAX, "each handler needs at least one group"
 assert HOOKS_MAX + WEBHOOKS_MAX <= CONDITIONS_CACHED_MAX, "each event would recompile conditions"
 assert VETO_TIMEOUT_MS_DEFAULT < VETO_BUDGET_MS, "one rule could use the whole time budget"
@@ -197,6 +202,10 @@ class HookLimits:
     output_shown_bytes_max: int = limit(4 * KIB, "Command output shown in the history.")
     rendered_keys_max: int = limit(10_000, "Keys that one file is rendered from.")
     rendered_bytes_max: int = limit(4 * MIB, "Size of those values, and of the file.")
+
+    # Workers that run hooks. Each has its own `attempts_in_flight_max`.
+    workers_max: int = limit(256, "Hook workers that are connected to this node.")
+    owner_workers_max: int = limit(32, "The same for one token or other principal.")
 
     # The handler host. A frame holds twice the largest event or set of effects.
     host_frame_bytes_max: int = limit(8 * MIB, "Size of a message to or from the handler host.")

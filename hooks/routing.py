@@ -36,19 +36,20 @@ class Decision(NamedTuple):
 
 
 _MATCH = Decision(Verdict.MATCH)
+OTHER_KEY = Decision(Verdict.FILTER, "the key is outside the prefixes that its worker may read")
 
 
 def decide_topic(
     definition: HandlerDefinition, delivery: Delivery, publish_topics: Sequence[str]
 ) -> Decision:
-    """Decide by the topic alone; `publish_topics` are the active patterns. The filter follows."""
+    """Decide by topic and key; `publish_topics` are the active patterns. The filter follows."""
     topic = delivery.topic
     if not definition.matches(topic):
         return Decision(Verdict.PATTERN, definition.input_description)
     # A manual trigger bypasses `publish_topics`.
     if not (delivery.triggered or is_published(topic, publish_topics) or definition.copies_state):
         return Decision(Verdict.NOT_PUBLISHED, ", ".join(publish_topics))
-    return _MATCH
+    return _MATCH if definition.covers_key(delivery.event.key) else OTHER_KEY
 
 
 def decide_filter(

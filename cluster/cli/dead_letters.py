@@ -20,7 +20,8 @@ from cluster.cli.publish import parse_headers
 from cluster.cli.session import Cli, Wide
 from cluster.cli.times import show_time
 from cluster.core.access.group_permissions import need_for_name
-from hooks.configuration.definition import GROUP_PREFIX
+from cluster.core.machine.access.grants import Need
+from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from tremula.client import Client
 from tremula.client.results import event_from_wire
@@ -301,7 +302,10 @@ async def _resolve_group(client: Client, name: str) -> str:
         return None
 
     async def is_readable(group: str) -> bool:
-        return await has_grant(client, need_for_name("read", group)) and not await refusal(group)
+        is_granted = await has_grant(client, need_for_name("read", group))
+        if not is_granted and (handler := handler_of(group)):
+            is_granted = await has_grant(client, Need("handlers.manage", handler))
+        return is_granted and not await refusal(group)
 
     if await is_readable(name):
         return name

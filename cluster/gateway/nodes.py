@@ -34,6 +34,7 @@ from tremula.client.portal import Host, Portal
 from tremula.errors import Rejected, TremulaError
 from tremula.net.address import Address, parse_address
 from tremula.net.dialer import Dialer, Session
+from tremula.requests import REQUESTS
 
 NODE_TIMEOUT_MS: Final = 2_000
 ATTEMPTS_MAX: Final = 100
@@ -114,8 +115,9 @@ class Nodes:
         """Send requests to all members, or to the configured nodes if the members are unknown."""
         queried: dict[Endpoint, str | None] = {}
         try:
-            addresses = (await call.send_request("status"))["client_addresses"].items()
-            queried.update({parse_address(each): name for name, each in addresses if each})
+            if await _needs_members(call, requests):
+                addresses = (await call.send_request("status"))["client_addresses"].items()
+                queried.update({parse_address(each): name for name, each in addresses if each})
         except TremulaError as error:
             if error.kind in REFUSALS:
                 raise
@@ -152,6 +154,14 @@ class Nodes:
                     nursery.start_soon(query, endpoint)
             outer.cancel_scope.cancel()
         return found
+
+
+async def _needs_members(call: Call, requests: Sequence[NodeRequest]) -> bool:
+    """Return False for a caller that may query its own handlers, but not list the members."""
+    if not all(REQUESTS[name].for_deployer for name, _ in requests):
+        return True
+    actions = {each.partition(":")[0] for each in (await call.send_request("whoami"))["grants"]}
+    return "observe" in actions or "handlers.manage" not in actions
 
 
 async def health(call: Call) -> Response:

@@ -113,6 +113,8 @@ def _route(route: Route) -> str:
         needs += ", and grants for the state it refers to"
     if route.request.for_owner:
         needs += f"; or <code>{grant_text.owner_grant_of(route.request)}</code>"
+    if route.request.for_deployer:
+        needs += "; or <code>handlers.manage:NAME</code>"
     details = [("response", _result(route)), ("permission", needs)]
     if own:
         details.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))

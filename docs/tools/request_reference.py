@@ -58,6 +58,8 @@ def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
     ]
     if row.for_owner:
         lines.append(f"- For the webhooks of one owner: `{owner_grant_of(row)}`.")
+    if row.for_deployer:
+        lines.append("- For the handlers of workers: `handlers.manage:NAME`.")
     if row.is_operation:
         effect = " It may be an effect." if row.effect else ""
         lines.append(f"- Log operation since entry version {row.since}.{effect}")

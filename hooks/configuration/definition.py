@@ -214,6 +214,7 @@ class HandlerDefinition:
     )
     required: bool = setting(boolean, False, "Do not start the node if the handler cannot load.")
     settings: TypeSettings | None = None  # None if this node may lack the handler's code
+    key_prefixes: tuple[str, ...] = ()  # if any, its worker may read only these keys
     defined_in: str | None = field(default=None, compare=False)  # its module or file
     has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
 
@@ -253,6 +254,10 @@ class HandlerDefinition:
         return self.pattern.matches(topic) and not (
             self.submits_jobs and topic.startswith(job_config.JOB_TOPIC_PREFIX)
         )
+
+    def covers_key(self, key: str | None) -> bool:
+        """Return whether the handler may get the events of a key. Its filter sees no others."""
+        return not self.key_prefixes or key is None or key.startswith(self.key_prefixes)
 
     @property
     def input_description(self) -> str:

@@ -71,12 +71,15 @@ class ChangesSince:
 
 
 async def explain(
-    service: HookService, options: Mapping[str, Any], published: Published
+    service: HookService,
+    options: Mapping[str, Any],
+    published: Published,
+    visible: Sequence[str] | None = None,
 ) -> dict[str, Any] | Rejection:
     """Explain how each handler, or the one that `options` names, treats an event.
 
     `options` identifies a logged event by `revision`, or describes one by `topic`, `payload` and
-    `key`.
+    `key`. `visible` are the handlers that the caller may see, by default all.
     """
     if unknown := [name for name in options if name not in OPTIONS]:
         return Rejection(
@@ -90,7 +93,8 @@ async def explain(
     if (revision is None) == (options.get("topic") is None):
         return Rejection("malformed", "explain needs either a revision or a topic")
     chosen: list[KnownHandler] = []
-    for handler in KnownHandlers(service, with_code=False).each([only] if only else handlers):
+    every = handlers if visible is None else visible
+    for handler in KnownHandlers(service, with_code=False).each([only] if only else every):
         chosen.append(handler)
         await trio.lowlevel.checkpoint()
     rows: list[Row] = []
@@ -188,7 +192,7 @@ async def _group_row(
             attempts=attempts(service, handler.name, delivery.revision),
             replaced_by=service.history.replaced_by(handler.name, delivery.revision),
         )
-    in_flight, lane = None, service.lane_of(handler.name)
+    in_flight, lane = None, service.of_member(group_state.owner).lane_of(handler.name)
     if lane is not None and lane.definition.group_of(node) == group_state.group:
         awaited = await _pending_predecessor(service, handlers, lane.definition, delivery)
         in_flight = in_flight_state(lane.work, delivery, service.port.monotonic_ms(), awaited)
@@ -212,6 +216,7 @@ def switches(handler: KnownHandler) -> HandlerFlags:
         is_enabled=handler.is_enabled,
         disabled_reason=None if registration is None else registration.disabled_reason,
         is_removed=handler.is_removed,
+        is_of_workers=handler.worker_hook is not None,
     )
 
 

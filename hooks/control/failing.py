@@ -25,7 +25,7 @@ class FailingEvent(NamedTuple):
 
 def failing_events(service: HookService) -> Iterator[FailingEvent]:
     """Yield an entry for each handler with an in-flight event that keeps failing."""
-    for work in service.works:
+    for work in (work for each in (service, *service.worker_services) for work in each.works):
         items = [item for partition in work.partitions.values() for item in partition.open.values()]
         worst = max(items, key=lambda item: item.attempt, default=None)
         if worst is None or worst.attempt <= FAILURES_MIN:

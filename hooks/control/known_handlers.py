@@ -8,7 +8,6 @@ for another node's handler, only what the consumer group reveals.
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
 
 from hooks.configuration.definition import NODE_SEPARATOR, HandlerDefinition, HandlerType
 from hooks.configuration.terms import Scope
@@ -16,6 +15,7 @@ from hooks.execution.service import HookService
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups, registrations, settings
 from hooks.replicated.registrations import Registration
+from hooks.replicated.worker_hooks import WorkerHook
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from tremula.events.topics import Pattern, did_you_mean
@@ -44,6 +44,11 @@ class KnownHandler:
     def is_on_demand(self) -> bool:
         """Whether it is a webhook that has members only while it has events."""
         return self.registration is not None and self.registration.is_on_demand
+
+    @property
+    def worker_hook(self) -> WorkerHook | None:
+        """Its owner and key prefixes, if it runs in workers."""
+        return None if self.registration is None else self.registration.worker_hook
 
     @property
     def is_removed(self) -> bool:
@@ -136,9 +141,8 @@ def _active_definition(
     own_groups: list[str],
 ) -> HandlerDefinition:
     if registration is not None:
-        policy: dict[str, Any] = {**registration.policy, "name": name}
         try:
-            return HandlerDefinition.from_policy(policy, local)
+            return registration.definition(local)
         except (ValueError, TypeError, KeyError):
             pass  # registered by a newer release, so use the fallbacks below
     if local is not None:

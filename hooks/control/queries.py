@@ -35,13 +35,16 @@ def handler_names(
     search: str = "",
     *,
     omit_quiet: bool = False,
+    only: Iterable[str] | None = None,
 ) -> list[str]:
     """Return a page of the handlers that this node defines or that any node has registered.
 
     `omit_quiet` omits the on-demand webhooks, except the first few that have dead letters.
     """
     connection, names = service.port.connection, KnownHandlers(service).resident()
-    if omit_quiet:
+    if only is not None:
+        names = set(only)
+    elif omit_quiet:
         failed = sleeping.with_dead_letters(connection)[:FAILED_WEBHOOKS_LISTED_MAX]
         names.update(filter(None, map(handler_of, failed)))
     else:
@@ -96,13 +99,14 @@ def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] 
 
 
 def handler_metrics(
-    service: HookService, name: str | None, lags: Lags
+    service: HookService, name: str | None, lags: Lags, only: Iterable[str] | None = None
 ) -> Iterator[dict[str, Any]] | Rejection:
     """Return the cluster-wide and local counters of one handler, or of all."""
     handlers = KnownHandlers(service, with_code=False)
     if name is not None and name not in handlers:
         return unknown_handler(name, handlers)
-    chosen = handlers.each(handlers if name is None else [name])
+    every = handlers if only is None else only
+    chosen = handlers.each(every if name is None else [name])
     return (_metrics_row(service, each, lags) for each in chosen)
 
 
@@ -180,7 +184,12 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
     describe = partial(groups.describe, service.port.connection, slowest_only=is_elsewhere)
     described = list(filter(None, map(describe, handler.groups_in_use)))
     partitions = [partition for group in described for partition in group["partitions"]]
-    nodes = {member["member"].rpartition("/")[0] for g in described for member in g["members"]}
+    members = [each["member"] for group in described for each in group["members"]]
+    nodes = {member.rpartition("/")[0] for member in members}
+    local_members = {each.member for each in (service, *service.worker_services)}
+    of_workers: dict[str, Any] = {}
+    if (hook := handler.worker_hook) is not None:
+        of_workers = {"owner": hook.owner, "workers": members, "key_prefixes": [*hook.key_prefixes]}
     return {
         "handler": handler.name,
         "pattern": definition.input_description,
@@ -197,16 +206,17 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
         "registered": registration is not None,
         "removed": handler.is_removed,
         "on_demand": handler.is_on_demand,
-        "members": sum(len(group["members"]) for group in described),
+        "members": len(members),
         "nodes": sorted(nodes),  # as in earlier releases
         "node_names": sorted(nodes),
-        "partitions_here": sum(each["owner"] == service.member for each in partitions),
+        "partitions_here": sum(each["owner"] in local_members for each in partitions),
         "lag": max((lags.get(group["name"], 0) for group in described), default=0),
         "completed": sum(group["completed"] for group in described),
         "dead_letters": sum(group["dead"] for group in described),  # as in earlier releases
         "dead_letters_ever": sum(group["dead"] for group in described),
         "dead_letters_held": sum(group["dead_held"] for group in described),
         "problem": "; ".join(_problems(service, handler, described)) or None,
+        **of_workers,
     }
 
 
@@ -252,6 +262,7 @@ def _problems(
 
 def _node_metrics(service: HookService, handler: KnownHandler) -> dict[str, Any] | None:
     name = handler.name
-    if service.lane_of(name) is None and not (handler.is_on_demand and handler.local):
+    may_run_here = handler.worker_hook or (handler.is_on_demand and handler.local)
+    if service.lane_of(name) is None and not may_run_here:
         return None
     return {**service.history.peek_metrics(name).snapshot(), "in_flight": service.running_of(name)}

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from hooks.attempts import history
 from hooks.configuration.definition import HandlerDefinition
-from hooks.routing import Decision, Verdict
+from hooks.routing import OTHER_KEY, Decision, Verdict
 from tremula.runtime.api.delivery import Delivery
 
 Row = dict[str, Any]
@@ -105,6 +105,7 @@ class HandlerFlags:
     is_enabled: bool = True
     disabled_reason: str | None = None
     is_removed: bool = False
+    is_of_workers: bool = False
 
 
 _NO_HISTORY: Final = LocalHistory()
@@ -118,6 +119,8 @@ def describe_decision(
         return f'the topic {topic} does not match "{decision.detail}"'
     if decision.kind is Verdict.NOT_PUBLISHED:
         return f"publish_topics hides {topic} from handlers; it allows {decision.detail}"
+    if decision is OTHER_KEY:
+        return decision.detail
     if decision.kind is Verdict.FILTER:
         false = [clause for clause, result in clauses if result is False]
         return f"the condition is false: {' ... '.join(false) or decision.detail}"
@@ -185,6 +188,8 @@ def unsettled_stage(
     if group_state.is_paused:
         return Stage.PAUSED, f"its group {group_state.group} is paused"
     owner = group_state.owner_node
+    if owner is None and switches.is_of_workers:
+        return Stage.UNOWNED, "it waits for a worker that runs this handler"
     if owner is None:
         return Stage.UNOWNED, f"no node works on partition {group_state.partition} now"
     if owner != node:

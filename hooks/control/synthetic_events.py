@@ -85,7 +85,7 @@ async def synthetic_row(
         decision = Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
     clauses = await service.router.clauses(handler.definition, delivery, decision)
     row = routing_row(handler.definition, delivery, decision, clauses, service.port.node)
-    if decision.kind in (Verdict.PATTERN, Verdict.NOT_PUBLISHED):
+    if decision.kind in (Verdict.PATTERN, Verdict.NOT_PUBLISHED) or decision is routing.OTHER_KEY:
         return {**row, "stage": Stage.NO_MATCH.value}
     missing = _unspecified_fields(handler.definition.filter, delivery, given)
     row["clauses"] = [

@@ -44,7 +44,7 @@ class Predecessors:
                 self._definitions.pop(name, None)
             elif name not in self._definitions:
                 try:
-                    self._definitions[name] = HandlerDefinition.from_policy(registration.policy)
+                    self._definitions[name] = registration.definition()
                 except (ValueError, TypeError, KeyError):
                     continue  # registered by a newer release, so its events are unknown here
         for name, registration in active.registered.items():

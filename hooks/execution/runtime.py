@@ -24,6 +24,7 @@ from hooks.execution.generation import Generation, HookEnvironment, HooksRefused
 from hooks.execution.service import HookService
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.registry import Registry
+from hooks.replicated import worker_hooks
 from hooks.webhooks import state as webhook_state
 
 __all__ = ["HookRuntime", "HooksRefused"]
@@ -165,4 +166,5 @@ async def take_over(new: HookService, old: HookService) -> None:
     await new.wait_settled()
     await old.stop()  # each partition moves as soon as it is released
     names = (handler.name for handler in new.handlers)
-    new.history.forget_all_but({*names, *webhook_state.ids(new.port.connection)})
+    stored = (*webhook_state.ids(new.port.connection), *worker_hooks.owners(new.port.connection))
+    new.history.forget_all_but({*names, *stored})

@@ -43,7 +43,7 @@ from hooks.execution.work import HandlerWork
 from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
 from hooks.ports import ClusterPort, Unavailable
-from hooks.replicated import registrations
+from hooks.replicated import registrations, worker_hooks
 from hooks.routing import Decision, Verdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
@@ -58,10 +58,13 @@ then at most 7 kB per webhook, and a large fan-out does not wait for it."""
 HOST_STARTED_FROM_SHARING: Final = 500
 """It also starts once so many webhooks repeat the pattern of another, and thus wake together."""
 _NAME_TAKEN: Final = "this name belongs to a webhook or an owner: rename the handler in its file"
+_NAME_OF_WORKERS: Final = "workers own this name: rename it, or use `cluster hook release`"
 
 
 class HookService:
     """Runs the handlers that this node has code for, as one member of the cluster."""
+
+    _registrar_class = Registrar
 
     def __init__(
         self,
@@ -75,6 +78,7 @@ class HookService:
         predecessor: "HookService | None" = None,
         limits: HookLimits = DEFAULT_LIMITS,
         sends_webhooks: bool = False,
+        history: History | None = None,
     ) -> None:
         """`boot_id` must be unique among the node's services.
 
@@ -83,18 +87,20 @@ class HookService:
         that this one replaces (see `runtime.take_over`). With `sends_webhooks`, it also runs the
         webhooks that were created through the API.
         """
+        self.port = port
         self._own_handlers, own_names = tuple(handlers), {handler.name for handler in handlers}
         self.webhooks = StoredWebhookHandlers(port, limits, own_names, is_enabled=sends_webhooks)
         self._name_problems: dict[str, str] = {}  # not keyed by name, which would mean the webhook
         self.handlers = self._collect_handlers()  # without the webhooks that run on demand
         self.member = f"{port.node}/{boot_id}"
-        self.port = port
         self.runners = runners  # `hooks.test` uses them for dry runs
         self.limits = limits
-        self.history: History = History(limits) if predecessor is None else predecessor.history
+        self.history: History = predecessor.history if predecessor else history or History(limits)
+        # Those of the node's workers (hooks/workers/service.py), which a reload does not affect.
+        self.worker_services: list[HookService] = predecessor.worker_services if predecessor else []
         self._flush_until_ms = 0
         problems = {**missing_types(self.handlers, runners), **(load_problems or {})}
-        self.registrar = Registrar(
+        self.registrar = self._registrar_class(
             port,
             self.handlers,
             limits,
@@ -126,7 +132,7 @@ class HookService:
             port, self.member, limits, self.history,
             on_fenced=self._poll_soon, on_response=self._on_checkpointed,
         )  # fmt: skip
-        self._after_rules = Predecessors(port.node, self._filters.decide_and_cache)
+        self._after_rules = Predecessors(port.node, self._decide_awaited)
         self._runtime_problems: dict[str, str] = {}  # see `report_problem`
         self._blocked: dict[str, Blocked] = {}
         self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement
@@ -162,6 +168,9 @@ class HookService:
             return Decision(Verdict.FILTER, handler.filter)
         return self._filters.decide(handler, delivery)
 
+    def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
+        return self._filters.decide_and_cache(handler, delivery)
+
     def template_ignores(self, handler: HandlerDefinition, delivery: Delivery) -> bool:
         """Return whether the handler's template now reads nothing that the event changes."""
         runner = self.runners.get(handler.type) if handler.filter == TEMPLATE_FILTER else None
@@ -192,10 +201,19 @@ class HookService:
         """Return a handler's lane, if it has one on this node."""
         return self._lanes.by_name.get(name)
 
+    def lanes_of(self, name: str) -> list[Lane]:
+        """Return a handler's lanes on this node, including those of workers."""
+        return [lane for each in (self, *self.worker_services) if (lane := each.lane_of(name))]
+
+    def of_member(self, member: str | None) -> "HookService":
+        """Return the service of the worker that is this group member, or else this one."""
+        return next((each for each in self.worker_services if each.member == member), self)
+
     @property
     def in_flight(self) -> int:
         """The number of running attempts."""
-        return self._attempts.in_flight + self._workers.in_flight
+        in_workers = sum(each.in_flight for each in self.worker_services)
+        return self._attempts.in_flight + self._workers.in_flight + in_workers
 
     @property
     def problems(self) -> dict[str, str]:
@@ -207,7 +225,7 @@ class HookService:
         """Return the number of one handler's running attempts, for events and jobs together."""
         lane = self.lane_of(name)
         if lane is None or lane.is_on_demand:
-            return 0 if lane is None else lane.work.running
+            return sum(each.work.running for each in self.lanes_of(name))
         return lane.work.running + self._workers.running_of(name)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -436,6 +454,10 @@ class HookService:
     def _collect_handlers(self) -> tuple[HandlerDefinition, ...]:
         taken = self.webhooks.taken_names()
         self._name_problems = {f"handler {name}": _NAME_TAKEN for name in taken}
+        for each in self._own_handlers:
+            if worker_hooks.excludes_nodes(self.port.connection, each.name, each.pattern.text):
+                self._name_problems[f"handler {each.name}"] = _NAME_OF_WORKERS
+                taken.append(each.name)
         own = (handler for handler in self._own_handlers if handler.name not in taken)
         return (*own, *self.webhooks.resident())
 
@@ -479,6 +501,8 @@ class HookService:
     def note_erasure(self, revision: int) -> None:
         """Stop using values that were erased up to `revision`. Checkpoint what may quote them at
         once, because the erasure looks for that only once more."""
+        for service in self.worker_services:
+            service.note_erasure(revision)
         self.history.note_erasure(revision)
         self._flush_until_ms = self.port.monotonic_ms() + ERASURE_PAUSE_MS // 2
         self._lanes.mark_stale(self._lanes.by_name.values())

@@ -47,9 +47,14 @@ class MemberSession:
         self._joins = trio.Semaphore(RESIDENT_JOINS_MAX)
         self._scope = trio.CancelScope()
 
+    @property
+    def valid_until_ms(self) -> int:
+        """When the lease ends, by `lease_clock_ms`."""
+        return int(self._lease.until)
+
     def is_valid(self) -> bool:
         """Return whether the lease is valid, so that this member may start attempts."""
-        return _now_ms() < self._lease.until
+        return lease_clock_ms() < self._lease.until
 
     async def run(self) -> None:
         """Keep the memberships alive until cancelled."""
@@ -78,7 +83,7 @@ class MemberSession:
                     result = self._find_obstacle(definition) or await self.define(definition)
                 if not isinstance(result, Rejection):
                     self._has_sent_join = True
-                    sent_ms = _now_ms()
+                    sent_ms = lease_clock_ms()
                     result = await self._port.submit("group.join", self._join_arguments(group))
             except Unavailable:
                 await trio.sleep(self._limits.rejected_pause_ms / 1000)
@@ -167,7 +172,7 @@ class MemberSession:
     async def _keep_alive(self) -> None:
         """Renew the lease, or detect that the cluster no longer knows this member."""
         memberships = self._memberships
-        sent_ms = _now_ms()
+        sent_ms = lease_clock_ms()
         try:
             result = await self._port.submit("group.keepalive", [self.member])
         except Unavailable:
@@ -200,7 +205,7 @@ class MemberSession:
             if not self.is_valid():
                 await self._renewed.wait()
                 continue
-            remaining_ms = self._lease.until - _now_ms()
+            remaining_ms = self._lease.until - lease_clock_ms()
             with trio.move_on_after(remaining_ms / 1000):
                 await self._renewed.wait()
             if not self.is_valid() and self._groups:
@@ -208,6 +213,6 @@ class MemberSession:
                 self.on_lease_end()
 
 
-def _now_ms() -> int:
+def lease_clock_ms() -> int:
     """Read the lease's clock. Unlike the port's, it does not count the time that a test skips."""
     return int(trio.current_time() * 1000)

@@ -460,6 +460,8 @@ class HandlerWork:
 
     def _accept(self, delivery: Delivery, partition: PartitionWork, key: str) -> bool:
         """Accept or skip an event. Returns False if its filter has no decision yet."""
+        if self.definition.key_prefixes and not self.definition.covers_key(delivery.event.key):
+            return True
         shaped, failure = self._starts.shaping, None
         if self.definition.filter is not None:
             if (decision := self._decide_filter(self.definition, delivery)) is None:

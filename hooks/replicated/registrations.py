@@ -15,15 +15,15 @@ argument `connection`) can be called from anywhere.
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 import apsw
 import msgpack
 
-from hooks.configuration.definition import HandlerType, group_name
+from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
 from hooks.limits import HOOKS_MAX
-from hooks.replicated import deploys, handler_groups, owners, policies, settings
+from hooks.replicated import deploys, handler_groups, owners, policies, settings, worker_hooks
 from hooks.replicated.registration_report import ReportedHandler, parse
 from pubsub import groups
 from pubsub.apply import Apply
@@ -111,6 +111,13 @@ class Registration:
     is_on_demand: bool = False  # see ON_DEMAND
     renamed_to: str | None = None  # the handler that has taken over its position
     former_jobs: deploys.JobRoute | None = None  # to finish before it reads events again
+    worker_hook: worker_hooks.WorkerHook | None = None  # if it runs in workers
+
+    def definition(self, local: HandlerDefinition | None = None) -> HandlerDefinition:
+        """Return the active definition; see `HandlerDefinition.from_policy`."""
+        active = HandlerDefinition.from_policy(self.policy, local)
+        hook = self.worker_hook
+        return active if hook is None else replace(active, key_prefixes=hook.key_prefixes)
 
 
 class LoadProblem(NamedTuple):
@@ -166,6 +173,7 @@ def load(
             removed=bool(row.removed),
             revision=row.revision,
             is_on_demand=row.scope == ON_DEMAND,
+            worker_hook=worker_hooks.find(connection, row.name),
             renamed_to=deploys.renamed_to(connection, row.name),
             former_jobs=deploys.former_jobs(connection, row.name),
             nodes={
@@ -221,6 +229,8 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     connection = apply.connection
     if apply.version >= WEBHOOKS_SINCE:
         reported = [item for item in reported if not _is_deleted(connection, item)]
+    if apply.version >= worker_hooks.SINCE:
+        reported = worker_hooks.pass_to_node(connection, reported)
     before: list[Any] = connection.execute(
         "SELECT name, policy, problem FROM hook_nodes WHERE node = ? ORDER BY name", (node,)
     ).fetchall()

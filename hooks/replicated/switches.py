@@ -11,7 +11,7 @@ and never raise on bad input.
 from typing import Any, Final
 
 from hooks.limits import REASON_BYTES_MAX
-from hooks.replicated import abandoned, deploys, handler_groups
+from hooks.replicated import abandoned, deploys, handler_groups, worker_hooks
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
@@ -99,6 +99,9 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
     ).get
     if node is not None:
         return Rejection("handler_in_use", f'node "{node}" has handler "{handler}"')
+    if refusal := worker_hooks.refuse_with_workers(connection, handler):
+        return refusal
+    worker_hooks.delete(connection, handler)
     for group in handler_groups.of_handler(connection, handler):
         groups.delete_group(apply, group)
     for table in ("hooks", "failing_handlers"):

@@ -15,7 +15,7 @@ import apsw
 from cluster.core.machine import operations
 from cluster.core.machine.operations import MEMBERSHIP
 from cluster.core.raft.log import LogEntry
-from hooks.configuration.definition import NODE_SEPARATOR, group_name
+from hooks.configuration.definition import NODE_SEPARATOR, group_name, handler_of
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.group_tables import ACTIVE
 from simulation.node.competing import CompetingState, Settlement, check_competing, read_competing
@@ -23,7 +23,14 @@ from simulation.node.sleepers import SleeperChecker, check_no_event
 from simulation.violation import Violation
 from tremula.values.rejection import Rejection
 
-_OPERATIONS = (b"group.", b"lease.expire", b"webhook.", b"hook.enable")
+_OPERATIONS = (
+    b"group.",
+    b"lease.expire",
+    b"webhook.",
+    b"hook.enable",
+    b"hook.forget",
+    b"hook.deploy",
+)
 _ROWS = """
 SELECT g.id, g.name, g.token, completed, dead, partition, p.token, owner, floor,
     (SELECT count(*) FROM group_completions AS c
@@ -76,6 +83,7 @@ class Step(NamedTuple):
     skips: list[tuple[str, int]]
     removed_members: frozenset[str]  # removed members, whose own groups are removed too
     advances: list[tuple[int, Idle]]  # to which revision, for which reader
+    defined: frozenset[str] = frozenset()  # groups of handlers, which a deploy may rebuild
 
 
 class CursorChecker:
@@ -139,6 +147,7 @@ def read_groups(connection: apsw.Connection) -> dict[int, Group]:
 def step_of(entries: Sequence[LogEntry]) -> Step:
     """Collect the changes to groups that `entries` request."""
     moves: list[str] = []
+    defined: list[str] = []
     claims: list[Claim] = []
     answers: list[tuple[str, Settlement]] = []
     skips: list[tuple[str, int]] = []
@@ -146,8 +155,10 @@ def step_of(entries: Sequence[LogEntry]) -> Step:
     for name, args in _operations(entries):
         if name in ("group.seek", "group.remove"):
             moves.append(args[0])
-        elif name == "webhook.delete" or (name == "hook.enable" and any(args[1:])):
+        elif name in ("webhook.delete", "hook.forget") or (name == "hook.enable" and any(args[1:])):
             moves.append(group_name(args[0]))
+        elif name == "group.define" and handler_of(args[0]):
+            defined.append(args[0])
         elif name == "group.checkpoint":
             claims += [Claim(args[0], args[1], *item[:3]) for item in args[2]]
         elif name == "group.settle":
@@ -156,7 +167,15 @@ def step_of(entries: Sequence[LogEntry]) -> Step:
             skips.append((args[0], args[1]))
         elif name == "group.advance":
             advances += [(args[0], Idle(*reader)) for reader in args[1]]
-    return Step(frozenset(moves), claims, answers, skips, _removed_members(entries), advances)
+    return Step(
+        frozenset(moves),
+        claims,
+        answers,
+        skips,
+        _removed_members(entries),
+        advances,
+        frozenset(defined),
+    )
 
 
 def _removed_members(entries: Iterable[LogEntry]) -> frozenset[str]:
@@ -194,11 +213,13 @@ def _operations(entries: Iterable[LogEntry]) -> Iterator[tuple[str, list]]:  # t
 
 def _check_group(before: Group, after: Group, step: Step) -> None:
     name = before.name
-    tokens = [partition.token for partition in after.partitions.values() if partition.token]
+    tokens = [partition.token for partition in after.partitions.values() if partition.owner]
     if len(set(tokens)) != len(tokens) or max(tokens, default=0) > after.token:
         raise Violation(f"group {name} issued a token twice: {tokens}, last {after.token}")
     if after.token < before.token:
         raise Violation(f"the last token of group {name} went from {before.token} back")
+    if name in step.defined and not any(each.owner for each in before.partitions.values()):
+        return
     if list(after.partitions) != list(before.partitions):
         raise Violation(f"group {name} has other partitions than it was defined with")
     moved = name in step.moves

@@ -41,6 +41,7 @@ from simulation.node.workloads.erasures import Erasures
 from simulation.node.workloads.etcd import Etcd
 from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
+from simulation.node.workloads.hook_workers import HookWorkers
 from simulation.node.workloads.hooks import Handlers
 from simulation.node.workloads.incoming_webhooks import IncomingWebhooks
 from simulation.node.workloads.interference import Resends, Rollbacks
@@ -129,6 +130,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "vetoes": Vetoes,
     "webhooks": Webhooks,
     "workflows": Workflows,
+    "hook_workers": HookWorkers,
 }
 """The workloads that a run may have in addition to the registers."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.features.handlers.worker_session import WorkerSession
 from hooks.control import waiting
 from hooks.execution import batches, coalescing, retry, roster
 from hooks.execution.lanes import Lanes
@@ -53,6 +54,13 @@ POLICY_MUTANTS = [
          "may_be_skipped(handler.definition)", "False", "but the event is skipped"),
     )
 ]  # fmt: skip
+POLICY_MUTANTS += [
+    Mutant(
+        edit("a_lost_worker_is_not_awaited", WorkerSession._fence, "self._granted_ms + ", ""),
+        "in_workers: .* overlapped",
+        pinned={**QUIET, "safety_s": 4.0, "write_share": 0.9, "workloads": ("hook_workers",)},
+    )
+]
 POLICY_MUTANTS += [
     Mutant(plant, "quick: .* overtakes", pinned={**QUIET, "workloads": ("series",)})
     for plant in (

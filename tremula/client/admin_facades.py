@@ -19,6 +19,7 @@ class HooksFacade(Facade[Hooks]):
     enable = SharedMethod(Hooks.enable)
     disable = SharedMethod(Hooks.disable)
     forget = SharedMethod(Hooks.forget)
+    release = SharedMethod(Hooks.release)
     settings = SharedMethod(Hooks.settings)
     set_publish_topics = SharedMethod(Hooks.set_publish_topics)
     events = SharedMethod(Hooks.events)

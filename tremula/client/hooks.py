@@ -102,8 +102,15 @@ class Hooks:
         return bool(await self._requesting.request("hook.disable", args, **wait))
 
     async def forget(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
-        """Delete the position and dead letters of a handler that no node defines."""
+        """Delete the position and dead letters of a handler that no node or worker has."""
         await self._requesting.request("hook.forget", [name], **wait)
+
+    async def release(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Let another token, or the nodes, continue a worker's handler at its position.
+
+        Return False if it was released already.
+        """
+        return bool(await self._requesting.request("hook.release", [name], **wait))
 
     async def settings(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the cluster-wide hook settings."""

@@ -37,7 +37,7 @@ CHECKED_ON_CURRENT_STATE: Final = frozenset(
     and not row.nests
     and not row.effect
     and not row.is_idempotent
-    and (row.also or row.for_owner or row.permission.endswith("()"))
+    and (row.also or row.for_owner or row.for_deployer or row.permission.endswith("()"))
 )
 """Mutations whose required grants depend on the state, so a node must catch up to check them.
 

@@ -28,6 +28,7 @@ SCOPES: Final[dict[str, Scope | None]] = {
     "leases.manage": None,
     "observe": None,
     "handlers": None,
+    "handlers.manage": "names",
     "webhooks.answers": None,
     "vetoes.write": None,
     "vetoes.override": None,

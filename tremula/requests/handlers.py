@@ -5,7 +5,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tremula.requests.row import ACTION, BOUNDED, GROWS, INTERNAL, MUTATION, QUERY, Request
+from tremula.requests.row import (
+    ACTION,
+    BOUNDED,
+    GROWS,
+    INTERNAL,
+    MUTATION,
+    ONE_WAY,
+    QUERY,
+    STREAM,
+    Request,
+)
 
 if TYPE_CHECKING:
     from tremula.requests.types import handlers as t
@@ -45,6 +55,7 @@ def hook_settings(settings: t.HookSettings, node: str | None = None) -> list[t.S
     BOUNDED,
     revocable=True,
     also="start",
+    for_deployer="handler",
 )
 def hook_enable(handler: str, start: Start | None = None) -> Changed:
     """Enable a disabled handler, by default at its current position. A paused group stays
@@ -58,6 +69,7 @@ def hook_enable(handler: str, start: Start | None = None) -> Changed:
     "handlers",
     BOUNDED,
     for_owner="own",
+    for_deployer="handler",
 )
 def hook_disable(handler: str, reason: str | None = None) -> Changed:
     """Disable a handler on all nodes. Its events wait."""
@@ -70,9 +82,62 @@ def hook_disable(handler: str, reason: str | None = None) -> Changed:
     "handlers",
     BOUNDED,
     also="handler contents",
+    for_deployer="handler",
 )
 def hook_forget(handler: str) -> Done:
-    """Delete the groups and dead letters of a handler that no node defines."""
+    """Delete the groups and dead letters of a handler that no node defines and no worker runs."""
+
+
+@Request(
+    "hook.deploy",
+    INTERNAL,
+    "cluster.features.handlers.ownership:deploy",
+    "",
+    BOUNDED,
+    since=13,
+    revocable=True,
+)
+def hook_deploy(
+    node: str,
+    policy: t.Configuration,
+    enabled: bool,
+    key_prefixes: list[str],
+    is_reserved: bool,
+    is_rollback: bool,
+) -> bool:
+    """Register a worker's handler. Return whether its policy is the active one."""
+
+
+@Request(
+    "hook.release",
+    MUTATION,
+    "cluster.features.handlers.ownership:release",
+    "handlers",
+    BOUNDED,
+    since=13,
+    for_deployer="handler",
+)
+def hook_release(handler: str) -> Changed:
+    """Let another token, or the nodes, continue a worker's handler at its position."""
+
+
+@Request(
+    "hook.refuse", INTERNAL, "cluster.features.handlers.ownership:refuse", "", BOUNDED, since=13
+)
+def hook_refuse(code: str, detail: str) -> None:
+    """Take the place of effects that a worker may not return, and reject them."""
+
+
+@Request("hooks.attach", STREAM, "cluster.features.handlers.workers:WorkerSessions.attach", "")
+def hooks_attach(worker: str, hooks: list[t.Configuration], is_resumed: bool | None = None) -> None:
+    """Deploy a worker's hooks, and stream their attempts. Each hook needs `handlers.manage` for its
+    name and the grants to read its events, and is otherwise refused. With `is_resumed`, the worker
+    only reconnects, and replaces no policy."""
+
+
+@Request("hooks.report", ONE_WAY, "cluster.features.handlers.workers:report", "")
+def hooks_report(request_id: Count, messages: list[Any]) -> None:
+    """Send the outcomes and heartbeats of a `hooks.attach` stream."""
 
 
 @Request(
@@ -96,6 +161,8 @@ def hook_trigger(
     "observe",
     redact="[handler]",
     paged_by="handler",
+    for_deployer="handlers listed",
+    gets_caller=True,
 )
 def hooks_list(
     omit_quiet: bool | None = None,
@@ -108,13 +175,25 @@ def hooks_list(
 
 
 @Request(
-    "hooks.info", QUERY, "cluster.features.handlers.requests:info", "observe", redact="handler"
+    "hooks.info",
+    QUERY,
+    "cluster.features.handlers.requests:info",
+    "observe",
+    redact="handler",
+    for_deployer="handler",
 )
 def hooks_info(handler: str) -> t.HandlerDetails:
     """Describe a handler."""
 
 
-@Request("hooks.metrics", QUERY, "cluster.features.handlers.requests:metrics", "observe")
+@Request(
+    "hooks.metrics",
+    QUERY,
+    "cluster.features.handlers.requests:metrics",
+    "observe",
+    for_deployer="handler or all",
+    gets_caller=True,
+)
 def hooks_metrics(handler: str | None = None) -> list[t.HandlerMetrics]:
     """Return the counters of one handler, or of all."""
 
@@ -129,18 +208,37 @@ def hooks_events() -> t.Catalogue:
     """Return the catalogue of system events."""
 
 
-@Request("hooks.history", QUERY, "cluster.features.handlers.requests:history", "explain()")
+@Request(
+    "hooks.history",
+    QUERY,
+    "cluster.features.handlers.requests:history",
+    "explain()",
+    for_deployer="handler",
+    redact="history",
+)
 def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
     """Return the recent attempts of a handler on this node."""
 
 
-@Request("hooks.explain", QUERY, "cluster.features.handlers.requests:explain", "explain()")
+@Request(
+    "hooks.explain",
+    QUERY,
+    "cluster.features.handlers.requests:explain",
+    "explain()",
+    for_deployer="handlers explained",
+    gets_caller=True,
+)
 def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
     """Explain how handlers process an event. Of several nodes' rows, use the most detailed."""
 
 
 @Request(
-    "hooks.wait", QUERY, "cluster.features.handlers.requests:wait", "observe", redact="outcome"
+    "hooks.wait",
+    QUERY,
+    "cluster.features.handlers.requests:wait",
+    "observe",
+    redact="outcome",
+    for_deployer="handler and event",
 )
 def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -> t.HandlerOutcome:
     """Wait up to 10 seconds for a handler to finish an event. With the scope `node`, it waits for

@@ -99,6 +99,8 @@ class _Columns(NamedTuple):
     also: str = ""  # further grants that depend on the state (cluster/core/access/permissions.py)
     # how a webhook's owner may send it (cluster/features/webhooks/owner_permissions.py)
     for_owner: str = ""
+    # how `handlers.manage` allows it (cluster/features/handlers/permissions.py)
+    for_deployer: str = ""
     paged_by: str = ""  # the field of a list's rows that is the `after` of the next page
     ends_pages_early: bool = False  # a page of this list is also limited in bytes
     # how its result, or [each row], is redacted (cluster/core/access/redaction.py)

@@ -11,6 +11,7 @@ from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
 from cluster.cli.lazy_commands import Lazy
 from cluster.cli.names import HandlerName
 from cluster.cli.output import cells_of
+from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
@@ -57,7 +58,9 @@ async def _list(
     """List handlers with their state, lag and problems."""
     async with cli.client() as client:
         handlers = await client.hooks.list(after=after, limit=limit, search=search)
-        load_problems = (await client.hooks.settings())["load_problems"]
+        load_problems = []
+        if await has_grant(client, OBSERVE):
+            load_problems = (await client.hooks.settings())["load_problems"]
     cli.out.show_table(
         {"handlers": handlers, "load_problems": load_problems},
         LIST_COLUMNS,
@@ -226,7 +229,8 @@ COMMANDS = {
     "hook trigger": _trigger,
     "hook enable": Lazy("hooks.switches", "Enable a disabled handler on every node."),
     "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
-    "hook forget": Lazy("hooks.switches", "Delete the state of a handler that no node defines."),
+    "hook forget": Lazy("hooks.switches", "Delete the state of a handler that nothing runs."),
+    "hook release": Lazy("hooks.switches", "Let another token or the nodes take over a handler."),
     "hook settings": Lazy("hooks.switches", "Show or set which system events are published."),
     "hook explain": Lazy("hooks.explain", "Show how each handler treats an event."),
     "hook test": Lazy("hooks.history", "Test a handler on past events."),

@@ -43,11 +43,18 @@ async def _disable(cli: Cli, name: HandlerName, reason: Reason = None) -> None:
 
 
 async def _forget(cli: Cli, name: HandlerName) -> None:
-    """Permanently delete the position and dead letters of a handler that no node defines."""
+    """Permanently delete the position and dead letters of a handler that no node or worker has."""
     async with cli.client() as client:
         await _require_handler(client, name)
         await client.hooks.forget(name)
     cli.out.print_result(f"{name} is forgotten", {"handler": name})
+
+
+async def _release(cli: Cli, name: HandlerName) -> None:
+    """Let another token, or the nodes, continue a worker's handler. Stop its workers first."""
+    async with cli.client() as client:
+        is_new = await client.hooks.release(name)
+    cli.out.print_result(f"{name} is released", {"handler": name, "changed": is_new})
 
 
 async def _settings(
@@ -105,5 +112,6 @@ COMMANDS = {
     "hook enable": _enable,
     "hook disable": _disable,
     "hook forget": _forget,
+    "hook release": _release,
     "hook settings": _settings,
 }

@@ -45,7 +45,11 @@ def needs_as_owner(
 ) -> list[Need] | None:
     """Return the needs of a request about what the caller owns. Raises like `needs_of`."""
     try:
-        return feature_rules().owner_rules[row.for_owner](row, args, grants, connection)
+        for rule in filter(None, (row.for_owner, row.for_deployer)):
+            needs = feature_rules().owner_rules[rule](row, args, grants, connection)
+            if needs is not None:
+                return needs
+        return None
     except SHAPE_ERRORS:
         raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
 

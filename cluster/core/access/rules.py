@@ -50,7 +50,7 @@ class AccessRules(NamedTuple):
     redactions: Mapping[str, Callable[[Any, Redacting], Any]] = {}  # by the column `redact`
     quotes: Mapping[str, Quote] = {}  # by the topic of a system event
     compares: Mapping[str, Callable[[str], Need]] = {}  # by the field that a transaction compares
-    owner_rules: Mapping[str, OwnerRule] = {}  # by the column `for_owner`
+    owner_rules: Mapping[str, OwnerRule] = {}  # by the column `for_owner` or `for_deployer`
     resolvers: Mapping[str, Resolver] = {}  # by action, for needs that name a resource by its id
     # Actions that cover only the caller's own resources, each with the one that covers all.
     own_only: Mapping[str, str] = {}

@@ -73,7 +73,8 @@ def targeted() -> dict[str, list[TargetRule]]:
     """Return the rules of each request that may have targets."""
     known, found = {**_RULES, **feature_rules().targets}, {}
     for row in REQUESTS.values():
-        rules = [known[key] for key in (row.permission, row.also, row.for_owner) if key in known]
+        columns = row.permission, row.also, row.for_owner, row.for_deployer
+        rules = [known[key] for key in columns if key in known]
         if row.changes_state and (rules or row.nests in _NESTS_TARGETS):
             found[row.name] = rules
     return found

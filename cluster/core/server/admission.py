@@ -257,7 +257,7 @@ class Admission:
                 resolved = resolve(needs, rights.principal, grants, connection, is_current)
                 return first_missing(grants, resolved)
         missing = first_missing(grants, needs)
-        if missing and row.for_owner and (own := needs_as_owner(row, args, grants, connection)):
+        if missing and (own := needs_as_owner(row, args, grants, connection)) is not None:
             return first_missing(grants, own)
         return missing
 

@@ -142,7 +142,11 @@ class Authorizer:
             or first_missing(grants, [Need(ADMIN)]) is None
         ):
             return meta
-        observed = preconditions.observe(machine.connection, targets_of(name, args, grants))
+        return self.with_targets(meta, targets_of(name, args, grants))
+
+    def with_targets(self, meta: LoggedMeta, targets: Iterable[preconditions.Target]) -> LoggedMeta:
+        """Add the preconditions that these targets are still as they are now."""
+        observed = preconditions.observe(self._node.machine.connection, targets)
         if not observed:
             return meta
         return [*meta, observed] if isinstance(meta, list) else [*_NO_TRACE, meta, observed]

@@ -5,16 +5,24 @@ from __future__ import annotations
 from typing import Final
 
 import apsw
+import msgpack
 
 from cluster.core.machine.access.preconditions import Values, dead_letters
 from cluster.core.machine.plugins import MachinePlugin
 from hooks.configuration.definition import group_name
-from hooks.replicated import deploys, handler_groups, registrations
+from hooks.replicated import deploys, handler_groups, registrations, worker_hooks
 
 
 def _handler_view(connection: apsw.Connection, name: str) -> Values:
     for group in handler_groups.of_handler(connection, name):
         yield from dead_letters(connection, group, None)
+
+
+def _worker_hook_view(connection: apsw.Connection, name: str) -> Values:
+    """Identify whose a handler is, what it reads, and which handler has taken its place."""
+    found = worker_hooks.find(connection, name)
+    details = found and (found.owner, found.pattern, found.key_prefixes)
+    return (msgpack.packb([details, deploys.renamed_to(connection, name)]),)
 
 
 def _inherit_groups(connection: apsw.Connection, node: str, names: list[str]) -> None:
@@ -29,9 +37,12 @@ PLUGIN: Final = MachinePlugin(
     schemas=(
         registrations.SCHEMA,
         deploys.SCHEMA,
+        worker_hooks.SCHEMA,
     ),
+    owner_columns=(("worker_hooks", "owner"),),
+    internal_effects=("hook.refuse",),
     on_upgrade=(registrations.migrate,),
     on_node_removed=(registrations.remove_node,),
     on_members_replaced=(_inherit_groups,),
-    views={"handler": _handler_view},
+    views={"handler": _handler_view, "worker_hook": _worker_hook_view},
 )

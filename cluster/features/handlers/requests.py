@@ -15,11 +15,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import apsw
 import trio
 
+from cluster.core.access.event_permissions import ALL_DATA
+from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.node.local_client import TIMEOUT_S
 from cluster.core.server import event_store
+from cluster.core.server.caller import Caller
 from cluster.core.server.listings import page_size
 from cluster.core.server.reads import read_in_thread
 from cluster.core.storage.backlogs import with_lag
+from cluster.features.handlers.permissions import own_handlers
 from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
@@ -42,12 +46,22 @@ PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request exam
 
 
 async def list_(
-    node: Node, omit_quiet: bool | None, after: str | None, limit: int | None, search: str | None
+    node: Node,
+    caller: Caller,
+    omit_quiet: bool | None,
+    after: str | None,
+    limit: int | None,
+    search: str | None,
 ) -> object:
     """`hooks.list [omit_quiet, after, limit, search]`."""
     service, size = require_hook_service(node), page_size(limit) if limit else None
     names = control_queries.handler_names(
-        service, after or "", size, search or "", omit_quiet=bool(omit_quiet)
+        service,
+        after or "",
+        size,
+        search or "",
+        omit_quiet=bool(omit_quiet),
+        only=_visible(node, caller),
     )
     lags = await _count_lags(node, set(names))
     return await _collect(control_queries.list_handlers(require_hook_service(node), lags, names))
@@ -59,10 +73,12 @@ async def info(node: Node, handler: str) -> object:
     return control_queries.handler_info(require_hook_service(node), handler, lags)
 
 
-async def metrics(node: Node, handler: str | None) -> object:
+async def metrics(node: Node, caller: Caller, handler: str | None) -> object:
     """`hooks.metrics [handler or nil]`."""
     lags = await _count_lags(node, None if handler is None else {handler})
-    rows = control_queries.handler_metrics(require_hook_service(node), handler, lags)
+    rows = control_queries.handler_metrics(
+        require_hook_service(node), handler, lags, _visible(node, caller)
+    )
     return rows if isinstance(rows, Rejection) else await _collect(rows)
 
 
@@ -81,10 +97,13 @@ async def events(node: Node) -> object:
     return catalogue.document()
 
 
-async def explain(node: Node, question: dict[str, Any]) -> object:
+async def explain(node: Node, caller: Caller, question: dict[str, Any]) -> object:
     """`hooks.explain [question]`."""
     return await explanations.explain(
-        require_hook_service(node), question, partial(_published, node)
+        require_hook_service(node),
+        question,
+        partial(_published, node),
+        _visible(node, caller, *ALL_DATA),
     )
 
 
@@ -140,6 +159,14 @@ def require_hook_service(node: Node) -> HookService:
     service = node.hooks.runtime.service
     assert service is not None, "requests come after the start"
     return service
+
+
+def _visible(node: Node, caller: Caller, *further: Need) -> list[str] | None:
+    """Return the handlers that a listing is limited to, or None if the caller may see all."""
+    grants = caller.authorizer.admitted.grants
+    if grants is None or first_missing(grants, [Need("observe"), *further]) is None:
+        return None
+    return own_handlers(grants, node.machine.connection)
 
 
 async def _count_lags(node: Node, handlers: set[str] | None) -> control_queries.Lags:

@@ -231,6 +231,10 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
         elif row["state"] == "removed":
             remedy = f"Let a node have it again, or: cluster hook forget {name}"
             yield Finding("handlers", "warning", f"{name}: no node has it any more", remedy)
+        elif row["state"] == "enabled" and not row["members"] and "owner" in row:
+            text = f"{name}: no worker of {row['owner']} runs it, so its events wait"
+            remedy = f"Start its worker, or remove it: cluster hook forget {name}"
+            yield Finding("handlers", "warning", text, remedy)
         elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
             yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
         if row["dead_letters_held"]:

@@ -37,6 +37,7 @@ from cluster.features.vetoes.operations import (
     WITH_EFFECTS,
     WITH_VERDICT,
     RuleCache,
+    is_for_handler,
     lease_digest,
     may_apply,
 )
@@ -264,7 +265,7 @@ class VetoGate(WriteGate):
         if active is None or not (
             may_apply(active, name, args) or (order.last and (name in OPERATIONS or name == EACH))
         ):
-            node.submit(request.operation, done)
+            node.submit(request.operation, done, is_own=is_for_handler(name, args))
             return
         try:
             items = list(items_of(name, args, node.machine))
@@ -397,7 +398,10 @@ class VetoGate(WriteGate):
         if pending.request.name == EACH and pending.verdicts[0].refusal is not None:
             pending.done(SPLIT)
         else:
-            self._node.submit(_with_verdict(pending), partial(self._on_result, pending))
+            # A stopping node still commits what its workers have finished.
+            is_own = is_for_handler(pending.request.name, pending.request.args)
+            done = partial(self._on_result, pending)
+            self._node.submit(_with_verdict(pending), done, is_own=is_own)
 
     def _fail(self, request: _Request, done: Done, raised: Exception) -> None:
         """Report an error. One request of a series must not make the others fail."""

@@ -34,6 +34,7 @@ from cluster.features.etcd import vetoes as etcd_vetoes
 from cluster.features.leases import table as lease_table
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.limits import VETO_NOTES_MAX
+from hooks.replicated import worker_hooks
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.rule import NO_REASON, Mode, Operation
 from tremula.errors import VETO_REEVALUATE_CODES
@@ -127,7 +128,7 @@ def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted |
     if name == WITH_VERDICT:
         return _with_verdict(apply, active, args)
     needs_verdict = may_apply(active, name, args, apply.version)
-    if needs_verdict and not _is_from_handlers(apply.actor, name, args):
+    if needs_verdict and not _is_from_handlers(apply, name, args):
         return Rejection(UNEVALUATED, "the cluster's veto rules were not evaluated")
     return name, args, None
 
@@ -214,16 +215,24 @@ def _has_effects(args: list[Any]) -> bool:
     return len(args) > 3 and bool(args[3])
 
 
-def _is_from_handlers(actor: str | None, name: str, args: list[Any]) -> bool:
-    """Return whether a node sends this for its handlers.
+def is_for_handler(name: str, args: list[Any]) -> bool:
+    """Return whether a request completes the events of a handler, which only a node may send."""
+    group = args[0] if name in WITH_EFFECTS and args else None
+    return isinstance(group, str) and group.startswith(GROUP_PREFIX)
+
+
+def _is_from_handlers(apply: ApplyContext, name: str, args: list[Any]) -> bool:
+    """Return whether a node sends this for its own handlers, as opposed to a worker's.
 
     Such requests are exempt, because otherwise a rule could block its own fix.
     """
     if name not in WITH_EFFECTS:
         return False
-    group = args[0]
-    is_handlers = group.__class__ is str and group.startswith(GROUP_PREFIX)
-    return is_handlers or (actor or "").startswith(HOOKS_PRINCIPAL_PREFIX)
+    if (apply.actor or "").startswith(HOOKS_PRINCIPAL_PREFIX):
+        return True
+    if not is_for_handler(name, args):
+        return False
+    return worker_hooks.find(apply.connection, args[0].removeprefix(GROUP_PREFIX)) is None
 
 
 HOOKS_PRINCIPAL_PREFIX: Final = "hooks@"

@@ -16,6 +16,7 @@ import apsw
 
 from cluster.core.machine.access.grants import Grant, Need, first_missing
 from cluster.core.server.arguments import is_linearizable
+from cluster.features.handlers.permissions import own_handlers
 from cluster.features.webhooks.owner_permissions import MANAGE, OWNER_POSITION, owners_of
 from hooks.replicated import owners, registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
@@ -83,6 +84,8 @@ def _complete_for_owner(
             if len(managed) > 1:
                 raise Malformed(f"owner: expected one of {', '.join(managed)}")
             first[owners.KEY] = managed[0]
+    elif row.for_deployer and first in own_handlers(grants, connection):
+        return
     elif isinstance(first, str) and not first.startswith(WEBHOOK_PREFIX):
         names = [first, *(owners.qualified(owner, first) for owner in own)]
         ids = [WEBHOOK_PREFIX + name for name in names]

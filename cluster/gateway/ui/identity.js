@@ -82,7 +82,9 @@ export function readNeeds(pattern) {
 /** The need for pausing or repairing a group, which may be that of a queue or a handler. */
 export function manageGroupNeed(group) {
   if (group.startsWith("job.")) return `jobs.manage:${group.slice("job.".length)}`;
-  return group.startsWith("hook.") ? "handlers" : `groups.use:${group}`;
+  if (!group.startsWith("hook.")) return `groups.use:${group}`;
+  const byName = `handlers.manage:${group.slice("hook.".length)}`;
+  return isGranted(byName) ? byName : "handlers";
 }
 
 /** Whether the whole log may be read. */

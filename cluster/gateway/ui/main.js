@@ -27,11 +27,11 @@ import { number } from "./text.js";
 const SCREENS = [
   ["overview", "Overview", overview, ["observe"]],
   ["events", "Events", events, ["topics.read"]],
-  ["groups", "Groups", groups, ["observe", "groups.read"]],
+  ["groups", "Groups", groups, ["observe", "groups.read", "handlers.manage"]],
   ["jobs", "Jobs", jobs, ["observe", "jobs.read", "schedules.read"]],
   ["search", "Find jobs", findJobs, ["jobs.read"]],
   ["runs", "Runs", runs, ["jobs.read"]],
-  ["handlers", "Handlers", handlers, ["observe"]],
+  ["handlers", "Handlers", handlers, ["observe", "handlers.manage"]],
   ["webhooks", "Webhooks", webhooks, ["observe", "webhooks.read"]],
   ["vetoes", "Veto rules", vetoes, ["observe"]],
   ["keys", "Keys", keys, ["keys.read"]],

@@ -73,6 +73,7 @@ class HookPort:
         self.log = log
         self.on_replaced: list[Callable[[], None]] = []  # called by `replace`
         self.before_serving: list[Callable[[], Awaitable[None]]] = []
+        self.while_stopping: list[Callable[[], Awaitable[None]]] = []
         self.open_jobs: Callable[[str, int, trio.Nursery], Jobs]  # set by a plugin
         self._config = config
         self._host = host
@@ -196,7 +197,10 @@ class HookPort:
     async def stop(self) -> None:
         """Finish running attempts, checkpoint them and leave the groups, so that none runs
         again."""
-        await self.runtime.stop()
+        async with trio.open_nursery() as nursery:
+            for stop in self.while_stopping:
+                nursery.start_soon(stop)
+            await self.runtime.stop()
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
 

@@ -17,6 +17,7 @@ from cluster.core.node.metrics.groups import OTHERS, stored_handlers
 from hooks.attempts.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
 from hooks.execution.service import HookService
+from hooks.replicated import worker_hooks
 
 Number = Callable[[HandlerMetrics], float]
 
@@ -78,6 +79,7 @@ class _Series:
 def shown_handlers(service: HookService) -> dict[str, None]:
     """Return the handlers with a label of their own: those from files first, then by name."""
     names = [handler.name for handler in service.handlers]
+    names += worker_hooks.owners(service.port.connection)
     stored = stored_handlers(service.port.connection, HANDLERS_SHOWN_MAX)
     names += filter(service.webhooks.may_run, stored)
     return dict.fromkeys(list(dict.fromkeys(names))[:HANDLERS_SHOWN_MAX])
@@ -93,8 +95,8 @@ async def _collect(service: HookService) -> dict[str, _Series]:
             continue  # this node no longer has it
         series = found.get(name) or found.get(OTHERS) or found.setdefault(OTHERS, _Series())
         series.counts.add(service.history.peek_metrics(name))
-        if (lane := service.lane_of(name)) is not None:
-            series.running += service.running_of(name)
+        series.running += service.running_of(name)
+        for lane in service.lanes_of(name):
             series.unfinished += sum(each.unfinished for each in lane.work.partitions.values())
             series.partitions += len(lane.work.partitions)
             series.has_problem |= lane.problem is not None or name in problems

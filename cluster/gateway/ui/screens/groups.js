@@ -132,7 +132,8 @@ function groupTable(view, rows, selected) {
 function detail(view, group, state, onChange, onEdit) {
   const { name, pattern } = group;
   const need = manageGroupNeed(name);
-  const needs = group.mode === "jobs" ? [need] : [need, ...readNeeds(pattern)];
+  const isOwnHandler = need.startsWith("handlers.manage:");
+  const needs = group.mode === "jobs" || isOwnHandler ? [need] : [need, ...readNeeds(pattern)];
   const commandWords = (from, to) => [
     ...["event", "replay", name, "--from", from || "earliest"],
     ...(to ? ["--to", to] : []),
@@ -166,7 +167,7 @@ function detail(view, group, state, onChange, onEdit) {
               onChange,
             ),
             actionButton("Seek …", needs, () => seek(group, onChange)),
-            actionButton("Replay …", needs, () =>
+            actionButton("Replay …", isOwnHandler ? ["handlers", ...readNeeds(pattern)] : needs, () =>
               replay({ name, groups: [name], pattern, commandWords }, onChange),
             ),
           ),

@@ -18,7 +18,7 @@ import {
   screenLayout,
   table,
 } from "../components.js";
-import { readNeeds } from "../identity.js";
+import { can, manageGroupNeed, readNeeds } from "../identity.js";
 import { PagedList } from "../lists.js";
 import { replay, replayList } from "../replays.js";
 import { command, count, number } from "../text.js";
@@ -41,7 +41,7 @@ export function handlers(view) {
     const history = get(path`/handlers/${name}/history`, { limit: ATTEMPTS_MAX }, options);
     [update.history, update.replays, [update.lastDelivery]] = await Promise.all([
       catchForbidden(history),
-      get("/replays", {}, options),
+      can("observe") ? get("/replays", {}, options) : [],
       update.handler.type === "webhook" && update.handler.registered
         ? get(path`/webhooks/${name}/deliveries`, { limit: 1 }, options)
         : [],
@@ -80,8 +80,10 @@ export function handlers(view) {
 }
 
 /** An enabled webhook is not green, because its state says nothing about its receiver. */
-const stateBadge = ({ state, type }) =>
-  badge(state, type === "webhook" && state === "enabled" ? "" : undefined);
+function stateBadge({ state, type, workers }) {
+  if (state === "enabled" && workers?.length === 0) return badge("no worker", "bad");
+  return badge(state, type === "webhook" && state === "enabled" ? "" : undefined);
+}
 
 function handlerTable(view, rows, selected) {
   return table(
@@ -114,6 +116,7 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
   const lastFailure = history?.attempts?.find((item) => item.error);
   const group = handler.queue ? `job.${handler.queue}` : `hook.${name}`;
   const lettersUrl = `#/groups?${new URLSearchParams({ group })}`;
+  const needs = [handler.owner ? manageGroupNeed(group) : "handlers"];
   return detailCard(
     { key: name, label: `Handler ${name}` },
     detailHeader(name, view.link({ handler: null })),
@@ -133,6 +136,9 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
       ["pattern", h("code", {}, handler.pattern)],
       ["condition", handler.filter && h("code", {}, handler.filter)],
       ["type", handler.type],
+      ["owner", handler.owner],
+      ["workers", handler.workers && (handler.workers.join(", ") || "none, so its events wait")],
+      ["key prefixes", handler.key_prefixes?.length > 0 && handler.key_prefixes.join(", ")],
       ["nodes", handler.node_names.join(", ")],
       ["lag", count(handler.lag, handler.queue ? "job" : "event")],
       [handler.queue ? `done in ${handler.queue}` : "done", number(handler.completed)],
@@ -145,8 +151,8 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
     lastFailure && [h("h3", {}, "Last error"), errorText(lastFailure.error)],
     inline(
       enabled
-        ? actionButton("Disable …", ["handlers"], () => disable(name, onChange))
-        : actionButton("Enable …", ["handlers"], () => enable(name, onChange), "main"),
+        ? actionButton("Disable …", needs, () => disable(name, onChange))
+        : actionButton("Enable …", needs, () => enable(name, onChange), "main"),
       groups.length > 0 &&
         !handler.queue &&
         actionButton("Replay …", ["handlers", ...readNeeds(handler.pattern)], () =>

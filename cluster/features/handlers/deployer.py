@@ -1,0 +1,227 @@
+"""Check the hooks that a worker declares, and deploy them in its name."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import msgpack
+import trio
+
+from cluster.core.access.group_permissions import needs_for_handler
+from cluster.core.access.rules import Needs
+from cluster.core.machine.access.grants import Need, concealed, first_missing
+from cluster.core.node.node import Node
+from cluster.core.server.authorizer import Authorizer, LoggedMeta
+from cluster.features.handlers import permissions
+from cluster.features.handlers.ownership import ON_NODES, OWNED, affected_names, claim_refusal
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.python_settings import PythonSettings
+from hooks.execution.session import lease_clock_ms
+from hooks.ports import Unavailable
+from hooks.replicated import deploys, policies, registrations, worker_hooks
+from hooks.workers.definitions import parse_declaration, predecessors_first
+from tremula.errors import Forbidden, NoLeader, Stopping, TremulaError, UnknownRequest
+from tremula.groups.worker_session import Reason, Refusal
+from tremula.limits.events import NAME_BYTES_MAX
+from tremula.runtime.tasks.callback_result import await_callback
+from tremula.values.rejection import Rejection
+
+_BARRIER_S: Final = 10.0
+_REASONS: Final[dict[str, Reason]] = {
+    ON_NODES: "on_nodes",
+    OWNED: "owned",
+    "limit_exceeded": "limit_exceeded",
+}
+
+
+class Deployer:
+    """Deploys the hooks of one worker."""
+
+    def __init__(self, node: Node, authorizer: Authorizer) -> None:
+        self._node = node
+        self._authorizer = authorizer
+        self._principal, self._grants = authorizer.admitted.principal, authorizer.admitted.grants
+        self._unattended_ms: dict[str, int] = {}  # since when a superseded handler has no worker
+
+    async def accept(
+        self, hooks: list[dict[str, Any]], *, is_resumed: bool
+    ) -> tuple[list[HandlerDefinition], list[Refusal]]:
+        """Deploy hooks, and return those that the worker may run and why it may not run others.
+
+        A worker that only reconnects replaces no policy: a newer one may have been deployed.
+        """
+        await self._catch_up()
+        parsed, refusals = await self._parse(hooks)
+        accepted = []
+        for handler in predecessors_first(parsed):
+            refusal = self._refusal(handler)
+            if refusal is None and not (is_resumed and self._is_deployed(handler)):
+                is_rollback = not is_resumed and not self._is_attended(handler.name)
+                refusal = await self._deploy(handler, is_rollback=is_rollback)
+            if refusal is None:
+                accepted.append(handler)
+            else:
+                refusals.append(refusal)
+            await trio.lowlevel.checkpoint()
+        return accepted, refusals
+
+    async def take_over_unattended(self, superseded: Sequence[HandlerDefinition]) -> None:
+        """Deploy handlers again if the code that superseded them is gone. Call it regularly.
+
+        A group is also empty for a moment while its workers reconnect or change its partitions.
+        """
+        now_ms, before = lease_clock_ms(), self._unattended_ms
+        unattended = [each for each in superseded if not self._is_attended(each.name)]
+        self._unattended_ms = {each.name: before.get(each.name, now_ms) for each in unattended}
+        grace_ms = self._node.config.limits.hooks.member_ttl_ms
+        for handler in unattended:
+            if now_ms >= self._unattended_ms[handler.name] + grace_ms:
+                del self._unattended_ms[handler.name]
+                await self._catch_up()
+                if not self._is_attended(handler.name) and self._refusal(handler) is None:
+                    await self._deploy(handler, is_rollback=True)
+
+    async def _catch_up(self) -> None:
+        error: object = NoLeader()
+        with trio.move_on_after(_BARRIER_S):
+            error = await await_callback(self._node.read_index)
+        if isinstance(error, TremulaError):
+            raise error
+        if self._node.machine.entry_version < worker_hooks.SINCE:
+            raise UnknownRequest("hooks.attach")  # as from a node of an older release
+
+    async def _parse(
+        self, hooks: list[dict[str, Any]]
+    ) -> tuple[list[HandlerDefinition], list[Refusal]]:
+        handlers, refusals = [], []
+        names = [str(each.get("name"))[:NAME_BYTES_MAX] for each in hooks]
+        counts = Counter(names)
+        for name, declared in zip(names, hooks, strict=True):
+            await trio.lowlevel.checkpoint()  # compiling a filter takes milliseconds
+            if error := self._forbidden([permissions.need_to_deploy(name)]):
+                refusals.append(Refusal(name, "forbidden", error.message()))
+            elif self._runs_on_node(name):
+                refusals.append(Refusal(name, "on_nodes", f'"{name}" runs on the nodes'))
+            elif counts[name] > 1:
+                refusals.append(Refusal(name, "invalid", "several hooks have this name"))
+            else:
+                handler = parse_declaration(declared, self._node.config.limits.hooks)
+                if isinstance(handler, str):
+                    refusals.append(Refusal(name, "invalid", handler))
+                else:
+                    prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)
+                    handlers.append(replace(handler, key_prefixes=prefixes))
+        return handlers, refusals
+
+    def _runs_on_node(self, name: str) -> bool:
+        """Return whether a handler or a veto rule of this node calls a function of this name."""
+        runtime = self._node.hooks.runtime
+        assert runtime.service is not None, "requests come after the start"
+        if worker_hooks.find(self._node.machine.connection, name) is not None:
+            return False
+        own = (*runtime.service.handlers, *(veto.code for veto in runtime.config.vetoes))
+        return any(
+            isinstance(each.settings, PythonSettings) and each.settings.handler_id == name
+            for each in filter(None, own)
+        )
+
+    def _refusal(self, handler: HandlerDefinition) -> Refusal | None:
+        """Check the grants for names first, so that a refusal reveals nothing about others."""
+        connection = self._node.machine.connection
+        if error := self._forbidden(self._needs(handler)):
+            return Refusal(handler.name, "forbidden", error.message())
+        for name in affected_names(connection, handler.name, handler.renamed_from):
+            if rejection := claim_refusal(connection, name, self._principal):
+                return _refusal_of(handler, rejection)
+        if problem := self._after_problem(handler):
+            return Refusal(handler.name, "invalid", f"after: {problem}")
+        return None
+
+    def _needs(self, handler: HandlerDefinition) -> Needs:
+        yield from permissions.needs_for_input(handler.pattern.text, handler.key_prefixes)
+        if handler.renamed_from is not None:
+            yield permissions.need_to_deploy(handler.renamed_from)
+        if successor := deploys.renamed_to(self._node.machine.connection, handler.name):
+            yield from concealed([permissions.need_to_deploy(successor)])
+        if self._grants is not None and first_missing(self._grants, [Need("observe")]):
+            yield from map(permissions.need_to_deploy, handler.after)  # it sees their progress
+
+    def _needs_to_take_over(self, name: str) -> Needs:
+        """Return the needs for reading the events that wait for another owner's handler."""
+        connection = self._node.machine.connection
+        if (found := worker_hooks.find(connection, name)) is None:
+            return concealed(needs_for_handler(name, connection))
+        if found.owner == self._principal:
+            return ()
+        return concealed(permissions.needs_for_input(found.pattern, found.key_prefixes))
+
+    def _forbidden(self, needs: Needs) -> Forbidden | None:
+        if self._grants is None or (need := first_missing(self._grants, needs)) is None:
+            return None
+        self._node.report_refusal(self._principal, str(need))
+        return Forbidden(self._principal, str(need))
+
+    def _after_problem(self, handler: HandlerDefinition) -> str | None:
+        """Refuse an unknown predecessor or a cycle, for which the service would not wait."""
+        waiting, seen = list(handler.after), set(handler.after)
+        while waiting:
+            name = waiting.pop()
+            if name == handler.name:
+                return "it would never start, because its predecessors wait for it"
+            if row := registrations.find(self._node.machine.connection, name):
+                earlier = sorted(set(msgpack.unpackb(row.policy).get("after", ())) - seen)
+                seen.update(earlier)
+                waiting += earlier
+            elif name in handler.after:
+                return f'there is no handler "{name}" to wait for, or that one waits for this one'
+        return None
+
+    def _is_deployed(self, handler: HandlerDefinition) -> bool:
+        """Return whether its owner has deployed it with these key prefixes, or superseded it."""
+        connection = self._node.machine.connection
+        found = worker_hooks.find(connection, handler.name)
+        if found is None or found.owner != self._principal:
+            return False
+        active = registrations.load(connection, [handler.name])[handler.name].policy
+        is_superseded = bool(policies.conflicting_keys(handler.policy(), active))
+        return is_superseded or found.key_prefixes == handler.key_prefixes
+
+    def _is_attended(self, name: str) -> bool:
+        connection = self._node.machine.connection
+        return worker_hooks.has_workers(connection, deploys.renamed_to(connection, name) or name)
+
+    async def _deploy(self, handler: HandlerDefinition, *, is_rollback: bool) -> Refusal | None:
+        is_reserved = permissions.is_granted_by_name(self._grants, handler.name)
+        arguments = [
+            self._node.name, handler.policy(), handler.enabled, handler.key_prefixes, is_reserved,
+            is_rollback,
+        ]  # fmt: skip
+        try:
+            result = await self._node.client.submit(
+                "hook.deploy", arguments, actor=self._principal, check=partial(self._check, handler)
+            )
+        except Forbidden as error:
+            return Refusal(handler.name, "forbidden", error.message())
+        except Unavailable:
+            raise NoLeader from None
+        return _refusal_of(handler, result) if isinstance(result, Rejection) else None
+
+    def _check(self, handler: HandlerDefinition) -> LoggedMeta:
+        """Check the needs that depend on the state, and return what apply must verify."""
+        authorizer = self._authorizer
+        if authorizer.current_rights() is not authorizer.admitted:
+            raise Stopping  # its connection is being closed
+        names = affected_names(self._node.machine.connection, handler.name, handler.renamed_from)
+        for needs in (self._needs(handler), *map(self._needs_to_take_over, names)):
+            if error := self._forbidden(needs):
+                raise error
+        targets = [(view, [name]) for name in names for view in ("handler", "worker_hook")]
+        return authorizer.with_targets(authorizer.meta_of(None), targets)
+
+
+def _refusal_of(handler: HandlerDefinition, rejection: Rejection) -> Refusal:
+    return Refusal(handler.name, _REASONS.get(rejection.code, "conflict"), rejection.detail)

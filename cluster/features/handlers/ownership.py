@@ -1,0 +1,151 @@
+"""The operations with which workers deploy handlers, and owners give them up."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import apsw
+
+from cluster.core.machine.access.owners import may_replace
+from cluster.core.machine.apply_context import ApplyContext
+from hooks.configuration.definition import group_name
+from hooks.limits import HOOKS_MAX, OWNER_HOOKS_MAX, WORKER_HOOKS_MAX
+from hooks.replicated import deploys, handler_groups, policies, registrations, worker_hooks
+from hooks.replicated.registration_report import ReportedHandler, parse
+from hooks.replicated.worker_hooks import WorkerHook
+from pubsub.group_state.group_tables import load_group
+from tremula.values.arguments import malformed
+from tremula.values.rejection import Rejection
+
+ON_NODES: Final = "handler_in_use"
+OWNED: Final = "handler_owned"
+
+
+def deploy(
+    apply: ApplyContext,
+    node: Any,
+    policy: Any,
+    enabled: Any,
+    key_prefixes: Any,
+    is_reserved: Any,
+    is_rollback: Any,
+) -> bool | Rejection:
+    """Apply `hook.deploy`. The actor becomes the handler's owner."""
+    connection, owner = apply.connection, apply.actor
+    reported = parse([[policy, enabled, None]])
+    if isinstance(reported, Rejection):
+        return reported
+    if not (owner and isinstance(node, str) and _are_strings(key_prefixes)):
+        return malformed("hook.deploy: expected an actor, a node and a list of key prefixes")
+    (item,) = reported
+    for name in affected_names(connection, item.name, policy.get("renamed_from")):
+        if refusal := claim_refusal(connection, name, owner):
+            return refusal
+    before, revision = worker_hooks.find(connection, item.name), apply.revision
+    # The version of another owner's code says nothing about this code.
+    is_takeover = before is None or before.is_released or before.owner != owner
+    if not is_takeover and (refusal := _namesake_refusal(connection, policy)):
+        return refusal
+    is_active = _register(apply, node, item, is_rollback=bool(is_rollback) or is_takeover)
+    if before is not None and not is_active and before.pattern != policy["pattern"]:
+        return False  # the key prefixes belong to the active pattern
+    if load_group(connection, group := group_name(item.name)) is None:  # events wait from now on
+        floor = handler_groups.define(
+            apply, group, policy["pattern"], policy["partitions"], policy.get("start"), 0
+        )
+        if isinstance(floor, Rejection):
+            return floor
+    deployed = WorkerHook(
+        name=item.name,
+        owner=owner,
+        pattern=policy["pattern"],
+        key_prefixes=tuple(key_prefixes),
+        is_reserved=bool(is_reserved),
+        is_released=False,
+    )
+    if deployed != before or apply.revision != revision:
+        worker_hooks.store(connection, deployed)
+        registrations.record_change(connection)
+    return _limit_refusal(connection, owner) or is_active
+
+
+def release(apply: ApplyContext, handler: Any) -> bool | Rejection:
+    """Apply `hook.release`."""
+    connection = apply.connection
+    if not isinstance(handler, str):
+        return malformed("handler: expected a string")
+    if (found := worker_hooks.find(connection, handler)) is None:
+        return Rejection("unknown_handler", f'no worker has deployed a handler "{handler}"')
+    if refusal := worker_hooks.refuse_with_workers(connection, handler):
+        return refusal
+    if not found.is_released:
+        worker_hooks.store(connection, found._replace(is_released=True))
+        registrations.record_change(connection)
+    return not found.is_released
+
+
+def refuse(apply: ApplyContext, code: Any, detail: Any) -> Rejection:
+    """Apply `hook.refuse`."""
+    is_valid = _are_strings([code, detail])
+    return Rejection(code, detail) if is_valid else malformed("hook.refuse: expected two strings")
+
+
+def affected_names(connection: apsw.Connection, name: str, renamed_from: object) -> list[str]:
+    """Return a handler's name, and those whose position its deploy may take over."""
+    others = (renamed_from, deploys.renamed_to(connection, name))
+    return [name, *(each for each in others if isinstance(each, str))]
+
+
+def claim_refusal(connection: apsw.Connection, name: str, principal: str) -> Rejection | None:
+    """Return why a name is not available to the workers of a principal, or None."""
+    if (found := worker_hooks.find(connection, name)) is not None:
+        if found.is_released or may_replace(connection, found.owner, principal):
+            return None
+        remedy = f"choose another name, or stop its workers and run `cluster hook release {name}`"
+        return Rejection(OWNED, f'"{name}" belongs to {found.owner}: {remedy}')
+    row = registrations.find(connection, name)
+    is_reported = connection.execute("SELECT 1 FROM hook_nodes WHERE name = ?", (name,)).get
+    if is_reported or (row is not None and not row.removed):
+        return Rejection(ON_NODES, f'"{name}" runs on the nodes')
+    return None
+
+
+def _namesake_refusal(connection: apsw.Connection, policy: dict[str, Any]) -> Rejection | None:
+    """Refuse an unrelated hook of the same owner and name, which would skip the other's events."""
+    name = policy["name"]
+    active = registrations.load(connection, [name])[name].policy
+    is_rival = policy["version"] == active["version"] and policy["pattern"] != active["pattern"]
+    if not (is_rival and policies.has_other_source(policy, active)):
+        return None
+    remedy = f"choose another name, or replace that one with version={active['version'] + 1}"
+    return Rejection(
+        "definition_conflict", f'"{name}" is a hook in {active["defined_in"]}: {remedy}'
+    )
+
+
+def _register(apply: ApplyContext, node: str, item: ReportedHandler, *, is_rollback: bool) -> bool:
+    """Register a policy, and return whether it is the active one."""
+    own_groups = handler_groups.of_handler(apply.connection, item.name)
+    used_before = {item.name: handler_groups.usage(apply.connection, item.name, own_groups)}
+    _, _, verdict, _ = registrations.register_handler(
+        apply, node, item, own_groups, is_rollback=is_rollback
+    )
+    handler_groups.settle(apply, used_before)
+    return bool(verdict != registrations.KEPT)
+
+
+def _limit_refusal(connection: apsw.Connection, owner: str) -> Rejection | None:
+    owners = [*worker_hooks.owners(connection).values()]
+    for count, limit, subject in (
+        (owners.count(owner), OWNER_HOOKS_MAX, "one owner"),
+        (len(owners), WORKER_HOOKS_MAX, "all workers"),
+        (len(registrations.resident_names(connection)), HOOKS_MAX, "a cluster"),
+    ):
+        if count > limit:
+            remedy = "remove unused ones with `cluster hook forget`"
+            return Rejection("limit_exceeded", f"{subject} may have {limit} handlers: {remedy}")
+    return None
+
+
+def _are_strings(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(each, str) for each in value)

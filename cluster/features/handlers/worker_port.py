@@ -1,0 +1,143 @@
+"""The cluster as the hook service of one worker sees it: with the worker's rights.
+
+Its checkpoints take the path of a client's, so grants, quotas and veto rules apply to the effects,
+and apply refuses them if the rights have changed since they were checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from typing import Any, Final
+
+import trio
+
+from cluster.core.access.event_permissions import all_quotes, needs_for_pattern, needs_for_topic
+from cluster.core.access.redaction import redact_events
+from cluster.core.access.rules import Needs
+from cluster.core.machine import operations
+from cluster.core.machine.access.grants import first_missing
+from cluster.core.node.local_client import ATTEMPT_TIMEOUT_S, TIMEOUT_S
+from cluster.core.node.node import Node
+from cluster.core.server.authorizer import Authorizer
+from cluster.features.handlers.permissions import need_to_deploy
+from hooks.conditions.evaluation import Evaluation
+from hooks.conditions.evaluator import Evaluator
+from hooks.configuration.definition import GROUP_PREFIX
+from hooks.ports import Unavailable
+from pubsub.group_state.effect_unit import operations_of, replace_operations
+from tremula.errors import (
+    RIGHTS_CHANGED,
+    VETO_REEVALUATE_CODES,
+    Forbidden,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    TremulaError,
+)
+from tremula.requests import REQUESTS
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.tasks.callback_result import await_callback
+from tremula.values.rejection import Rejection
+
+_CHECKPOINT: Final = "group.checkpoint"
+_OUTDATED: Final = (RIGHTS_CHANGED, *VETO_REEVALUATE_CODES)
+
+
+class OwnerEvaluator(Evaluator):
+    """Queues one costly filter of an owner at a time, so that those of others get their turn."""
+
+    def __init__(self, shared: Evaluator) -> None:
+        self._shared = shared
+        self._lock = trio.Lock()
+
+    async def evaluate(self, evaluation: Evaluation) -> None:
+        async with self._lock:
+            await self._shared.evaluate(evaluation)
+
+
+class WorkerPort:
+    """A `ClusterPort` that passes on to the node's own whatever does not depend on rights."""
+
+    def __init__(self, node: Node, authorizer: Authorizer, evaluator: Evaluator) -> None:
+        self.evaluator = evaluator
+        self._node = node
+        self._authorizer = authorizer
+        self._grants = authorizer.restricted_grants  # a change of them ends the session
+        self._reads_topic = lru_cache(node.config.limits.hooks.topics_cached_max)(
+            lambda topic: self._allows(needs_for_pattern(topic))
+        )
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._node.hooks, name)
+
+    def redact(self, delivery: Delivery) -> Delivery | None:
+        """Return an event as a subscriber with the same grants would get it. Hot path."""
+        topic = delivery.topic
+        if self._grants is None or self._reads_topic(topic):
+            return delivery
+        if self._allows(needs_for_topic(topic, delivery.event.key)):
+            return delivery
+        is_redactable = topic in all_quotes() and not delivery.triggered
+        if not (is_redactable and self._allows(needs_for_pattern(topic, is_redacted=True))):
+            return None
+        (event,) = redact_events([delivery.event], self._grants)
+        return delivery._replace(event=event)
+
+    def _allows(self, needs: Needs) -> bool:
+        return self._grants is None or first_missing(self._grants, needs) is None
+
+    async def submit(self, name: str, arguments: Sequence[Any], *, actor: str | None = None) -> Any:
+        """See `ClusterPort`."""
+        if name != _CHECKPOINT or not arguments[-1]:  # no effects
+            return await self._node.hooks.submit(name, arguments, actor=actor)
+        group, member, partitions, units = arguments
+        while self._may_work_on(group):
+            result = await self._propose([group, member, partitions, [*map(self._checked, units)]])
+            if isinstance(result, Malformed | LimitExceeded):  # veto rules cannot read an effect
+                if len(units) > 1:
+                    return Rejection("too_costly", "halving it finds the invalid effect")
+                refused = _refused(units[0], result)
+                result = await self._propose([group, member, partitions, [refused]])
+            if isinstance(result, TremulaError):
+                raise Unavailable(result.message())
+            if not (isinstance(result, Rejection) and result.code in _OUTDATED):
+                return result
+        return Rejection("fenced", "the worker has lost its rights")
+
+    def _may_work_on(self, group: str) -> bool:
+        if (rights := self._authorizer.current_rights()) is None:
+            return False
+        need = need_to_deploy(group.removeprefix(GROUP_PREFIX))
+        return rights.grants is None or first_missing(rights.grants, [need]) is None
+
+    def _checked(self, unit: list[Any]) -> list[Any]:
+        """Return the effects of an event, or an operation that refuses them. Hot path."""
+        try:
+            for name, arguments in operations_of(unit):
+                if name not in REQUESTS or not REQUESTS[name].effect:
+                    raise Malformed(f'"{name[:64]}" cannot be an effect')
+                self._authorizer.check(name, arguments)
+        except Overloaded as error:  # this node must catch up to decide
+            raise Unavailable(error.message()) from None
+        except (Forbidden, Malformed, LimitExceeded) as error:
+            return _refused(unit, error)
+        return unit
+
+    async def _propose(self, arguments: list[Any]) -> object:
+        """Send a checkpoint once. It needs no session, because repeating it is safe."""
+        node, authorizer = self._node, self._authorizer
+        meta = authorizer.with_preconditions(authorizer.meta_of(None), _CHECKPOINT, arguments)
+        principal = authorizer.admitted.principal
+        operation = operations.pack(0, 0, _CHECKPOINT, arguments, principal, meta)
+        submit = node.gate.submit if node.gate.is_on else partial(node.submit, is_own=True)
+        with trio.move_on_after(TIMEOUT_S if node.gate.is_on else ATTEMPT_TIMEOUT_S):
+            return await await_callback(partial(submit, operation))
+        raise Unavailable("the checkpoint got no response")
+
+
+def _refused(unit: list[Any], error: TremulaError) -> list[Any]:
+    """Return a unit that makes its event a dead letter with this error."""
+    refused = [*unit]
+    replace_operations(refused, [["hook.refuse", [error.kind, error.message()]]])
+    return refused

@@ -1,0 +1,196 @@
+"""The session of one worker: its messages, its lease, and the life of its hook service.
+
+The worker measures its lease from when it sent a heartbeat, and the node from when that arrived.
+The lease never outlasts that of the service's group membership, and the service leaves its groups
+only once no attempt can still run. So a worker stops before its partitions move.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import trio
+
+from cluster.core.node.node import Node
+from cluster.core.server.caller import Caller
+from cluster.features.handlers.deployer import Deployer
+from cluster.features.handlers.worker_port import WorkerPort
+from hooks.conditions.evaluator import Evaluator
+from hooks.execution.session import lease_clock_ms
+from hooks.workers.runner import WorkerRunner
+from hooks.workers.service import WorkerService
+from tremula.errors import Malformed, NoLeader, Timeout, TremulaError
+from tremula.groups import worker_session as messages
+from tremula.protocol import ERROR, EVENTS, OK
+from tremula.runtime.runner import protocol
+
+_FLUSH_BYTES: Final = 1024 * 1024  # of events; keeps each response far below the client's limit
+_SHARED_LIMITS: Final = (
+    "effects_per_event_max", "effect_steps_max", "effects_bytes_max", "error_bytes_max",
+)  # fmt: skip
+
+
+class WorkerSession:
+    """The stream of one `hooks.attach`. It implements `OpenStream`."""
+
+    def __init__(self, node: Node, caller: Caller, request_id: int, evaluator: Evaluator) -> None:
+        self.principal = caller.principal
+        self.port = WorkerPort(node, caller.authorizer, evaluator)
+        self.ended = trio.Event()
+        self._node = node
+        self._caller = caller
+        self._request_id = request_id
+        self._limits = limits = node.config.limits.hooks
+        self._runner = WorkerRunner(self._send, self.port.redact, limits)
+        self._service: WorkerService | None = None
+        self._outbox: list[Sequence[object]] = []
+        self._outbox_bytes = 0
+        self._has_output = trio.Event()
+        self._lease_ms = limits.member_ttl_ms - limits.lease_margin_ms
+        self._heartbeat_ms = max(1, limits.keepalive_ms // 2)
+        self._stamp: float | None = None  # of the last heartbeat
+        self._heard_ms = lease_clock_ms()  # when that arrived
+        self._granted_ms = 0  # the worker's lease ends no later than this
+        self._draining = trio.Event()
+        self._drain_error: TremulaError | None = None
+        self._closed = trio.Event()
+
+    async def run(self, worker: str, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
+        """Deploy the worker's hooks, and serve it until it has drained or is fenced."""
+        deployer = Deployer(self._node, self._caller.authorizer)
+        handlers, refusals = await deployer.accept(hooks, is_resumed=is_resumed)
+        limits = {name: getattr(self._limits, name) for name in _SHARED_LIMITS}
+        self._send((messages.ATTACHED, self._heartbeat_ms, refusals, limits))
+        if handlers and not self._draining.is_set():
+            node_service = self._node.hooks.runtime.service
+            assert node_service is not None, "requests come after the start"
+            self._service = service = WorkerService(
+                self.port, handlers, self._runner, node_service, worker=worker, owner=self.principal
+            )
+            async with trio.open_nursery() as nursery:
+                await nursery.start(service.run)
+                nursery.start_soon(self._write)
+                nursery.start_soon(self._watch_leases, service)
+                nursery.start_soon(self._fence)
+                async with trio.open_nursery() as working:
+                    working.start_soon(self._report_state, service, deployer)
+                    await self._draining.wait()
+                    working.cancel_scope.cancel()
+                await service.stop()
+                nursery.cancel_scope.cancel()
+        self.close(self._drain_error)
+
+    def receive(self, received: list[Any]) -> None:
+        """Handle the messages of one `hooks.report`. Hot path."""
+        for message in received:
+            match message:
+                case [protocol.DONE, int(call_id), outcome, str(output), *_]:
+                    self._runner.finish(call_id, outcome, output)
+                case [protocol.DONE, int(call_id), outcome]:
+                    self._runner.finish(call_id, outcome, "")
+                case [messages.HEARTBEAT, int(stamp) | float(stamp), *_]:
+                    self._stamp, self._heard_ms = stamp, lease_clock_ms()
+                    self._has_output.set()
+                case [messages.DRAIN, *_]:
+                    self.drain()
+                case [protocol.DONE | messages.HEARTBEAT, *_]:
+                    raise Malformed("expected [7, id, outcome, output] or [heartbeat, stamp]")
+
+    def drain(self, error: TremulaError | None = None) -> None:
+        """Start no more attempts, and end the stream with `error` after the last checkpoint."""
+        if not self._draining.is_set():
+            self._drain_error = error
+            self._draining.set()
+        if self._service is not None:
+            self._service.stop_starting()
+
+    def close(self, error: TremulaError | None) -> None:
+        """Send the last response. The worker may run its attempts until its lease ends."""
+        if not self._closed.is_set():
+            self._flush()
+            self._caller.send(self._request_id, ERROR if error else OK, error and error.to_wire())
+            self._caller.flush()
+            self.end()
+
+    def grant(self, credits: int) -> None:
+        """Ignore credits: the concurrency of its handlers limits this stream."""
+
+    def finish(self, error: TremulaError | None) -> None:
+        """Handle `cancel`, with which the worker says that it has stopped all attempts."""
+        self.close(error)
+        self._runner.abandon_all()
+
+    def end(self) -> None:
+        """End the stream without a response, as when the connection is lost."""
+        self._caller.streams.pop(self._request_id, None)
+        self._closed.set()
+        self.drain()
+
+    async def _fence(self) -> None:
+        """Give up the attempts of a worker that is gone, once it must have stopped them."""
+        await self._closed.wait()
+        await trio.sleep_until((self._granted_ms + self._limits.lease_margin_ms) / 1000)
+        self._runner.abandon_all()
+
+    async def _watch_leases(self, service: WorkerService) -> None:
+        """End the session if the worker is silent, or would be better served by another node."""
+        attached_ms = lease_clock_ms()
+        useful_until_ms = attached_ms + self._lease_ms
+        while True:
+            await trio.sleep(self._heartbeat_ms / 1000)
+            now_ms = lease_clock_ms()
+            if service.needs_membership:
+                useful_until_ms = max(useful_until_ms, service.session.valid_until_ms)
+            else:  # without a group, it has no membership to renew
+                useful_until_ms = now_ms + self._lease_ms
+            if now_ms > max(attached_ms, self._heard_ms) + self._lease_ms:
+                self.close(Timeout(self._lease_ms))
+            elif now_ms > useful_until_ms:
+                self.close(NoLeader())
+            self._has_output.set()  # the membership may have been renewed
+
+    async def _report_state(self, service: WorkerService, deployer: Deployer) -> None:
+        """Tell the worker when it is ready, and which of its hooks get no events."""
+        await service.wait_settled()
+        self._send((messages.READY,))
+        reported: dict[str, str] = {}
+        while True:
+            standby = service.standby()
+            for name in sorted({*reported, *standby}):
+                if reported.get(name) != standby.get(name):
+                    self._send((messages.STANDBY, name, standby.get(name)))
+            reported = standby
+            try:
+                await deployer.take_over_unattended(service.superseded())
+            except TremulaError as error:
+                self.drain(error)
+            await trio.sleep(self._heartbeat_ms / 1000)
+
+    def _send(self, message: Sequence[object], size_bytes: int = 0) -> None:
+        """Queue a message. Those of one turn of the service are sent together. Hot path."""
+        if not self._outbox:
+            self._has_output.set()
+        self._outbox.append(message)
+        self._outbox_bytes += size_bytes
+        if self._outbox_bytes > _FLUSH_BYTES:
+            self._flush()
+
+    async def _write(self) -> None:
+        while True:
+            self._has_output = trio.Event()
+            self._flush()
+            await self._has_output.wait()
+
+    def _flush(self) -> None:
+        outbox, self._outbox, self._outbox_bytes = self._outbox, [], 0
+        if self._closed.is_set():
+            return
+        member_ms = 0 if self._service is None else self._service.session.valid_until_ms
+        until_ms = min(self._heard_ms + self._lease_ms, member_ms)
+        if until_ms > max(self._granted_ms, self._heard_ms):
+            self._granted_ms = until_ms
+            outbox.insert(0, (messages.LEASE, self._stamp, until_ms - self._heard_ms))
+        if outbox:
+            self._caller.send(self._request_id, EVENTS, (0, outbox))
+            self._caller.flush()

@@ -1,0 +1,74 @@
+"""The requests with which workers run hooks, and the sessions of all workers of a node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.core.node.node import Node
+from cluster.core.server import Server
+from cluster.core.server.arguments import check_structure
+from cluster.core.server.caller import Caller
+from cluster.features.handlers.worker_port import OwnerEvaluator
+from cluster.features.handlers.worker_session import WorkerSession
+from hooks.limits import OWNER_HOOKS_MAX
+from tremula.errors import LimitExceeded, Overloaded, Stopping
+
+
+class WorkerSessions:
+    """Admits workers, and drains them when the node stops."""
+
+    def __init__(self, node: Node, server: Server) -> None:
+        self._node = node
+        self._server = server
+        self._sessions: list[WorkerSession] = []  # also those that wait for the end of a lease
+
+    def attach(
+        self,
+        caller: Caller,
+        request_id: int,
+        worker: str,
+        hooks: list[dict[str, Any]],
+        is_resumed: bool | None,
+    ) -> None:
+        """`hooks.attach [worker, hooks, is_resumed]`."""
+        node, limits = self._node, self._node.config.limits.hooks
+        own = [each for each in self._sessions if each.principal == caller.principal]
+        if node.replica.is_stopping:
+            raise Stopping
+        if len(hooks) > OWNER_HOOKS_MAX:
+            raise LimitExceeded("owner_hooks_max", len(hooks), OWNER_HOOKS_MAX)
+        if len(own) >= limits.owner_workers_max:
+            raise Overloaded("the list of this caller's hook workers", limits.owner_workers_max)
+        if len(self._sessions) >= limits.workers_max:
+            raise Overloaded("the node's list of hook workers", limits.workers_max)
+        evaluator = own[0].port.evaluator if own else OwnerEvaluator(node.hooks.evaluator)
+        session = WorkerSession(node, caller, request_id, evaluator)
+        self._sessions.append(session)
+        caller.detach(request_id)
+        caller.streams[request_id] = session
+        self._server.start_task(self._serve, session, worker, hooks, bool(is_resumed))
+
+    async def stop(self) -> None:
+        """Let the workers finish their attempts, and then send them to other nodes."""
+        for session in self._sessions:
+            session.drain(Stopping())
+        while self._sessions:
+            await self._sessions[0].ended.wait()
+
+    async def _serve(
+        self, session: WorkerSession, worker: str, hooks: list[dict[str, Any]], is_resumed: bool
+    ) -> None:
+        try:
+            await session.run(worker, hooks, is_resumed)
+        except Exception as error:  # whatever a worker sends, it ends only its own session
+            session.close(self._server.contain_fault("hooks.attach", error))
+        finally:
+            self._sessions.remove(session)
+            session.ended.set()
+
+
+def report(caller: Caller, request_id: int, messages: list[Any]) -> None:
+    """`hooks.report [request_id, messages]`. The session may have ended."""
+    if isinstance(session := caller.streams.get(request_id), WorkerSession):
+        check_structure(messages)
+        session.receive(messages)

@@ -1,0 +1,113 @@
+"""The handlers that workers have deployed, and their owners.
+
+Their policies are in `registrations`, like those of the nodes. Unlike those, they stay registered
+while nothing runs them, so their events wait.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgpack
+
+from hooks.configuration.definition import group_name
+from hooks.replicated.registration_report import ReportedHandler
+from tremula.values.rejection import Rejection
+
+SINCE: Final = 13  # entry version
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS worker_hooks(
+    name TEXT PRIMARY KEY,
+    owner TEXT NOT NULL,             -- the principal of its workers
+    key_prefixes BLOB NOT NULL,      -- msgpack [prefix, ...]
+    is_reserved INTEGER NOT NULL,
+    is_released INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+"""
+
+
+class WorkerHook(NamedTuple):
+    """A handler that belongs to workers."""
+
+    name: str
+    owner: str
+    pattern: str  # of its active policy
+    key_prefixes: tuple[str, ...]  # see `HandlerDefinition.key_prefixes`
+    is_reserved: bool  # its owner was granted this name explicitly
+    is_released: bool  # another principal or the nodes may take it over
+
+
+def find(connection: apsw.Connection, name: str) -> WorkerHook | None:
+    row: Any = connection.execute(
+        "SELECT owner, policy, key_prefixes, is_reserved, is_released"
+        " FROM worker_hooks JOIN hooks USING(name) WHERE name = ?",
+        (name,),
+    ).fetchone()
+    if row is None:
+        return None
+    owner, policy, key_prefixes, is_reserved, is_released = row
+    return WorkerHook(
+        name=name,
+        owner=owner,
+        pattern=msgpack.unpackb(policy)["pattern"],
+        key_prefixes=tuple(msgpack.unpackb(key_prefixes)),
+        is_reserved=bool(is_reserved),
+        is_released=bool(is_released),
+    )
+
+
+def owners(connection: apsw.Connection) -> dict[str, str]:
+    """Return the owner of each deployed handler, in the order of the names."""
+    rows: Iterable[Any] = connection.execute("SELECT name, owner FROM worker_hooks ORDER BY 1")
+    return dict(rows)
+
+
+def has_workers(connection: apsw.Connection, name: str) -> bool:
+    """Return whether a handler's group has a member."""
+    query = "SELECT 1 FROM group_members JOIN consumer_groups ON id = group_id WHERE name = ?"
+    return connection.execute(f"{query} LIMIT 1", (group_name(name),)).get is not None
+
+
+def refuse_with_workers(connection: apsw.Connection, name: str) -> Rejection | None:
+    """Refuse to forget or release a handler that a worker still runs."""
+    if find(connection, name) is None or not has_workers(connection, name):
+        return None
+    return Rejection("handler_in_use", f'a worker runs handler "{name}": stop it first')
+
+
+def excludes_nodes(connection: apsw.Connection, name: str, pattern: str | None) -> bool:
+    """Return whether a node's handler must leave its name to the workers.
+
+    A worker for jobs may import a module whose hooks are meant for the nodes, and start first. So
+    the nodes take over a hook of the same name and pattern, unless a grant has reserved the name.
+    """
+    found = find(connection, name)
+    if found is None or (found.is_released and pattern is not None):
+        return False
+    return found.is_reserved or found.pattern != pattern
+
+
+def pass_to_node(
+    connection: apsw.Connection, reported: list[ReportedHandler]
+) -> list[ReportedHandler]:
+    """Return the handlers that a node may register, and take their names from the workers."""
+    allowed = []
+    for item in reported:
+        pattern = None if item.policy is None else item.policy["pattern"]
+        if not excludes_nodes(connection, item.name, pattern):
+            delete(connection, item.name)
+            allowed.append(item)
+    return allowed
+
+
+def store(connection: apsw.Connection, hook: WorkerHook) -> None:
+    name, owner, _, key_prefixes, is_reserved, is_released = hook
+    connection.execute(
+        "INSERT OR REPLACE INTO worker_hooks VALUES(?, ?, ?, ?, ?)",
+        (name, owner, msgpack.packb(key_prefixes), is_reserved, is_released),
+    )
+
+
+def delete(connection: apsw.Connection, name: str) -> None:
+    connection.execute("DELETE FROM worker_hooks WHERE name = ?", (name,))

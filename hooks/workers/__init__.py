@@ -1,0 +1,1 @@
+"""Hooks that run in workers: their definitions, and the service and runner of each worker."""

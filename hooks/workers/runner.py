@@ -1,0 +1,103 @@
+"""The runner that sends attempts to a worker. This module does no I/O."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from hooks.attempts.attempt import Attempt
+from hooks.attempts.requests import request_of
+from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
+from hooks.limits import HookLimits
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.limits import within_limits
+from tremula.runtime.calls.outcomes import (
+    Failed,
+    FailureKind,
+    Outcome,
+    Succeeded,
+    outcome_from_wire,
+)
+from tremula.runtime.runner.protocol import RUN, STOP
+
+Redact = Callable[[Delivery], Delivery | None]
+"""Returns the delivery itself, a redacted copy, or None if the worker may not read it at all."""
+Send = Callable[[Sequence[object], int], None]
+"""Queues a message for the worker. It also gets the size of the events in it."""
+
+_UNREADABLE: Final = Failed(
+    "not delivered: the worker lacks the grant to read this event",
+    kind=FailureKind.FILTER,
+    final=True,
+    never_blocks=True,
+)
+_REVEALING: Final = Failed(
+    "effects would inherit the redacted trace of this event: write with context.client instead",
+    final=True,
+)
+
+
+class _Call(NamedTuple):
+    on_end: OnEnd
+    allows_effects: bool
+
+
+class WorkerRunner(Runner):
+    """Runs attempts in one worker, which enforces their timeouts.
+
+    Even a stopped attempt lasts until the worker reports its end, so that no other overlaps it.
+    """
+
+    def __init__(self, send: Send, redact: Redact, limits: HookLimits) -> None:
+        self.redact = redact
+        self._send = send
+        self._limits = limits
+        self._calls: dict[int, _Call] = {}
+        self._last_id = 0
+
+    def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
+        """See `Runner`. Hot path."""
+        shown = tuple(filter(None, map(self.redact, attempt.deliveries)))
+        allows_effects = True
+        if shown != attempt.deliveries:
+            if len(shown) < len(attempt.deliveries):
+                return super().begin(attempt, tasks, on_end)
+            allows_effects = not _hides_trace(attempt.delivery, shown[-1])
+            attempt = replace(attempt, deliveries=shown, traceparent=None)
+        self._last_id = call_id = self._last_id + 1
+        self._calls[call_id] = _Call(on_end, allows_effects)
+        size_bytes = sum([each.event.size_bytes for each in shown])
+        self._send((RUN, call_id, request_of(attempt)), size_bytes)
+        return partial(self._stop, call_id)
+
+    async def execute(self, attempt: Attempt) -> Outcome:
+        """Fail an attempt that `begin` may not send, such as a replay of another team's event."""
+        return _UNREADABLE
+
+    def finish(self, call_id: int, wire: Any, output: str) -> None:
+        """End an attempt with the outcome that the worker has reported. Hot path."""
+        if (call := self._calls.pop(call_id, None)) is None:
+            return
+        try:
+            outcome = outcome_from_wire(wire, output[-self._limits.output_shown_bytes_max :])
+            outcome = outcome and within_limits(outcome, self._limits)
+        except (TypeError, ValueError, LookupError):
+            outcome = Failed("the worker has reported an invalid outcome")
+        if not call.allows_effects and isinstance(outcome, Succeeded) and outcome.effects:
+            outcome = _REVEALING
+        call.on_end(outcome)
+
+    def abandon_all(self) -> None:
+        """End all attempts without an outcome, because the worker no longer runs them."""
+        for call_id in list(self._calls):
+            self.finish(call_id, None, "")
+
+    def _stop(self, call_id: int) -> None:
+        if call_id in self._calls:
+            self._send((STOP, call_id), 0)
+
+
+def _hides_trace(original: Delivery, shown: Delivery) -> bool:
+    event = original.event
+    has_trace = isinstance(event.correlation_id, str) or event.traceparent is not None
+    return has_trace and shown != original

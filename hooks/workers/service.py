@@ -1,0 +1,113 @@
+"""The hook service of one worker.
+
+It is a group member of its own, so it shares partitions with other workers as nodes do, and shares
+no slots or buffers with anyone.
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.execution.registration import Registrar
+from hooks.execution.service import HookService
+from hooks.limits import WORKER_BUFFERED_BYTES_MAX
+from hooks.ports import ClusterPort
+from hooks.replicated import worker_hooks
+from hooks.routing import Decision, Verdict
+from hooks.workers.runner import WorkerRunner
+from tremula.runtime.api.delivery import Delivery
+
+_NAME_LENGTH: Final = 48  # of the part of a member's name that the worker chooses
+
+
+class _Deployed(Registrar):
+    """Registers nothing, because a worker's handlers are deployed before its service starts."""
+
+    async def run(self) -> None:
+        self.is_settled = True
+        self._on_change()
+
+
+class WorkerService(HookService):
+    """Runs the handlers of one worker while they belong to its principal, `owner`."""
+
+    _registrar_class = _Deployed
+
+    def __init__(
+        self,
+        port: ClusterPort,
+        handlers: Sequence[HandlerDefinition],
+        runner: WorkerRunner,
+        parent: HookService,
+        *,
+        worker: str,
+        owner: str,
+    ) -> None:
+        self._owner = owner
+        self._redact = runner.redact
+        self._siblings = parent.worker_services
+        name = re.sub(r"[^A-Za-z0-9._-]", "-", worker[:_NAME_LENGTH])
+        buffered_bytes = min(parent.limits.buffered_bytes_max, WORKER_BUFFERED_BYTES_MAX)
+        super().__init__(
+            port,
+            handlers,
+            {HandlerType.IN_PROCESS: runner},
+            boot_id=f"{name}.{int(port.random() * 2**32):08x}",
+            limits=replace(parent.limits, buffered_bytes_max=buffered_bytes),
+            history=parent.history,
+        )
+        self._workers.retire()  # jobs that a handler submitted on the nodes are not for a worker
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        self._siblings.append(self)
+        try:
+            await super().run(task_status=task_status)
+        finally:
+            self._siblings.remove(self)
+
+    def stop_starting(self) -> None:
+        """Start no attempt between now and the call of `stop`."""
+        self._stopping = True
+
+    @property
+    def needs_membership(self) -> bool:
+        """Whether it should be a member of some group by now."""
+        return any(lane.is_wanted and not (lane.problem or lane.delay) for lane in self.lanes)
+
+    def standby(self) -> dict[str, str]:
+        """Return the reason for each handler that gets no events."""
+        reasons = {lane.name: lane.problem or lane.delay for lane in self.lanes}
+        gone = "it was forgotten, or taken over by the nodes or a worker with other rights"
+        return {
+            handler.name: reason
+            for handler in self._own_handlers
+            if (reason := reasons.get(handler.name, gone))
+        }
+
+    def superseded(self) -> list[HandlerDefinition]:
+        """Return the handlers that run again only if they are deployed again."""
+        wanted = {lane.name for lane in self.lanes if lane.is_wanted}
+        return [handler for handler in self._own_handlers if handler.name not in wanted]
+
+    def _collect_handlers(self) -> tuple[HandlerDefinition, ...]:
+        return tuple(filter(self._is_own, self._own_handlers))
+
+    def _is_own(self, handler: HandlerDefinition) -> bool:
+        found = worker_hooks.find(self.port.connection, handler.name)
+        if found is None or found.is_released:
+            return False
+        return found.owner == self._owner and found.key_prefixes == handler.key_prefixes
+
+    def _decide_filter(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
+        """Show a filter only what the worker may read. The runner fails any other event."""
+        shown = self._redact(delivery)
+        return Decision(Verdict.MATCH) if shown is None else self._filters.decide(handler, shown)
+
+    def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
+        """Wait for a predecessor's progress instead if its filter could reveal hidden data."""
+        is_whole = self._redact(delivery) is delivery
+        return super()._decide_awaited(handler, delivery) if is_whole else Decision(Verdict.MATCH)
