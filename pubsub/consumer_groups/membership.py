@@ -58,7 +58,12 @@ REASSIGNED_PARTITIONS_MAX: Final = 4_096
 
 
 def join(
-    apply: Apply, group: Any, member: Any, ttl_ms: Any, predecessor: Any = None
+    apply: Apply,
+    group: Any,
+    member: Any,
+    ttl_ms: Any,
+    predecessor: Any = None,
+    if_absent: Any = None,
 ) -> int | Rejection:
     """Add `member` to a group, and return the deadline of its session.
 
@@ -85,6 +90,8 @@ def join(
         _leave_all_now(apply, member)
         row = tables.load_group(apply.connection, group) or row  # leaving issues tokens
     others = _members(apply.connection, row.id)
+    if if_absent is True and member in others:
+        return Rejection("already_joined", f'group "{group}" already has a member "{member}"')
     if member not in others and len(others) >= MEMBERS_MAX:
         return Rejection("limit_exceeded", f"a group has at most {MEMBERS_MAX} members")
     deadline_ms = apply.elapsed_ms + int(ttl_ms)

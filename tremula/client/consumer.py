@@ -76,6 +76,7 @@ class Consumer:
         self.member = member or (
             f"client-{requesting.random.getrandbits(48):012x}{requesting.dispatcher.member_suffix}"
         )
+        self._checks_name = bool(member)  # until the first join
         self.lost = 0  # how often the session was lost
         # the error that ended the program's block, if known
         self.ended_by: BaseException | None = None
@@ -283,14 +284,6 @@ class Consumer:
         is_full = self._intake is not None and self._intake.is_full
         return self._last if is_full and self._last is self._waited_after else None
 
-    def _is_name_taken(self, members: list[dict[str, Any]]) -> bool:
-        """Check the group's members, and this client's consumers, which may not have joined yet."""
-        return any(each["member"] == self.member for each in members) or any(
-            (each.group, each.member) == (self.group, self.member)
-            for each in self._requesting.consumers
-            if each is not self and not each.is_closed
-        )
-
     def _warn_of_lost_session(self) -> None:
         if self._warnings is not None and not self._closed:
             log.warning(
@@ -318,9 +311,11 @@ class Consumer:
         self._warnings = ConsumerWarnings(self._requesting, self.group)
         self._warnings.record_losses(settings.get("lost", 0))
         if settings.get("mode") == COMPETING:
+            self._checks_name = False  # each event still goes to one consumer
             leased = leased_events(self._prefetch, settings["settings"])
             return CompetingIntake(self._requesting, self, leased)
-        if self._is_name_taken(settings.get("members", [])):
+        if any(each["member"] == self.member for each in settings.get("members", [])):
+            self._checks_name = False
             self._warnings.report_shared_name(self.member)
         prefetch = self._prefetch or PREFETCH_PARTITIONED
         stores_failures = bool(settings.get("tells_failures"))
@@ -338,12 +333,26 @@ class Consumer:
         self._session_lost = trio.Event()
         self._loss_error = None
         sent_at = trio.current_time()
-        response, _ = await self.submit("group.join", [self.group, self.member, self._ttl_ms])
+        response = await self._submit_join()
         if isinstance(response, TremulaError):
             return response
         self._clock_offset_s = (response - self._ttl_ms) / 1000 - trio.current_time()
         self._renew(sent_at)
         return None
+
+    async def _submit_join(self) -> Any:
+        """Join, and report a consumer that has taken the name since the group was described."""
+        arguments = [self.group, self.member, self._ttl_ms]
+        if self._checks_name and self._warnings is not None:
+            self._checks_name = False
+            response, is_certain = await self.submit("group.join", [*arguments, None, True])
+            if not isinstance(response, TremulaError):
+                return response
+            # Any other error may come from a cluster that does not know `if_absent` yet.
+            if response.code == "already_joined" and is_certain:
+                self._warnings.report_shared_name(self.member)
+        response, _ = await self.submit("group.join", arguments)
+        return response
 
     async def _send_keepalives(self) -> None:
         """Send keepalives until the session is lost."""

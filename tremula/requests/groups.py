@@ -82,13 +82,19 @@ def group_remove(group: str) -> Done:
     revocable=True,
     guard="group",
     also="session",
+    arguments_since=(13,),
 )
 def group_join(
-    group: str, member: str, ttl_ms: Count, predecessor: str | None = None
+    group: str,
+    member: str,
+    ttl_ms: Count,
+    predecessor: str | None = None,
+    if_absent: bool | None = None,
 ) -> t.Deadline:
     """Join a group, optionally as the successor of another member. Use a new member name for each
     process: an existing name takes over its holder's work. A predecessor keeps its partitions until
-    it releases them, and gets no new ones."""
+    it releases them, and gets no new ones. With `if_absent`, an existing name is rejected with
+    `already_joined`."""
 
 
 @Request(

@@ -85,7 +85,9 @@ async def test_unacked_events_go_to_the_next_member(mode: str) -> None:
 
 
 @MODES
-async def test_a_lost_session_invalidates_in_flight_deliveries(mode: str) -> None:
+async def test_a_lost_session_invalidates_in_flight_deliveries(
+    mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
     """The ack is fenced. The consumer rejoins and the event is redelivered."""
     async with cluster_with_group(mode, 3) as (_, client):
         consumer = client.group("g").consume(auto_ack=False, ttl_ms=600)
@@ -94,6 +96,7 @@ async def test_a_lost_session_invalidates_in_flight_deliveries(mode: str) -> Non
             await client.request("group.leave", [consumer.member])
             await until(lambda: consumer.lost == 1)
             assert not delivery.is_valid
+            assert "lost its session" in caplog.text
             with pytest.raises(Fenced):
                 await delivery.ack()
             again = [await anext(consumer) for _ in range(3)]
@@ -454,6 +457,7 @@ async def test_a_shared_member_name_is_reported(caplog: pytest.LogCaptureFixture
             assert not caplog.messages
             async with other.group("g").consume("m"):
                 await until(lambda: "already has a member m" in caplog.text)
+        # Both describe the group before either joins.
         async with client.group("g").consume("n"), client.group("g").consume("n"):
             await until(lambda: "already has a member n" in caplog.text)
 
@@ -475,3 +479,19 @@ async def test_a_stall_at_the_prefetch_limit_is_reported(
         for delivery in held:
             await delivery.ack()
     assert len(caplog.messages) == 1
+
+
+async def test_waiting_acknowledgements_are_reported(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The group has no space for another dead letter."""
+    monkeypatch.setattr("tremula.client.consumer_warnings.CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("pubsub.consumer_groups.checkpoint.DEAD_LETTERS_MAX", 0)
+    async with (
+        cluster_with_group("partitioned", 1) as (_, client),
+        client.group("g").consume() as consumer,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon((await anext(consumer)).dead_letter, "invalid")
+        await until(lambda: "acknowledgements are waiting" in caplog.text)
+        monkeypatch.undo()
