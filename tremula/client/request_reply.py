@@ -14,15 +14,17 @@ change or a node failure.
 
 from __future__ import annotations
 
-from typing import Final, Unpack
+from typing import Any, Final, Unpack
 
 from tremula.client import effects
 from tremula.client.connector import log
-from tremula.client.publishing import trace_of
+from tremula.client.publishing import trace_of, with_defaults
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, wait_for
 from tremula.client.results import Event, Reply
 from tremula.errors import Malformed
 from tremula.limits.events import REPLY_MS_MAX
+from tremula.runtime.tasks import tracing
+from tremula.values.traceparent import normalized
 from tremula.values.units import Duration
 
 REPLY_MARGIN_MS: Final = 10_000
@@ -47,6 +49,8 @@ class RequestOptions(TimeoutOptions, total=False):
 
 class RequestReply(Requesting):
     """The client's methods for request and reply."""
+
+    _trace: list[Any] | None  # the defaults of a view
 
     async def emit(
         self,
@@ -126,4 +130,6 @@ class RequestReply(Requesting):
         """Reply to a request, given as an event or ID. Return False if it has a reply or
         expired."""
         effect = effects.respond(request, payload, content_type=content_type, headers=headers)
-        return bool(await self.request(*effect, **wait))
+        traceparent = tracing.current() or normalized(getattr(request, "traceparent", None))
+        trace = with_defaults(self._trace, trace_of(traceparent=traceparent))
+        return bool(await self.request(*effect, trace=trace, **wait))

@@ -154,3 +154,15 @@ async def test_other_payloads_than_bytes_and_text_are_json() -> None:
         for wrong in ({1, 2}, float("nan"), {"a": b""}):
             with pytest.raises(Malformed):
                 await client.publish_later("t", wrong, delay="1h")
+
+
+async def test_a_reply_continues_the_trace_of_its_request() -> None:
+    """Unless the responder has a context of its own. The event of an override shows which it is."""
+    requested, own = (f"00-{digit * 32}-{digit * 16}-01" for digit in "12")
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        revision = await client.emit("prices.get", b"", traceparent=requested)
+        [request] = (await client.read_events(revision)).events
+        for responder in (client, client.with_meta(traceparent=own)):
+            await responder.breaking_glass("test").respond(request, b"1")
+        page = await client.read_events(revision, pattern="hooks.veto.overridden")
+    assert [event.traceparent for event in page.events] == [requested, own]
