@@ -77,6 +77,8 @@ RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 TRACE_TEXT_MAX: Final = 256  # characters of an id; a W3C traceparent has 55
 INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit
 CHUNK_BYTES_MAX: Final = 64 * 1024  # the most that one receive adds to a buffer
+FORWARDED_PATH: Final = "tremula-path"
+"""The header of a forwarded event, and the start of a forwarded write's causation id."""
 INTERNAL_KEY_PREFIX: Final = "tremula/"
 """The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""
 

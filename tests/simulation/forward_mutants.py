@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from cluster.features.forwarding import handler, plan
+from cluster.features.forwarding import handler, plan, target
 from cluster.features.forwarding.plan import ForwardPosition
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
@@ -27,7 +27,7 @@ def a_forward_doubles_after_a_crash(patch: pytest.MonkeyPatch) -> None:
 
 def a_late_request_still_counts(patch: pytest.MonkeyPatch) -> None:
     """A transaction commits even if the position has moved since it was read."""
-    patch.setattr(handler, "compare", lambda *_: effects.compare("nobody", "mod_revision", "=", 0))
+    patch.setattr(target, "compare", lambda *_: effects.compare("nobody", "mod_revision", "=", 0))
 
 
 FORWARD_MUTANTS = [

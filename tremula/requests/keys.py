@@ -82,14 +82,19 @@ def batch(items: list[Operation]) -> t.BatchResult:
     effect=True,
     nests="branches",
     vetoed=ALL_EFFECTS,
+    arguments_since=(13,),
 )
 def txn(
-    compares: list[t.Compare], success: list[Operation], failure: list[Operation] | None = None
+    compares: list[t.Compare],
+    success: list[Operation],
+    failure: list[Operation] | None = None,
+    traceparents: list[str | None] | None = None,
 ) -> t.TxnResult:
     """Run `success` if all comparisons hold, and otherwise `failure`, atomically. An item is a
     request name followed by its arguments: `put`, `delete`, `publish`, `publish_later`, `emit`,
     `respond`, `job.submit`, `workflow.signal`, `get`, or `range`, which returns `[rows, more]`.
-    A `lock` comparison with `=` is true while that token holds the lock."""
+    A `lock` comparison with `=` is true while that token holds the lock. `traceparents` gives each
+    item of `success` a trace context of its own."""
 
 
 @Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)

@@ -41,6 +41,7 @@ from cluster.core.machine.publishing import (
     publish_later,
     publish_plain,
 )
+from tremula.events.event import Meta, compress_meta, expand_meta
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
@@ -55,6 +56,7 @@ from tremula.limits.keys import (
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+from tremula.values.traceparent import normalized
 
 BOUNDED_SINCE: Final = 4
 """The entry version from which rows are limited, and not only the bytes of the result."""
@@ -90,17 +92,21 @@ def batch(apply: ApplyContext, items: Any) -> list[int] | Rejection:
     return apply.atomically(write) if _may_be_rejected(items) else write()
 
 
-def txn(apply: ApplyContext, compares: Any, thens: Any, elses: Any = None) -> list[Any] | Rejection:
-    """`txn [compares, thens, elses]` -> [succeeded, [result of each item of that branch]]."""
+def txn(
+    apply: ApplyContext, compares: Any, thens: Any, elses: Any = None, traceparents: Any = None
+) -> list[Any] | Rejection:
+    """`txn [compares, thens, elses, traceparents]` -> [succeeded, [result of each item run]]."""
     elses = elses if elses is not None else []
     known = _txn_items(apply.version)
     is_long = thens.__class__ is list and BULK_ITEMS_MIN <= len(thens) <= BATCH_OPERATIONS_MAX
-    if events := leading_events(thens, apply.version) if is_long else []:  # as from an outbox
+    events = leading_events(thens, apply.version) if is_long and traceparents is None else []
+    if events:  # as from an outbox
         thens = thens[len(events) :]
     problem = (
         _compares_problem(apply, compares)
         or _items_problem(apply, thens, "txn", known, empty=True)
         or _items_problem(apply, elses, "txn", known, empty=True)
+        or _traceparents_problem(traceparents, thens)
     )
     if problem is not None:
         return problem
@@ -112,18 +118,40 @@ def txn(apply: ApplyContext, compares: Any, thens: Any, elses: Any = None) -> li
             f"txn: its compares read more than {TXN_COMPARED_BYTES_MAX} bytes of values",
         )
     items = thens if succeeded else elses
+    meta = apply.meta
 
     def run() -> list[Any] | Rejection:
         first, count = publish_plain(apply, events) if events and succeeded else (0, 0)
         results: list[Any] = list(range(first, first + count))
-        for name, *args in items:
+        for number, (name, *args) in enumerate(items):
+            if traceparents and succeeded:
+                apply.meta = _with_traceparent(meta, traceparents[number])
             result = known[name].run(apply, budget, args)
             if result.__class__ is Rejection:
                 return result
             results.append(result)
         return [succeeded, results]
 
-    return apply.atomically(run) if _may_be_rejected(items) else run()
+    apply.compared_keys.update(map(itemgetter(0), compares))
+    result = apply.atomically(run) if _may_be_rejected(items) else run()
+    apply.compared_keys.clear()
+    apply.meta = meta
+    return result
+
+
+def _traceparents_problem(traceparents: Any, items: list[Any]) -> Rejection | None:
+    if traceparents is None:
+        return None
+    if traceparents.__class__ is not list or len(traceparents) != len(items):
+        return malformed("txn: expected one traceparent, or nil, for each item of success")
+    if any(each != normalized(each) for each in traceparents):
+        return malformed("txn: a traceparent is 00-<32 hex digits>-<16 hex digits>-<2 hex digits>")
+    return None
+
+
+def _with_traceparent(meta: Meta | None, traceparent: str | None) -> Meta | None:
+    actor, correlation_id, causation_id, hops, default = expand_meta(meta)
+    return compress_meta(actor, correlation_id, causation_id, hops, traceparent or default)
 
 
 class _Budget:

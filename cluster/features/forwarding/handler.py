@@ -8,8 +8,8 @@ therefore applied twice, however long after a lost response it is retried.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from ssl import SSLContext
 from typing import Any, Final, NamedTuple
@@ -21,17 +21,20 @@ from cluster.core.net.network import TcpNetwork
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.conflicts import ConflictDetector
 from cluster.features.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
+from cluster.features.forwarding.target import Target, retry_target_errors
 from hooks.configuration.definition import group_name
 from tremula.client import Client, ClientOptions
 from tremula.client.client import make_client
 from tremula.client.connector import parse_endpoints
-from tremula.effects import compare, put
 from tremula.errors import Compacted, Rejected, TremulaError
+from tremula.events.addressing import ADDRESSED
 from tremula.events.ancestry import ancestors_of, origin_of
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext
 from tremula.net.tls import client_context
+from tremula.protocol import LOCAL, prefix_range
 from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import TRIGGER_TOPIC, Delivery, to_delivery
 from tremula.runtime.api.exceptions import TryAgain
 from tremula.values.encoding import decode_secret
 
@@ -39,6 +42,7 @@ ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
 _TARGET: Final = (
     "target_cluster", "target_token_file", "target_ca", "target_certificate", "target_key",
 )  # fmt: skip
+_ROUTE_TTL_MS: Final = 24 * 3_600_000  # a route counts for this long after its last use
 PAGE_KEYS: Final = 256  # keys per copied page; a node may allow far fewer operations than our limit
 
 
@@ -64,11 +68,11 @@ class Forwarder:
         """Send the attempt's deliveries that the target does not have yet."""
         client = await self._client_of(settings)
         name = _position_key(context.cluster_id, context.handler)
-        with _retry_target_errors():
+        with retry_target_errors():
             position = ForwardPosition.of(name, await client.get(name))
             if not position.revision:
                 position = await _inherited_position(client, context)
-        target = _Target(client, name, position)
+        target = Target(client, name, position, context.log)
         if (target_id := client.cluster_id) is None:
             raise ConnectionError("the connection to the other cluster broke")
         prefix: str | None = settings["keys"]
@@ -78,9 +82,11 @@ class Forwarder:
             await _follow_restore(context, target)
         await self._report_second_routes(context, client, target_id)
         if prefix is not None:
-            await _mirror(context, prefix, target, target_id, self._wall_ms, self._page_keys)
+            batch = plan.unforwarded(context.deliveries, position)
+            batch = await _with_rest_of_entry(context, batch)
+            await _mirror(context, batch, prefix, target, target_id, self._wall_ms, self._page_keys)
             if not copies_all:  # The copy has replaced these deliveries.
-                self._report_conflicts(context, prefix, position, target_id)
+                self._report_conflicts(context, batch, prefix, target_id)
             return
         await target.apply_items(
             plan.publish_item(each, context.cluster_id, target_id, settings["target_topic"])
@@ -88,11 +94,10 @@ class Forwarder:
         )
 
     def _report_conflicts(
-        self, context: HookContext, prefix: str, start: ForwardPosition, target_id: str
+        self, context: HookContext, batch: list[Delivery], prefix: str, target_id: str
     ) -> None:
         detector = self._conflicts.setdefault(context.handler, ConflictDetector())
-        processed = plan.unforwarded(context.deliveries, start)
-        changes = [each for each in processed if plan.is_mirrored(each, prefix)]
+        changes = [each for each in batch if plan.is_mirrored(each, prefix)]
         for key in detector.record(changes, target_id, self._wall_ms()):
             context.log.warning(
                 "both clusters changed a key concurrently, and may now differ: write it again",
@@ -102,23 +107,30 @@ class Forwarder:
     async def _report_second_routes(
         self, context: HookContext, client: Client, target_id: str
     ) -> None:
-        """Warn once a minute about relaying for a cluster that also forwards to the target."""
+        """Warn once a minute about relaying for a cluster that has another route to the target.
+
+        Each relay leaves a key beside the positions of that cluster, where the others find it.
+        """
         relayed = self._relayed.setdefault(context.handler, RateLimitedCounters())
         for cluster_id in plan.relayed_clusters(context.deliveries, target_id):
             relayed.record(cluster_id)
         for source, _ in relayed.due(trio.current_time()):
             # Forwarding must not depend on this: the token may cover only our own positions.
             with suppress(TremulaError):
-                found = await client.range(prefix=f"{POSITION_PREFIX}{source}/", limit=1)
-                if found.entries:
+                routes = f"{POSITION_PREFIX}{source}/"
+                own = f"{routes}via/{context.cluster_id}"
+                await client.put(own, b"", ttl_ms=_ROUTE_TTL_MS)
+                found = await client.range(*prefix_range(routes), limit=2)
+                others = [entry.key for entry in found.entries if entry.key != own]
+                if others:
                     context.log.warning(
                         "relayed changes may reach the other cluster twice, because their source"
-                        " also forwards to it: give each change one route",
-                        other_route=found.entries[0].key,
+                        " has another route to it: give each change one route",
+                        other_route=others[0],
                     )
 
 
-async def _follow_restore(context: HookContext, target: _Target) -> None:
+async def _follow_restore(context: HookContext, target: Target) -> None:
     """Return to the position that the target was restored with, to send what it has lost.
 
     Writing the position again records that this is done, so it must follow the seek.
@@ -232,43 +244,38 @@ async def _cancellable_nursery(*, task_status: trio.TaskStatus[trio.Nursery]) ->
         await trio.sleep_forever()
 
 
-class _Target:
-    """The target cluster, and one handler's position in it."""
-
-    def __init__(self, client: Client, name: str, position: ForwardPosition) -> None:
-        self.client = client
-        self.position = position
-        self._name = name
-
-    async def apply_items(self, items: Iterable[Item]) -> None:
-        """Apply the items to the target, advancing the position with each transaction."""
-        for step in plan.plan_steps(items):
-            await self.commit_step(step, ForwardPosition(step.done))
-
-    async def commit_step(self, step: Step, position: ForwardPosition) -> None:
-        """Commit a step with its new position, unless another writer has moved the position."""
-        unchanged = [compare(self._name, "mod_revision", "=", self.position.revision)]
-        then = [*step.effects, put(self._name, position.text)]
-        with _retry_target_errors():
-            result = await self.client.with_meta(causation_id=step.cause).txn(unchanged, then)
-        if not result.succeeded:
-            raise RuntimeError(f"{self._name} has changed meanwhile: another node forwards as well")
-        self.position = position._replace(revision=result.results[-1])
-
-
-@contextmanager
-def _retry_target_errors() -> Iterator[None]:
-    """Convert errors from the target cluster to TryAgain, since they are not bugs here."""
-    try:
-        yield
-    except TremulaError as error:
-        raise TryAgain(f"the other cluster: {error}") from error
+async def _with_rest_of_entry(context: HookContext, batch: list[Delivery]) -> list[Delivery]:
+    """Add the key changes up to the end of the last log entry, since a batch may end inside a
+    transaction. When they are delivered, the position has passed them."""
+    if not batch or batch[-1].replayed or batch[-1].triggered:
+        return batch
+    last = batch[-1].event
+    deliveries = list(batch)
+    revision = last.revision + 1
+    limit = 1  # usually the entry has ended
+    while True:
+        try:
+            page = await context.client.read_events(revision, limit=limit, level=LOCAL)
+        except Compacted as error:  # retention has removed events of other topics
+            context.log.warning("a transaction may be mirrored in parts", reason=str(error))
+            return deliveries
+        for event in page.events:
+            # No transaction contains a trigger or a replay, and the position must not pass one.
+            if event.log_index != last.log_index or event.topic in (TRIGGER_TOPIC, *ADDRESSED):
+                return deliveries
+            if event.topic in plan.KEY_TOPICS:
+                deliveries.append(to_delivery(event))
+        if not page.events:
+            return deliveries
+        revision = page.events[-1].revision + 1
+        limit = PAGE_KEYS
 
 
 async def _mirror(
     context: HookContext,
+    batch: list[Delivery],
     prefix: str,
-    target: _Target,
+    target: Target,
     target_id: str,
     wall_ms: Callable[[], int],
     page_keys: int,
@@ -277,7 +284,7 @@ async def _mirror(
     if target.position.revision == 0 or target.position.copied is not None:
         await _copy(context, prefix, target, wall_ms, page_keys)
     items: list[Item] = []
-    for each in plan.unforwarded(context.deliveries, target.position):
+    for each in plan.unforwarded(batch, target.position):
         if each.triggered:
             await target.apply_items(items)
             items = []
@@ -294,12 +301,19 @@ async def _mirror(
         key = str(each.event.key)
         read = {} if plan.has_new_state(each) else {key: await context.client.get(key)}
         effect = plan.mirror_effect(each, read, wall_ms())
-        items.append(Item(each.revision, effect, " ".join([*path, context.cluster_id])))
+        item = Item(
+            each.revision,
+            effect,
+            path=" ".join([*path, context.cluster_id]),
+            traceparent=each.event.traceparent,
+            log_index=None if each.replayed else each.event.log_index,
+        )
+        items.append(item)
     await target.apply_items(items)
 
 
 async def _copy(
-    context: HookContext, prefix: str, target: _Target, wall_ms: Callable[[], int], page_keys: int
+    context: HookContext, prefix: str, target: Target, wall_ms: Callable[[], int], page_keys: int
 ) -> None:
     """Copy the keys that are missing or different in the target, page by page.
 
@@ -314,7 +328,7 @@ async def _copy(
         more, target_entries, last = page.more, {}, copied
         if page.entries:
             last = page.entries[-1].key
-            with _retry_target_errors():
+            with retry_target_errors():
                 found = await target.client.range(page.entries[0].key, f"{last}\0", limit=page_keys)
             target_entries = {each.key: each for each in found.entries}
         writes = plan.missing_effects(page.entries, target_entries, wall_ms())

@@ -12,7 +12,8 @@ This module is pure and does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from hooks.capture import NONE
@@ -28,23 +29,26 @@ from tremula.events.event import (
     Event,
 )
 from tremula.limits.keys import HEADERS_MAX, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX
-from tremula.protocol import INTERNAL_KEY_PREFIX, REPLY_UNTIL
+from tremula.protocol import FORWARDED_PATH, INTERNAL_KEY_PREFIX, REPLY_UNTIL
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import TryAgain
+from tremula.values.traceparent import normalized
 
 POSITION_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""
 CLOSED: Final = "closed"
 """A position value that stops forwarding, because the target site has taken over."""
 ORIGIN: Final = "tremula-origin"
-PATH: Final = "tremula-path"
+PATH: Final = FORWARDED_PATH
 STEP_BYTES_MAX: Final = REQUEST_BYTES_MAX // 2  # a step may exceed this by one item
+STEP_ITEMS: Final = 999  # with the position, what a node accepts by default
 # tolerance for a key's expiry time in the target, due to latency
 _EXPIRY_TOLERANCE_MS: Final = 1_000
 
 _WRITTEN, _DELETED, _EXPIRED = (
     SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)
 )
+KEY_TOPICS: Final = (_WRITTEN, _DELETED, _EXPIRED)
 
 
 class Closed(TryAgain):
@@ -85,6 +89,8 @@ class Item(NamedTuple):
     revision: int
     effect: Effect | None  # None if there is nothing to send
     path: str = ""  # the clusters passed through, unless the effect itself lists them
+    traceparent: str | None = None
+    log_index: int | None = None  # items with the same one may be one transaction
 
 
 class Step(NamedTuple):
@@ -93,6 +99,8 @@ class Step(NamedTuple):
     effects: list[Effect]
     path: str
     done: int
+    traceparents: Sequence[str | None] = ()  # of each effect
+    is_partial: bool = False  # it may end inside a transaction of the source
 
     @property
     def cause(self) -> str:
@@ -105,24 +113,48 @@ def unforwarded(deliveries: Iterable[Delivery], position: ForwardPosition) -> li
     return [each for each in deliveries if each.revision > position.done]
 
 
-def plan_steps(items: Iterable[Item]) -> list[Step]:
+def plan_steps(items: Iterable[Item], items_max: int = STEP_ITEMS) -> list[Step]:
     """Group items, in order, into as few transactions as possible.
 
     Each transaction has a single path and a limited size. Items without an effect need no
     transaction, because skipping them again later is harmless.
     """
-    found: list[Step] = []
-    size = 0
-    for revision, effect, path in items:
-        if effect is None:
-            continue
-        if not found or path != found[-1].path or size > STEP_BYTES_MAX:
-            found.append(Step([], path, revision))
-            size = 0
-        found[-1].effects.append(effect)
-        found[-1] = found[-1]._replace(done=revision)
-        size += effect.size_bytes
-    return found
+    steps = []
+    sent = (item for item in items if item.effect is not None)
+    for path, of_path in groupby(sent, lambda item: item.path):
+        rest = list(of_path)
+        while rest:
+            count = _step_length(rest, items_max)
+            taken = rest[:count]
+            step = Step(
+                effects=[item.effect for item in taken if item.effect is not None],
+                path=path,
+                done=taken[-1].revision,
+                traceparents=[normalized(item.traceparent) for item in taken],
+                is_partial=not _can_end_before(rest, count),
+            )
+            steps.append(step)
+            del rest[:count]
+    return steps
+
+
+def _step_length(items: list[Item], items_max: int) -> int:
+    """Return how many items fit into a step, if possible without dividing a log entry."""
+    count = size = whole = 0
+    for item in items[:items_max]:
+        if size > STEP_BYTES_MAX:
+            break
+        count += 1
+        size += 0 if item.effect is None else item.effect.size_bytes
+        if _can_end_before(items, count):
+            whole = count
+    return whole or count
+
+
+def _can_end_before(items: list[Item], index: int) -> bool:
+    if index == len(items) or items[index].log_index is None:
+        return True
+    return items[index].log_index != items[index - 1].log_index
 
 
 def publish_item(
@@ -159,7 +191,7 @@ def publish_item(
         message_id=None if delivery.replayed else origin,
         schema_version=None if event.is_system else event.schema_version,
     )
-    return Item(delivery.revision, effect, "" if fits else by)
+    return Item(delivery.revision, effect, "" if fits else by, event.traceparent)
 
 
 def has_passed(path: Iterable[str], cluster_id: str) -> bool:

@@ -146,6 +146,9 @@ class RemoteClient(NamedTuple):
     async def get(self, key: str) -> Entry | None:
         return await self.remote.request(lambda: self.remote.keys.get(key))
 
+    async def put(self, key: str, value: bytes, ttl_ms: int) -> int:
+        return await self.remote.request(lambda: self.remote.put(key, value, ttl_ms))
+
     async def range(self, start: str, end: str, limit: int) -> Page:
         return await self.remote.request(lambda: self.remote.range(start, end, limit))
 

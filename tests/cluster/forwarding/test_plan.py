@@ -266,3 +266,13 @@ def test_nothing_returns_to_a_restored_origin() -> None:
     west = ClusterId.of("west", [("old-west", 10, 20)])
     assert plan.publish_item(delivery, "east", west, None).effect is None
     assert plan.publish_item(delivery, "east", "west", None).effect is not None
+
+
+def test_a_step_ends_between_log_entries() -> None:
+    """Only an entry that exceeds a whole step is divided."""
+    effect = Effect("put", ("k", b""))
+    indexes = [1, 1, 2, 2, 3, 3, 3, 3]
+    items = [Item(revision, effect, log_index=index) for revision, index in enumerate(indexes, 1)]
+    steps = plan.plan_steps(items, items_max=3)
+    assert [step.done for step in steps] == [2, 4, 7, 8]
+    assert [step.done for step in steps if step.is_partial] == [7]
