@@ -276,17 +276,15 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     ) -> AsyncGenerator[Entry, None]:
         """Yield all keys with `prefix` in order.
 
-        Keys are read page by page, so concurrent writes may be included.
+        Keys are read page by page. If concurrent writes make the pages inconsistent, it logs a
+        warning.
         """
-        after, more = None, True
-        while more:
-            page = await self.range(
-                prefix=prefix, after=after, keys_only=keys_only, level=level, **wait
-            )
+        from tremula.client.scans import Scan
+
+        scan = Scan(self, prefix_range(prefix), level=level, **wait)
+        while (page := await scan.next_page(keys_only=keys_only)) is not None:
             for entry in page.entries:
                 yield entry
-                after = entry.key
-            more = page.more
 
     async def count(
         self,

@@ -15,9 +15,10 @@ from tremula.client import effects
 from tremula.client.backfill import Backfill, drop
 from tremula.client.drivers import CALLING_BACK
 from tremula.client.indexes import READY, Index, Layout, Record, Schema, UniqueViolation, Violation
-from tremula.client.optimistic import Transaction, read_keys, read_page, transact
+from tremula.client.optimistic import Transaction, read_keys, transact
 from tremula.client.requesting import Requesting, raises_malformed
-from tremula.client.results import Entry
+from tremula.client.results import Entry, Page
+from tremula.client.scans import Scan
 from tremula.client.tuples import END, Key, Subspace
 from tremula.errors import Rejected
 from tremula.protocol import prefix_range
@@ -85,7 +86,9 @@ class Collection:
     async def lookup(self, index: str, value: Key) -> list[Record]:
         """Return the records that have exactly this value in an index, ordered by id."""
         prefix = self._layout.space["index", index].pack(value) + END
-        return [record async for record in self._scan(index, prefix_range(prefix))]
+        # No record can move within one value.
+        scan = Scan(self._client, prefix_range(prefix), is_checked=False)
+        return [record async for record in self._scan(index, scan)]
 
     def scan(
         self, index: str | None = None, *, prefix: Key = (), start: Key = (), end: Key = ()
@@ -93,10 +96,11 @@ class Collection:
         """Yield records in the order of an index, or else of their ids.
 
         `prefix` fixes the leading elements. The remaining ones run from `start` up to but excluding
-        `end`. Records are read page by page, so concurrent writes may be included.
+        `end`. Records are read page by page. If concurrent writes make the pages inconsistent,
+        it logs a warning.
         """
         space = self.records if index is None else self._layout.space["index", index]
-        return self._scan(index, space[prefix].range(start, end))
+        return self._scan(index, Scan(self._client, space[prefix].range(start, end)))
 
     async def backfill(self, index: str) -> None:
         """Add an index to the existing records, or resume doing so. Raises UniqueViolation.
@@ -198,23 +202,17 @@ class Collection:
         lacking = [name for each, name in before.items() if each not in owned]
         return violations, [name for name in lacking if schema[name]["state"] == READY]
 
-    async def _scan(
-        self, name: str | None, bounds: tuple[str, str]
-    ) -> AsyncGenerator[Record, None]:
+    async def _scan(self, name: str | None, scan: Scan) -> AsyncGenerator[Record, None]:
         index = None if name is None else await self._ready_index(name)
-        after, more = None, True
-        while more:
-            entries, more, revision = await read_page(self._client, bounds, PAGE_RECORDS, after)
-            after = entries[-1].key if entries else None
-            if index is not None:
-                entries = await self._read_records(index, entries, revision)
+        while (page := await scan.next_page(PAGE_RECORDS)) is not None:
+            entries = page.entries if index is None else await self._read_records(index, page, scan)
             for record in entries:
                 yield self._layout.record(record)
 
-    async def _read_records(self, index: Index, entries: list[Entry], revision: int) -> list[Entry]:
+    async def _read_records(self, index: Index, page: Page, scan: Scan) -> list[Entry]:
         """Read the records of index entries, except those that no longer have their entry."""
         layout = self._layout
-        keys = {entry.key: layout.record_key(entry) for entry in entries}
+        keys = {entry.key: layout.record_key(entry) for entry in page.entries}
         records = await read_keys(self._client, dict.fromkeys(keys.values()))
         await self._ready_index(index.name)  # a drop may have deleted entries of this page
         found = []
@@ -223,8 +221,10 @@ class Collection:
                 continue
             if entry_key in layout.entry_keys(key, record.value or b"", index):
                 found.append(record)
-            elif record.mod_revision <= revision:  # It has not changed since the entries were read.
+            elif record.mod_revision <= page.revision:  # unchanged since the entries were read
                 self._report_damage(index.name, key)
+            else:
+                scan.report_change()
         return found
 
     async def _ready_index(self, name: str) -> Index:

@@ -24,6 +24,7 @@ import apsw
 
 from cluster.core.machine.apply_context import ROW_VALUE_BYTES_MAX, ApplyContext
 from cluster.core.machine.corruption import storage_error
+from cluster.core.machine.indexed_records import RECORDS, report_bypass
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
 from pubsub.wall_clock import OFFSET
@@ -321,6 +322,8 @@ def store(
     if apply.capture is not None:
         data = apply.capture.apply(key, data)
     apply.emit(KV_WRITE_COMMITTED, key, data, apply.meta)
+    if RECORDS in key:
+        report_bypass(apply, key)
     if old_lease is not None:
         _detach(apply, key, row_id, REATTACHED if old_lease == lease else "overwritten")
     if lease is not None:
@@ -341,7 +344,7 @@ def put_each(apply: ApplyContext, items: list[Any]) -> list[int]:
         if not 2 <= len(item) <= 4 or item.count(None) != len(item) - 2:
             break
         key, value = item[0], item[1]
-        if type(key) is not str or type(value) is not bytes or key not in rows:
+        if type(key) is not str or type(value) is not bytes or key not in rows or RECORDS in key:
             break
         row_id, created, previous, version, expires_ms, lease, _ = rows[key]
         if expires_ms is not None or lease is not None or len(value) > ROW_VALUE_BYTES_MAX:
@@ -392,6 +395,8 @@ def remove(
     execute("DELETE FROM kv WHERE id = ?", (row[0],))
     apply.rows.pop(key, None)
     revision = apply.emit(KV_DELETE_COMMITTED, key, row[2:4], apply.meta)
+    if RECORDS in key:
+        report_bypass(apply, key)
     if row[5] is not None:
         _detach(apply, key, row[0], reason)
     return revision
@@ -412,6 +417,8 @@ def remove_all(apply: ApplyContext, condition: str, bindings: Mapping[str, Any])
             apply.emit(KV_TTL_EXPIRED, key, (revision, version, wall_ms), _SYSTEM_META)
         else:
             apply.emit(KV_DELETE_COMMITTED, key, (revision, version), apply.meta)
+            if RECORDS in key:
+                report_bypass(apply, key)
         if lease is not None:
             _detach(apply, key, row_id, "deleted")
 

@@ -312,3 +312,50 @@ async def test_a_plain_put_is_reported(reads: bool, caplog: pytest.LogCaptureFix
         await client.put(users.records.pack(1), '{"email": "c"}')
         await (users.lookup("email", "b") if reads else users.delete(1))
     assert caplog.text.count('"email" does not match') == 1
+
+
+@pytest.mark.parametrize("write", ["put", "delete", "txn"])
+async def test_the_node_reports_a_write_that_bypasses_the_indexes(write: str) -> None:
+    """A mirror's writes, and collections without indexes, need no warning."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        users, plain = client.collection("u", [EMAIL]), client.collection("p", [])
+        for each in (users, plain):
+            await each.put("records", {"email": "a"})
+        key = users.records.pack("records")
+        await client.put(plain.records.pack(2), "{}")
+        await client.with_meta(causation_id="tremula-path east").put(key, "{}")
+        assert not cluster.node.machine.warnings
+        arguments = {"put": [key, b"{}"], "delete": [key], "txn": [[], [["put", key, b"{}"]]]}
+        for _ in range(2):
+            await client.request(write, arguments[write])
+        [(_, fields)] = cluster.node.machine.warnings
+        assert fields["collection"] == "u#"
+
+
+@pytest.mark.parametrize(("moved", "email", "count"), [(0, "z", 10), (8, "a", 8), (0, "m0", 9)])
+async def test_a_scan_that_misses_or_repeats_a_record_is_reported(
+    moved: int, email: str, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A write that moves nothing is harmless."""
+    async with _client() as client:
+        users = client.collection("u", [EMAIL])
+        for number in range(9):
+            await users.put(number, {"email": f"m{number}"})
+        scan = users.scan("email")
+        found = [await anext(scan)]
+        await users.put(moved, {"email": email})
+        found += [record async for record in scan]
+    assert len(found) == count
+    assert caplog.text.count("not a snapshot") == (count != 9)
+
+
+async def test_every_key_reports_a_key_that_it_has_missed(caplog: pytest.LogCaptureFixture) -> None:
+    """The last key gets a name that the scan has passed."""
+    async with _client() as client:
+        for name in "bcdefg":
+            await client.put(name, bytes(1_000_000))
+        keys = client.every_key()
+        await anext(keys)
+        await client.request("batch", [[["delete", "g"], ["put", "a", b""]]])
+        assert [entry.key async for entry in keys] == list("cdef")
+    assert caplog.text.count("not a snapshot") == 1
