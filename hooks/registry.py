@@ -4,16 +4,16 @@ Handlers written for earlier releases import the decorators and their context fr
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import Any, Protocol
 
-from tremula.jobs.definition import is_job
 from tremula.runtime.api.context import ClientUnavailable, HookContext
 from tremula.runtime.api.decorators import MARK, Mark, hook, job, validate_function
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Veto
 from tremula.runtime.calls.payloads import validate_hook
+from tremula.runtime.loading.declarations import is_marked, marked
 from tremula.runtime.loading.routes import policy_of
 
 __all__ = [
@@ -33,6 +33,7 @@ class RegisteredFunction:
     pattern: str | None
     options: Mapping[str, object]  # not validated yet; `assemble` does that
     policy: Sequence[Any] = ()  # the fields of its `Policy`
+    has_namesake: bool = False  # another function of this name was not registered
 
 
 class BuiltIn(Protocol):
@@ -40,18 +41,6 @@ class BuiltIn(Protocol):
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Run one attempt with the handler's settings."""
-
-
-def is_marked(value: object) -> bool:
-    """Return whether @hook marked the value. Avoids hasattr, which a lazy proxy always passes."""
-    return isinstance(inspect.getattr_static(value, MARK, None), Mark)
-
-
-def marked(module: ModuleType) -> Iterator[tuple[str, Callable[..., Any]]]:
-    """Yield the name and function of each marked function, in source order."""
-    for name, value in vars(module).items():
-        if is_marked(value) or is_job(value):
-            yield name, value
 
 
 class Registry:
@@ -88,7 +77,11 @@ class Registry:
         where = where or f"{function.__module__}:{handler_id}"
         if handler_id in self.functions:
             other = self._found[handler_id].where
-            raise ValueError(f'{where} and {other} both register a handler "{handler_id}"')
+            self.note_namesake(handler_id)
+            rivals = f"two decorators of {where}" if where == other else f"{where} and {other}"
+            raise ValueError(
+                f'{rivals} both register a handler "{handler_id}": give the new one another `name`'
+            )
         if problem := validate_function(function):
             raise ValueError(f"{where} {problem}")
         policy = policy_of(function)
@@ -98,6 +91,11 @@ class Registry:
         self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options, policy)
         if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:
             self.add(starter, where)  # the handler of events that submits this function's jobs
+
+    def note_namesake(self, handler_id: str) -> None:
+        """Record that a function which is not registered has this name too."""
+        if handler_id in self._found:
+            self._found[handler_id] = replace(self._found[handler_id], has_namesake=True)
 
     def collect(self, modules: Iterable[ModuleType]) -> "Registry":
         """Register every marked function of the modules, in source order."""

@@ -182,6 +182,8 @@ def assemble(
             candidates += _parse_decorated(function, found, limits)
     candidates = _drop_refused(candidates, config.routing_problem, found)
     candidates = _drop_refused(candidates, forbidden, found)
+    by_id = {function.handler_id: function for function in functions}
+    candidates = [_with_origin(candidate, by_id) for candidate in candidates]
     candidates = _drop_duplicates(candidates, found, limits)
     candidates = _drop_stuck(candidates, found)
     schedules = _schedules(config, files, found)
@@ -241,6 +243,18 @@ def _candidate_problem(
 def _function_of(handler: HandlerDefinition) -> str | None:
     settings = handler.settings
     return settings.handler_id if isinstance(settings, PythonSettings) else None
+
+
+def _with_origin(candidate: Candidate, functions: Mapping[str, RegisteredFunction]) -> Candidate:
+    """Record where a handler's code is, so that a namesake from elsewhere cannot get its events."""
+    function = functions.get(_function_of(candidate.handler) or "")
+    location = candidate.location if function is None else function.where
+    handler = replace(
+        candidate.handler,
+        defined_in=PurePath(location.partition(":")[0]).name or "the node's configuration file",
+        has_namesake=function is not None and function.has_namesake,
+    )
+    return candidate._replace(handler=handler)
 
 
 def _drop_without_function(
@@ -349,6 +363,7 @@ def _drop_duplicates(
             first = kept[name].location
             where = f"; the first is in {first}" if first else ""
             text = f'duplicate handler name "{name}"{where}'
+            kept[name] = kept[name]._replace(handler=replace(kept[name].handler, has_namesake=True))
             # Drop `handler`: the name belongs to the first handler.
             found.append(replace(_candidate_problem(candidate, text, key="name"), handler=None))
         elif len(kept) == limits.handlers_max:

@@ -19,9 +19,10 @@ from hooks.configuration.assembly import HandlersFile, parse_handlers_file
 from hooks.configuration.sections import ENTRY_POINT, ENTRY_POINTS_GROUP, CodeSources, LoadProblem
 from hooks.configuration.toml_files import UnreadableFile, line_of, read_toml
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
-from hooks.registry import Function, Registry, is_marked, marked
+from hooks.registry import Function, Registry
 from tremula.events.topics import closest
 from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.loading.declarations import is_marked, marked, unreachable, unstacked
 from tremula.runtime.loading.references import imported_modules, namespace_of
 from tremula.shadowing import find_user_spec, import_user_module
 from tremula.values.encoding import keep_tail
@@ -176,7 +177,11 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
         functions = [(f"{of}:{each}", value) for each, value in marked(loaded)]
         text = "has no function with @hook"
     else:
-        functions = [(name, cast(Function, loaded))] if is_marked(loaded) else []
+        functions = (
+            [(name, each) for each in unstacked(cast(Function, loaded))]
+            if is_marked(loaded)
+            else []
+        )
         text = "is neither a module nor a function with @hook"
     with_callbacks = {_home(callback) for _, callback in CALLBACKS}
     if not functions and getattr(loaded, "__name__", name) not in with_callbacks:
@@ -186,6 +191,10 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
             found.registry.add(function, where)
         except ValueError as error:
             found.problems.append(LoadProblem(name=name, text=str(error)))
+    if isinstance(loaded, ModuleType):
+        for handler_id, text in unreachable(loaded).items():
+            found.registry.note_namesake(handler_id)
+            found.problems.append(LoadProblem(name=name, text=text))
 
 
 def _home(callback: object) -> str:

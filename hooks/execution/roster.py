@@ -114,7 +114,7 @@ def _standby_reason(
     if handler.renamed_from in active.registered and not node_info.has_deploys:
         return "renamed_from takes effect when the upgrade of the cluster is finished"
     if policies.is_namesake(own, policy):
-        return f"the name belongs to the handler in {policy['defined_in']}; rename the other one"
+        return f"{policies.name_taken(policy)}; rename the other one"
     has_own_group = handler.scope is Scope.NODE and policy["scope"] == Scope.NODE
     keys = policies.conflicting_keys(own, policy)
     if has_own_group or not handler.gets_events or not keys:

@@ -57,7 +57,14 @@ def has_other_source(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bo
 
 def is_namesake(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:
     """Return whether a node has two handlers of this name, and loaded the one that came later."""
-    return bool(policy.get("has_namesake")) and has_other_source(policy, active)
+    is_other = has_other_source(policy, active) or policy["pattern"] != active["pattern"]
+    return is_other and bool(policy.get("has_namesake"))
+
+
+def name_taken(active: Mapping[str, Any]) -> str:
+    """Return the message for a handler that has the name of another."""
+    origin = f" in {active['defined_in']}" if "defined_in" in active else ""
+    return f'the name belongs to the handler for "{active["pattern"]}"{origin}'
 
 
 def fallback(

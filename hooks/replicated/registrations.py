@@ -452,7 +452,7 @@ def _replacement_problem(
         active = msgpack.unpackb(row.policy)
         is_rival = policy["version"] == row.version and policies.has_other_source(policy, active)
         if is_rival or policies.is_namesake(policy, active):
-            return f"the name belongs to the handler in {active['defined_in']}"
+            return policies.name_taken(active)
         return None
     for group in own_groups:
         if handler_groups.matches_scope(group, policy["scope"]):

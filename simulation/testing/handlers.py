@@ -30,6 +30,7 @@ from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.loading.declarations import unstacked
 from tremula.runtime.loading.references import References
 from tremula.runtime.tasks.callables import is_wrong_loop
 
@@ -167,7 +168,8 @@ class HookModules:
             for name, original in originals.items():
                 _install_module(name, original)
         for function in self._functions:
-            registry.add(function)
+            for each in unstacked(function):
+                registry.add(each)
         return registry, callbacks
 
 

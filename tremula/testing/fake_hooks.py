@@ -17,6 +17,7 @@ from tremula.runtime.api.hook_options import HookKeywords
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.payloads import validate_hook
+from tremula.runtime.loading.declarations import unstacked
 from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_jobs import unsupported
 from tremula.testing.fake_state import FakeState
@@ -172,7 +173,10 @@ class FakeHooks:
         """Yield each attempt that can start, including those for the events that they cause."""
         if not functions or not all(hasattr(each, MARK) for each in functions):
             raise TypeError("expected functions with @hook, as in run_hooks(note_order)")
-        hooks = [_Hook(each, getattr(each, MARK), self.progress) for each in functions]
+        declared = [each for function in functions for each in unstacked(function)]
+        hooks = [_Hook(each, getattr(each, MARK), self.progress) for each in declared]
+        if len({hook.name for hook in hooks}) < len(hooks):
+            raise TypeError("two hooks have the same name: give one another `name`")
         if scheduled:
             for hook in hooks:
                 hook.progress.scheduled.clear()

@@ -8,7 +8,6 @@ nodes. The code that loads a module collects its marked functions.
 """
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from types import MethodType
 from typing import (
@@ -32,6 +31,9 @@ from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
 from tremula.runtime.api.hook_options import HookKeywords, Scope
+from tremula.runtime.api.marks import MARK as MARK
+from tremula.runtime.api.marks import Mark as Mark
+from tremula.runtime.api.marks import set_mark, with_attributes
 from tremula.runtime.tasks.callables import validate_callable
 from tremula.values.units import format_timedeltas
 
@@ -39,7 +41,6 @@ Loop = Literal["asyncio", "trio"]
 
 LOOP: Final = "__tremula_loop__"
 LOOP_VARIABLE: Final = "TREMULA_LOOP"  # for functions that declare none; `[hooks] loop` sets it
-MARK: Final = "__tremula_hook__"
 _F = TypeVar("_F", bound=Callable[..., Any])
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -51,13 +52,6 @@ _Async = Coroutine[Any, Any, _R]
 CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
 """The callbacks in the order of their definition. This is global so that any helper module can have
 them: only handler hosts and the processes of a supervised worker run them."""
-
-
-@dataclass(frozen=True, slots=True)
-class Mark:
-    pattern: object
-    name: object
-    options: dict[str, object]
 
 
 def hook(
@@ -77,15 +71,18 @@ def hook(
     validated when the node starts. Unknown arguments are reported then too, because raising here
     would keep the module's other handlers from loading.
 
+    Stacked decorators define separate handlers, each of which needs its own `name`.
+
     `loop` overrides the project's loop (`[hooks] loop` or TREMULA_LOOP) for an async function.
     """
     if callable(pattern):
         raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
     known = HookKeywords.__annotations__
     given = {key: value for key, value in options.items() if value is not None or key not in known}
+    declared = Mark(pattern, name, format_timedeltas(given))
 
     def mark(function: _F) -> _F:
-        setattr(function, MARK, Mark(pattern, name, format_timedeltas(given)))
+        set_mark(function, declared)
         setattr(function, LOOP, loop)
         return function
 
@@ -168,13 +165,14 @@ def job(
         raise TypeError('@job needs a queue: @job("mail")')
     retried = None if retry_on is None else exception_classes(retry_on)
     defaults, for_handler = _split_options(options)
+    mark = hook(queue=queue, job=names, **for_handler)
 
     def define(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):  # they hand out the function inside
             return type(function)(define(function.__func__))
         if isinstance(function, MethodType):
-            function = _with_attributes(function)
-        hook(queue=queue, job=names, **for_handler)(function)
+            function = with_attributes(function)
+        mark(function)
         own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
         _report_invalid_options(str(own_name), defaults)
         definition = JobDefinition(
@@ -192,13 +190,6 @@ def job(
         return function
 
     return cast(JobDecorator, define)
-
-
-def _with_attributes(method: MethodType) -> Callable[..., Any]:
-    """Return an equivalent of a bound method that can be marked."""
-    function = partial(method)
-    vars(function).update(__name__=method.__name__, __module__=method.__module__)
-    return function
 
 
 def _report_invalid_options(name: str, defaults: Mapping[str, Any]) -> None:

@@ -1,0 +1,48 @@
+"""The record that `@hook` leaves on a function."""
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count
+from types import FunctionType, ModuleType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+MARK: Final = "__tremula_hook__"
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    pattern: object
+    name: object
+    options: dict[str, object]
+    below: Callable[..., Any] | None = None  # the function as the next decorator has marked it
+    number: int = field(default_factory=count().__next__, compare=False)  # in order of creation
+
+
+MARKS_BY_MODULE: Final = WeakKeyDictionary[ModuleType, dict[tuple[str, int, str], Mark]]()
+"""The marks that have a pattern, by function, line and pattern, so that none is lost unnoticed."""
+
+
+def set_mark(function: Any, mark: Mark) -> None:
+    """Mark a function. This keeps the mark of a stacked decorator, and replaces any other."""
+    existing = getattr(function, MARK, None)
+    # Python creates stacked decorators from the top, and then applies them from the bottom.
+    if isinstance(existing, Mark) and existing.number > mark.number:
+        below = with_attributes(function)
+        vars(below).update(vars(function), **{MARK: existing})
+        mark = replace(mark, below=below)
+    setattr(function, MARK, mark)
+    module = sys.modules.get(function.__module__) if isinstance(function, FunctionType) else None
+    if mark.pattern is not None and module is not None:
+        place = (function.__qualname__, function.__code__.co_firstlineno, str(mark.pattern))
+        MARKS_BY_MODULE.setdefault(module, {})[place] = mark
+
+
+def with_attributes(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an equivalent of a function or a bound method that can be marked separately."""
+    copy = partial(function)
+    name = getattr(function, "__name__", type(function).__name__)
+    vars(copy).update(__name__=name, __module__=function.__module__)
+    return copy

@@ -1,0 +1,44 @@
+"""Find what a module declares with `@hook`, `@job` and `@workflow`, and what it has lost."""
+
+import inspect
+from collections.abc import Callable, Iterator
+from types import ModuleType
+from typing import Any
+
+from tremula.jobs.definition import is_job
+from tremula.runtime.api.marks import MARK, MARKS_BY_MODULE, Mark
+
+Function = Callable[..., Any]
+
+
+def is_marked(value: object) -> bool:
+    """Return whether @hook marked the value. Avoids hasattr, which a lazy proxy always passes."""
+    return isinstance(inspect.getattr_static(value, MARK, None), Mark)
+
+
+def unstacked(function: Function) -> Iterator[Function]:
+    """Yield a function for each of the decorators on a marked one, from the top."""
+    below: Function | None = function
+    while below is not None:
+        yield below
+        below = getattr(below, MARK).below
+
+
+def marked(module: ModuleType) -> Iterator[tuple[str, Function]]:
+    """Yield the variable and the function of each declaration, in source order."""
+    for name, value in vars(module).items():
+        if is_marked(value) or is_job(value):
+            yield from ((name, function) for function in unstacked(value))
+
+
+def unreachable(module: ModuleType) -> dict[str, str]:
+    """Return a message, by handler name, for each hook of a module that `marked` cannot find."""
+    found = {getattr(function, MARK).number for _, function in marked(module)}
+    problems: dict[str, str] = {}
+    for (function, *_), mark in MARKS_BY_MODULE.get(module, {}).items():
+        if mark.number not in found:
+            problems[str(mark.name or function)] = (
+                f'@hook("{mark.pattern}") on {function} has no effect: put it on a top-level'
+                " function with a name of its own, above any other decorators"
+            )
+    return problems
