@@ -22,6 +22,7 @@ from hooks.replicated import (
     settings,
     switches,
     transitions,
+    worker_hooks,
 )
 from hooks.replicated.trigger import trigger
 from hooks.webhooks import failure_state
@@ -51,7 +52,7 @@ class FakeCluster:
             groups.SCHEMA,
             retention_rules.SCHEMA,
             registrations.SCHEMA,
-            deploys.SCHEMA,
+            deploys.SCHEMA + worker_hooks.SCHEMA,
             failure_state.SCHEMA,
             settings.SCHEMA,
             webhook_state.SCHEMA,

@@ -274,13 +274,19 @@ def lease_expire(elapsed_ms: Count) -> int:
     revocable=True,
     wakes_fetches=True,
     also="contents",
+    for_deployer="group",
 )
 def group_seek(group: str, start: Start) -> t.Floor:
     """Move a group to another position in the log."""
 
 
 @Request(
-    "group.pause", MUTATION, "pubsub.consumer_groups.group_control:pause", "group.manage()", BOUNDED
+    "group.pause",
+    MUTATION,
+    "pubsub.consumer_groups.group_control:pause",
+    "group.manage()",
+    BOUNDED,
+    for_deployer="group",
 )
 def group_pause(group: str) -> Changed:
     """Stop delivering events to a group."""
@@ -293,6 +299,7 @@ def group_pause(group: str) -> Changed:
     "group.manage()",
     BOUNDED,
     wakes_fetches=True,
+    for_deployer="group",
 )
 def group_resume(group: str) -> Changed:
     """Resume a paused group. It stays held while its handler is disabled."""
@@ -305,6 +312,7 @@ def group_resume(group: str) -> Changed:
     "group.manage()",
     BOUNDED,
     also="contents",
+    for_deployer="group and event",
 )
 def group_skip(group: str, revision: Count) -> Changed:
     """Mark an event as complete without handling it."""
@@ -319,12 +327,19 @@ def group_skip(group: str, revision: Count) -> Changed:
     revocable=True,
     also="letters",
     halve="cluster.core.server.splitting:halve_dead_letters",
+    for_deployer="group",
 )
 def group_discard(group: str, revisions: list[Count]) -> int:
     """Delete dead letters, and return their number."""
 
 
-@Request("group.describe", SEARCH, "cluster.core.server.consumption:describe", "group.read()")
+@Request(
+    "group.describe",
+    SEARCH,
+    "cluster.core.server.consumption:describe",
+    "group.read()",
+    for_deployer="group",
+)
 def group_describe(group: str) -> t.GroupDetails:
     """Describe a consumer group."""
 
@@ -359,6 +374,7 @@ def totals() -> t.Totals:
     "group.read()",
     redact="[letter]",
     for_owner="letters",
+    for_deployer="group",
 )
 def dlq_list(
     group: str, after: AfterId | None = None, limit: Limit | None = None
@@ -374,6 +390,7 @@ def dlq_list(
     also="letter",
     redact="letter",
     for_owner="letter",
+    for_deployer="group",
 )
 def dlq_show(group: str, revision: Count) -> t.DeadLetterRecord:
     """Describe a dead letter."""
@@ -386,6 +403,7 @@ def dlq_show(group: str, revision: Count) -> t.DeadLetterRecord:
     "letter.edit()",
     GROWS,
     revocable=True,
+    for_deployer="group and edit",
 )
 def dlq_edit(
     group: str,
@@ -407,6 +425,7 @@ def dlq_edit(
     wakes_fetches=True,
     also="letters",
     halve="cluster.core.server.splitting:halve_dead_letters",
+    for_deployer="group",
 )
 def dlq_redrive(group: str, revisions: list[Count]) -> list[t.Redriven]:
     """Deliver dead letters to their group again. Each becomes a `hooks.group.event_redriven` event
