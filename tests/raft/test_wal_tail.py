@@ -85,7 +85,11 @@ def flipped(data: bytes, position: int, mask: int) -> bytes:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("used_before", [False, True])
-@pytest.mark.parametrize("sizes", [MIXED, SINGLE, WIDE], ids=["mixed", "single", "wide"])
+@pytest.mark.parametrize(
+    "sizes",
+    [MIXED, SINGLE, pytest.param(WIDE, marks=pytest.mark.full)],
+    ids=["mixed", "single", "wide"],
+)
 def test_a_flip_before_the_last_transaction_is_noticed(
     tmp_path: Path, sizes: list[int], used_before: bool
 ) -> None:

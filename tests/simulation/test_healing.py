@@ -12,6 +12,7 @@ import trio
 from simulation.node.world import World
 from tests.simulation.healing import seconds_to_first_write
 from tests.simulation.scripted import Scripted
+from tests.tiers import seeds
 
 HEALED_S = 1.5
 """The longest time until writes succeed after the network heals."""
@@ -57,7 +58,7 @@ def measure(seed: int) -> tuple[float, float]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, in_ci=1))
 def test_writes_are_back_soon_after_any_healing(seed: int) -> None:
     """Writes resume soon after any partition, and after a leader crash that follows it."""
     healed_s, replaced_s = measure(seed)

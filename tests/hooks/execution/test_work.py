@@ -14,6 +14,7 @@ from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership
 from tests.hooks.workbench import TIGHT_LIMITS, definition
 from tests.pubsub.small_machine import SmallMachine
+from tests.tiers import seeds
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Failed, Succeeded
@@ -343,9 +344,7 @@ class Schedule:
             member.assign()
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed < 20 else pytest.mark.slow) for seed in range(100)]
-)
+@pytest.mark.parametrize("seed", seeds(100, in_ci=20))
 def test_a_random_schedule_loses_nothing_and_keeps_the_order(seed: int) -> None:
     """Under any schedule, floors are correct, keys stay in order and every event is handled."""
     Schedule(seed).run()
@@ -362,7 +361,7 @@ SHAPES: list[dict[str, object]] = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", seeds(16, in_ci=4))
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: ",".join(shape))
 def test_shaping_keeps_the_delivery_guarantees(seed: int, shape: dict[str, object]) -> None:
     """With any shaping option, keys stay in order and the newest event of each is handled."""
