@@ -22,8 +22,10 @@ from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
+from hooks.replicated import registrations
 from tremula.client.jobs.handle import Job
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
+from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 
 NO_HANDLER_DELAY_MS: Final = 10_000
@@ -79,6 +81,9 @@ class JobAttempts:
             delivery, coalesced = delivery_of(job.delivery.event)
         except ValueError as error:
             return Failed(str(error), final=True)
+        is_from_pattern = handler.submits_jobs and not (delivery.is_job or delivery.replayed)
+        if is_from_pattern and not handler.matches(delivery.topic):
+            return self._refuse_topic(handler, delivery.topic)
         if job.timeout_ms is not None:
             handler = replace(handler, timeout_ms=job.timeout_ms)
         span = job.start_span()
@@ -120,6 +125,14 @@ class JobAttempts:
             policy = self._runners[handler.type].job_policy(attempt)
             outcome = outcome.under(policy, job.delivery.event, job.attempt)
         return outcome
+
+    def _refuse_topic(self, handler: HandlerDefinition, topic: str) -> Outcome:
+        """Return the outcome of a job that another version of the handler has submitted."""
+        active = registrations.load(self._port.connection, [handler.name]).get(handler.name)
+        if active is not None and Pattern(active.policy["pattern"]).matches(topic):
+            return Postponed(self._limits.rejected_pause_ms)  # this node is about to go on standby
+        error = f'the pattern is now "{handler.pattern.text}", which excludes this event'
+        return Failed(f"{error}: restore the pattern and retry the job", final=True)
 
     async def _report_outcome(
         self, job: Job, handler: HandlerDefinition | None, outcome: Outcome | None

@@ -65,6 +65,12 @@ url = "http://127.0.0.1:1/"
 retry_pauses = ["1s"]
 retry_count = 5
 
+[[hooks.handlers]]
+name = "sorting"
+pattern = "letters.*"
+type = "shell"
+command = ["true"]
+
 [hooks.webhooks]
 open_networks = ["127.0.0.0/8"]
 
@@ -102,6 +108,7 @@ async def make(target: Path) -> None:
                 await client.publish("orders.created", b"{}", key="order-1")
                 await make_groups(client)
                 await make_switches(client)
+                await make_rename(cluster, client)
                 clock_is_right.touch()
                 await make_time(client)
                 await make_schedules(client)
@@ -168,6 +175,19 @@ async def make_switches(client: Client) -> None:
     await client.hooks.wait("trials", triggered["revision"])
     await client.request("group.pause", ["hook.trials"])
     await client.hooks.disable("trials", reason="for now")
+
+
+async def make_rename(cluster: RealCluster, client: Client) -> None:
+    """Format 13: rename a handler, and merge its partitions."""
+    file = cluster.nodes["a"].file
+    renamed = 'name = "sorted"\nrenamed_from = "sorting"\npartitions = 2'
+    file.write_text(file.read_text().replace('name = "sorting"', renamed))
+    await cluster.until_logged("a", " reloaded ")
+
+    async def has_joined() -> bool:
+        return bool((await client.request("group.describe", ["hook.sorted"]))["members"])
+
+    await until(has_joined)
 
 
 async def make_losses(client: Client) -> None:

@@ -62,6 +62,9 @@ CHANGES = {
     "queue": Change({**IN_JOBS, "queue": "first"}, {"queue": "second"}),
     "job_priority": Change({**IN_JOBS, "queue": "urgent"}, {"job_priority": "high"}),
     "order_by-job": Change({**IN_JOBS, "queue": "ordered"}, {"order_by": "handler"}),
+    "pattern-job": Change(
+        {**IN_JOBS, "queue": "topics", "pattern": "work.*"}, {"pattern": "*.shared"}
+    ),
     "job": Change({**IN_JOBS, "queue": "renamed"}, {"name": "job-2", "renamed_from": "job"}),
     "enabled": Change({}, {"enabled": False}),  # only the initial state
     "required": Change({}, {"required": True}),
