@@ -141,7 +141,7 @@ def _pass_groups(apply: Apply, old: Policy, new: Policy) -> None:
     connection = apply.connection
     former = _groups_of(connection, old)
     links: list[tuple[Group, Group, bool]] = []
-    for name in _group_names(connection, old, new):
+    for name in _group_names(connection, new):
         sources = [group for group in former if _may_continue(name, group.name)]
         heir = _prepare_heir(apply, name, new, sources) if sources else None
         if heir is not None:
@@ -190,13 +190,14 @@ def _prepare_heir(apply: Apply, name: str, policy: Policy, sources: list[Group])
     return heir
 
 
-def _group_names(connection: apsw.Connection, old: Policy, new: Policy) -> list[str]:
-    """Return the groups that `new` will use once all nodes have it."""
+def _group_names(connection: apsw.Connection, new: Policy) -> list[str]:
+    """Return the groups that `new` will use once it has replaced all earlier versions and names."""
     if new["scope"] != Scope.NODE:
         return [group_name(new["name"])]
     rows = connection.execute(
-        "SELECT DISTINCT node FROM hook_nodes WHERE name IN (?, ?) ORDER BY node",
-        (old["name"], new["name"]),
+        "SELECT DISTINCT node FROM hook_nodes"
+        " WHERE name = ?1 OR name IN (SELECT old FROM hook_renames WHERE new = ?1) ORDER BY node",
+        (new["name"],),
     )
     return [group_name(new["name"], node) for (node,) in rows]
 

@@ -323,7 +323,9 @@ def test_a_golden_state_supports_later_features(golden: Path, tmp_path: Path) ->
     shutil.copy(golden / "state.db", path)
     driver = Driver(path)
     driver.wall_ms, driver.elapsed_ms = driver.machine.wall_ms, driver.machine.elapsed_ms
-    known = registrations.load(driver.connection).keys()
+    known = {
+        name for name, each in registrations.load(driver.connection).items() if not each.removed
+    }
     own = {webhook.id for webhook in webhook_state.load(driver.connection)}  # these need no node
     before = driver.machine.revision + len(known - own)  # the others are removed below
     policy = {
