@@ -69,6 +69,7 @@ TABLES = (
     "hook_members",
     "hook_renames",
     "hook_former_jobs",
+    "worker_hooks",
     "hook_settings",
     "hook_node_settings",
     "failing_handlers",

@@ -19,7 +19,8 @@ Later formats add:
 - 11: an idempotency key, the message of a rejection in a session, an alarm, an initial token,
   an operation with a precondition, a token that was created again, and a waiting workflow run
 - 12: that run's status, fingerprints and order, its child's origin, and jobs with timed options
-- 13: a result above 64 KiB, a debounced job behind its running version, and a timer of that run
+- 13: a worker's hook,
+  a result above 64 KiB, a debounced job behind its running version, and a timer of that run
 """
 
 from __future__ import annotations
@@ -36,12 +37,15 @@ import trio
 from cluster.core.machine.access.secrets import generate_token, parse_token
 from cluster.core.machine.initial_settings import format_token_hash
 from cluster.core.storage.datadir import LOCK
+from simulation.node.hook_worker import HookWorker
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula import Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Rejected, Vetoed
+from tremula.groups.worker_session import DRAIN
+from tremula.runtime.calls.outcomes import DONE, Outcome
 
 ALARM_MEMBER_ID = 2**64 - 1
 INITIAL_TOKEN = generate_token(bytes)  # all zeros
@@ -115,6 +119,7 @@ async def make(target: Path) -> None:
                 await make_jobs(client)
                 await make_job_options(client)
                 await make_job_versions(client)
+                await make_worker_hook(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -268,6 +273,19 @@ async def make_job_versions(client: Client) -> None:
     for _ in range(2):
         await client.submit("versions", "index", debounce="1ms")
         await client.request("group.fetch", fetch)
+
+
+async def make_worker_hook(client: Client) -> None:
+    """Format 13: deploy a hook from a worker, which then leaves."""
+
+    async def succeed(*attempt: object) -> Outcome:
+        return DONE
+
+    worker = HookWorker([{"name": "in_worker", "pattern": "teams.>"}], succeed)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(worker.run, client)
+        await until(lambda: worker.is_ready, "the worker has joined")
+        worker.send(DRAIN)
 
 
 async def make_run(client: Client) -> None:

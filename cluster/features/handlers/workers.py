@@ -11,6 +11,7 @@ from cluster.core.server.caller import Caller
 from cluster.features.handlers.worker_port import OwnerEvaluator
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.limits import OWNER_HOOKS_MAX
+from hooks.replicated import registrations, worker_hooks
 from tremula.errors import LimitExceeded, Overloaded, Stopping
 
 
@@ -21,6 +22,7 @@ class WorkerSessions:
         self._node = node
         self._server = server
         self._sessions: list[WorkerSession] = []  # also those that wait for the end of a lease
+        self._deployed: set[str] = set()
 
     def attach(
         self,
@@ -59,12 +61,22 @@ class WorkerSessions:
         self, session: WorkerSession, worker: str, hooks: list[dict[str, Any]], is_resumed: bool
     ) -> None:
         try:
+            self._prune_history()
             await session.run(worker, hooks, is_resumed)
+            self._prune_history()
         except Exception as error:  # whatever a worker sends, it ends only its own session
             session.close(self._server.contain_fault("hooks.attach", error))
         finally:
             self._sessions.remove(session)
             session.ended.set()
+
+    def _prune_history(self) -> None:
+        """Drop the attempts and counters of handlers that were forgotten."""
+        connection, service = self._node.machine.connection, self._node.hooks.runtime.service
+        before, self._deployed = self._deployed, set(worker_hooks.owners(connection))
+        for name in before - self._deployed:
+            if service is not None and registrations.find(connection, name) is None:
+                service.history.forget(name)
 
 
 def report(caller: Caller, request_id: int, messages: list[Any]) -> None:

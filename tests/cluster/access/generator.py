@@ -60,7 +60,8 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "bytes_max": (1 << 20,), "watch": (None, None, "shop/", "vault/"), "since_ms": (0,),
     "queue": QUEUES, "to": QUEUES, "job.submit.name": ("n", "queued"), "text": ("note",),
     "name": ("shop-own", "shop-reset", "shop-jobs", "shop-new", "vault", "numbers", "asks"),
-    "timing": (NEVER,), "handler": ("direct", "queued", *WEBHOOKS), "webhook": WEBHOOKS,
+    "timing": (NEVER,), "handler": ("direct", "queued", "shop-worker", *WEBHOOKS),
+    "webhook": WEBHOOKS,
     "reason": ("repair",), "number": (1, 2), "progress": (50,), "first": (1,),
     "job.list.filter": (None, {"error": "S"}), "job.find.filter": (None,),
     "job.count.filter": (None, {"text": "S"}),
@@ -78,6 +79,10 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "search": (None, "hidden", "a"), "owner": (None, None, "shop", "vault", "shop,shoq", "shop,"),
     "level": (None, "local"), "event": (None, {"topic": "vault.direct"}),
     "took_ms": (0,), "total": (1,), "workflow.spawn.first": (0,), "names": (["vault"],),
+    "worker": ("w",), "hooks": tuple(
+        [{"name": name, "pattern": pattern, "start": "earliest"}]
+        for name in ("shop-worker", "direct", "ep_vault") for pattern in ("hooks.kv.*", "vault.>")
+    ),
     "question": ({"revision": 20},),
     "compares": ([], [["shop/a", "exists", "=", True]], [["vault/a", "value", ">", b"S"]]),
     "rule": (

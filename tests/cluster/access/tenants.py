@@ -38,6 +38,7 @@ SHOP_GRANTS: Final = (
     "keys.read:shop/", "keys.write:shop/", "topics.read:shop.>", "topics.publish:shop.>",
     "topics.respond:shop.>", "groups.use:shop*", "jobs.submit:shop*", "jobs.work:shop*",
     "jobs.manage:shop*", "schedules.write:shop*", "leases.use", "webhooks.manage:shop",
+    "handlers.manage:*",
 )  # fmt: skip
 SYSTEM_GRANTS: Final = (
     "observe", "handlers", "webhooks.answers", "vetoes.write", "vetoes.override",

@@ -11,17 +11,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from cluster.core.access.operator_token import FILE
 from cluster.core.node.node import Node
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import gateway_process
+from tests.hooks.workers.teams import Worker
 from tests.real.ports import free_port_numbers
-from tests.waiting import until_sync
-from tremula.client import ClientOptions
+from tests.waiting import until, until_sync
+from tremula.client import ClientOptions, open_trio_client
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.effects import put
 from tremula.errors import Forbidden, JobFailed, Unauthorized
+from tremula.groups.worker_session import DRAIN
+from tremula.net.address import parse_address
 
 HANDLER = '[[hooks.handlers]]\nname = "h"\npattern = "h.>"\ntype = "shell"\ncommand = "true"\n'
 
@@ -43,6 +47,18 @@ class Cluster:
         return open_client(self.endpoint, options=ClientOptions(token=token))
 
 
+async def deploy_hook(endpoint: str, options: ClientOptions) -> None:
+    """Let a worker deploy the handler `own`, and leave."""
+    worker = Worker([{"name": "own", "pattern": "orders.>"}], None)
+    async with (
+        open_trio_client([parse_address(endpoint)], options=options) as client,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(worker.run, client)
+        await until(lambda: worker.is_ready)
+        worker.send(DRAIN)
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Run a node that has a key, an event, a request, a schedule and a dead job."""
@@ -57,6 +73,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             admin.submit("mail", "send")
             with admin.jobs("mail") as jobs:
                 next(jobs).give_up("no")
+            trio.run(deploy_hook, endpoint, options)
             yield Cluster(endpoint, admin)
 
 
@@ -85,6 +102,10 @@ TASKS = {
     "observe": "status; member list; topic list; group list; queue list; hook list; hook info h;"
     " hook metrics; veto list; webhook list; retention list; event replays",
     "handlers": "hook disable h; hook enable h; hook trigger h.x 1",
+    "handlers.manage:own topics.read:orders.>": "hook list; hook info own; hook metrics;"
+    " hook history own; hook explain --topic orders.new; hook disable own; hook enable own;"
+    " group pause hook.own; group resume hook.own; group describe hook.own; dlq list own;"
+    " dlq redrive own --all; dlq purge own --all; hook release own",
     "webhooks.manage:acme topics.read:acme.>": "webhook create https://127.0.0.1:9/ --name w"
     " --events acme.>; webhook list; webhook show w; webhook update w --set timeout=5s;"
     " webhook rotate w; webhook disable w; webhook enable w; webhook deliveries w; dlq list w;"
@@ -151,6 +172,22 @@ def test_an_http_worker_creates_its_queue(cluster: Cluster) -> None:
         (job,) = post("fetch")["events"]
         post("settle", answers=[{"receipt": job["receipt"], "result": 1}])
         assert submitted.wait() == 1
+
+
+@pytest.mark.slow
+def test_a_team_inspects_its_handler_over_http(cluster: Cluster) -> None:
+    """The history comes from all nodes, although the team may not list them."""
+    token = cluster.token("handlers.manage:own", "topics.read:orders.>")
+    statuses = {"": 200, "/own": 200, "/own/history": 200, "/h": 403, "/h/history": 403}
+    (port,) = free_port_numbers(1)
+    with gateway_process(cluster.endpoint, f"127.0.0.1:{port}"):
+        for path, status in statuses.items():
+            connection = HTTPConnection("127.0.0.1", port)
+            connection.request(
+                "GET", f"/api/v1/handlers{path}", None, {"Authorization": f"Bearer {token}"}
+            )
+            assert connection.getresponse().status == status, path
+            connection.close()
 
 
 def test_effects_without_a_grant_fail_only_their_job(cluster: Cluster) -> None:

@@ -9,6 +9,7 @@ from tremula.effects import put
 from tremula.errors import Overloaded, Stopping, Timeout
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
+from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Request
 
 
@@ -118,3 +119,25 @@ async def test_one_team_cannot_use_up_the_slots_of_another(teams: Teams) -> None
     worker = await teams.start(await teams.token("shop", *SHOP), PACK, handle=hang)
     revisions = [await teams.order(str(number)) for number in range(8)]
     await teams.eventually(lambda: sorted(worker.revisions) == revisions)
+
+
+@simulated()
+async def test_an_invalid_outcome_fails_only_its_event(teams: Teams) -> None:
+    """The node applies its limits itself, whatever the worker has checked."""
+    outcomes = [
+        7,
+        ["failed", "error", {}],
+        ["postponed", -1],
+        ["succeeded", [["txn", [7, [7], [[]]]]], None, None],
+        ["succeeded", [["put", ["shop/a", b""]]] * 101, None, None],
+        ["succeeded", [["job.submit", []]], None, None],
+    ]
+    token = await teams.token("shop", *SHOP)
+    worker = await teams.start(token, {**PACK, "max_attempts": 1}, handle=hang)
+    for call_id, outcome in enumerate(outcomes, 1):
+        worker.requests.clear()
+        revision = await teams.order()
+        await teams.eventually(lambda: worker.requests)
+        worker.send(protocol.DONE, call_id, outcome)
+        assert (await teams.outcome(revision)).startswith("dead_letter")
+    assert not worker.has_ended

@@ -1,0 +1,55 @@
+"""A handler moves between the nodes and workers, and keeps its position."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from hooks.configuration.handlers import parse_handler
+from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
+from tremula import HookContext, hook
+
+
+@hook("unused", name="function")
+async def function(context: HookContext) -> None:
+    pass
+
+
+async def reload_node(teams: Teams, *, with_handler: bool) -> None:
+    hooks = teams.cluster._run.machines["a"].node.hooks
+    handler, _ = parse_handler({**PACK, "type": "in_process", "handler_id": "function"})
+    assert handler is not None
+    await hooks.replace(replace(hooks.runtime.config, handlers=(handler,) if with_handler else ()))
+
+
+@simulated(hooks=[function])
+async def test_a_granted_name_moves_to_the_nodes_only_when_it_is_released(teams: Teams) -> None:
+    """Until then the node reports the conflict, and its reload does not disturb the worker."""
+    hooks, token = teams.admin.hooks, await teams.token("shop", *SHOP)
+    worker = await teams.start(token, PACK)
+    await reload_node(teams, with_handler=True)
+    assert await teams.outcome(first := await teams.order()) == "done"
+    assert worker.revisions == [first]
+    assert "workers own this name" in repr(await hooks.settings())
+    await teams.drain(worker)
+    second = await teams.order()
+    await hooks.release("shop.pack")
+    assert await teams.outcome(second) == "done"
+    assert "owner" not in await hooks.info("shop.pack")
+    await reload_node(teams, with_handler=False)
+    third = await teams.order()
+    worker = await teams.start(token, PACK)
+    assert await teams.outcome(third) == "done"
+    assert worker.revisions == [third]
+
+
+@simulated(hooks=[function])
+async def test_the_nodes_take_their_hook_from_a_worker_that_started_first(teams: Teams) -> None:
+    """A worker for jobs may import the same module as the nodes."""
+    token = await teams.token("wide", "admin")
+    worker = await teams.start(token, PACK)
+    await reload_node(teams, with_handler=True)
+    await teams.eventually(lambda: worker.standby.get("shop.pack"))
+    assert await teams.outcome(await teams.order()) == "done"
+    assert worker.revisions == []
+    refused = await teams.start(token, {**PACK, "name": "function"})
+    assert refused.reasons == {"function": "on_nodes"}
