@@ -32,6 +32,7 @@ from cluster.core.machine.operations import EACH, is_text
 from cluster.core.machine.transactions import MORE_ITEMS_SINCE
 from cluster.features.etcd import vetoes as etcd_vetoes
 from cluster.features.leases import table as lease_table
+from cluster.features.vetoes.unchecked_repairs import REPAIRS, report_unchecked_repair
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.limits import VETO_NOTES_MAX
 from hooks.replicated import worker_hooks
@@ -127,6 +128,8 @@ def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted |
     assert active is not None, "there were rules once"
     if name == WITH_VERDICT:
         return _with_verdict(apply, active, args)
+    if name in REPAIRS:
+        return name, args, partial(report_unchecked_repair, apply, active, name, args)
     needs_verdict = may_apply(active, name, args, apply.version)
     if needs_verdict and not _is_from_handlers(apply, name, args):
         return Rejection(UNEVALUATED, "the cluster's veto rules were not evaluated")

@@ -244,6 +244,23 @@ async def test_internal_keys_are_exempt() -> None:
             await client.txn([], [put("tremula/received/1", b""), put("orders/1", BAD)])
 
 
+async def test_repairs_that_skip_a_rule_are_reported() -> None:
+    """They still succeed. A move to a queue without rules needs no warning."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        job = await client.submit("inbox", "charge", BAD)
+        await client.group("g").create("orders.>")
+        revision = await client.publish("orders.new", GOOD)
+        async with client.group("g").consume(auto_ack=False) as consumer:
+            await (await anext(consumer)).dead_letter("invalid")
+        await rule(cluster, name="jobs", queues="billing", require="json.total > 0")
+        await rule(cluster, name="events", topics="orders.new", require="json.total > 0")
+        for queue in ("free", "billing"):
+            await client.request("queue.define", [queue])
+            assert await job.move(queue)
+        assert await client.request("dlq.edit", ["g", revision, BAD])
+        assert [each["rules"] for _, each in cluster.node.machine.warnings] == ["jobs", "events"]
+
+
 async def test_handlers_are_exempt() -> None:
     """A rule must not block a handler that would repair something."""
     async with cluster_of(1) as cluster:
