@@ -58,6 +58,9 @@ class HookWorker:
             request = NO_REQUEST, "hooks.report", [self._stream_id, [message]], None
             self._link.session.send_nowait(msgpack.packb(request))
 
+    def drain(self) -> None:
+        self.send(messages.DRAIN)
+
     def fall_silent(self) -> None:
         """Send nothing more, as if all messages were lost."""
         self._is_silent = True

@@ -44,7 +44,6 @@ from tests.waiting import until
 from tremula import Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Rejected, Vetoed
-from tremula.groups.worker_session import DRAIN
 from tremula.runtime.calls.outcomes import DONE, Outcome
 
 ALARM_MEMBER_ID = 2**64 - 1
@@ -285,7 +284,7 @@ async def make_worker_hook(client: Client) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(worker.run, client)
         await until(lambda: worker.is_ready, "the worker has joined")
-        worker.send(DRAIN)
+        worker.drain()
 
 
 async def make_run(client: Client) -> None:

@@ -27,7 +27,6 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.errors import TremulaError
 from tremula.events.event import Event
-from tremula.groups.worker_session import DRAIN
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
 from tremula.runtime.runner.protocol import Request
@@ -66,7 +65,7 @@ class HookWorkers(Workload):
     async def _disturb(self, worker: HookWorker, random: Random) -> None:
         await trio.sleep(random.random() * SESSION_S_MAX)
         if not self.stopping:
-            random.choice([partial(worker.send, DRAIN), worker.fall_silent, worker.disconnect])()
+            random.choice([worker.drain, worker.fall_silent, worker.disconnect])()
 
     async def _handle(self, request: Request, delivery: Delivery) -> Outcome:
         if delivery.triggered:  # by another workload, not by a write

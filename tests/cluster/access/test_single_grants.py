@@ -24,7 +24,6 @@ from tremula.client import ClientOptions, open_trio_client
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.effects import put
 from tremula.errors import Forbidden, JobFailed, Unauthorized
-from tremula.groups.worker_session import DRAIN
 from tremula.net.address import parse_address
 
 HANDLER = '[[hooks.handlers]]\nname = "h"\npattern = "h.>"\ntype = "shell"\ncommand = "true"\n'
@@ -56,7 +55,7 @@ async def deploy_hook(endpoint: str, options: ClientOptions) -> None:
     ):
         nursery.start_soon(worker.run, client)
         await until(lambda: worker.is_ready)
-        worker.send(DRAIN)
+        worker.drain()
 
 
 @pytest.fixture(scope="module")

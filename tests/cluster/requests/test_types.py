@@ -19,8 +19,15 @@ from tremula.protocol import ERROR, OK
 from tremula.requests import REQUESTS, Kind
 
 ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.INTERNAL]
-UNANSWERED = {"member.add", "member.promote", "member.remove", "leader.transfer", "hook.forget"}
-"""Requests that cannot succeed here: they need a second node or a removed handler."""
+UNANSWERED = {
+    "member.add",
+    "member.promote",
+    "member.remove",
+    "leader.transfer",
+    "hook.forget",
+    "hook.release",
+}
+"""Requests that cannot succeed here: they need a second node, a removed handler or a worker's."""
 
 
 async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path) -> None:

@@ -14,7 +14,6 @@ import trio
 from simulation.node.hook_worker import Handle, HookWorker
 from simulation.testing import Cluster, SimulatedCluster
 from tremula.client import Client
-from tremula.groups.worker_session import DRAIN
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome
 from tremula.runtime.runner.protocol import Request
@@ -77,7 +76,7 @@ class Teams:
         return worker
 
     async def drain(self, worker: Worker) -> None:
-        worker.send(DRAIN)
+        worker.drain()
         await self.eventually(lambda: worker.has_ended)
         assert worker.error is None
 
