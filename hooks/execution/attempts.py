@@ -227,8 +227,7 @@ class Attempts:
                 handler=attempt.handler.name,
                 revision=attempt.delivery.revision,
                 attempt=attempt.number,
-                kind=outcome.kind.value,
-                error=outcome.error,
+                **outcome.log_fields(),
             )
         self._on_end(attempt.handler.name)
 
@@ -259,9 +258,13 @@ class Attempts:
     ) -> None:
         """Save the failure in case the event becomes a dead letter."""
         bytes_max = self._limits.error_bytes_max
+        error = keep_tail(outcome.error, bytes_max)
+        left_bytes = bytes_max - len(error.encode()) - 1
+        if outcome.traceback and left_bytes > len("..."):
+            error += "\n" + keep_tail(outcome.traceback, left_bytes)
         failure = Failure(
             attempt.number, started_ms, now_ms,
-            keep_tail(outcome.error, bytes_max), keep_tail(outcome.output, bytes_max),
+            error, keep_tail(outcome.output, bytes_max),
         )  # fmt: skip
         for item in items:
             item.failures = with_failure(item.failures, failure)
@@ -300,7 +303,9 @@ class Attempts:
 def _without_quotes(outcome: Outcome | None) -> Outcome | None:
     """Remove the texts of an outcome, which may quote a value that was erased meanwhile."""
     if isinstance(outcome, Failed):
-        return replace(outcome, error=ERASED_TEXT, output="", quoted="", exchange=None)
+        return replace(
+            outcome, error=ERASED_TEXT, output="", quoted="", traceback="", exchange=None
+        )
     if isinstance(outcome, Succeeded):
         return replace(outcome, output="", exchange=None)
     return None if outcome is None else replace(outcome, output="")

@@ -119,8 +119,7 @@ class JobAttempts:
                 handler=handler.name,
                 job=job.id,
                 attempt=job.attempt,
-                kind=outcome.kind.value,
-                error=outcome.error,
+                **outcome.log_fields(),
             )
             policy = self._runners[handler.type].job_policy(attempt)
             outcome = outcome.under(policy, job.delivery.event, job.attempt)

@@ -81,8 +81,10 @@ async def test_a_deleted_key_is_none(fake_cluster: FakeCluster) -> None:
     assert 'field "cents"' in fake_cluster.dead_letters("mirror")[misfit]
 
 
-def test_a_failure_holds_only_its_key(fake_cluster: FakeCluster) -> None:
-    """It also holds the hooks after it. Its log has the records and the whole traceback."""
+def test_a_failure_holds_only_its_key(
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It also holds the hooks after it. Its records are kept, and the whole traceback is logged."""
 
     @hook("t", max_attempts=2)
     def divide(context: HookContext, by: int) -> Effect:
@@ -100,7 +102,7 @@ def test_a_failure_holds_only_its_key(fake_cluster: FakeCluster) -> None:
         fake_cluster.client.publish("t", by, key=key)
     failed, *_ = fake_cluster.run_hooks(audit, divide, raise_errors=False)
     assert "dividing by 0" in failed.log
-    assert "ZeroDivisionError" in failed.log
+    assert "ZeroDivisionError" in caplog.text
     assert fake_cluster.run_hooks(audit, divide) == []
     with pytest.raises(LookupError):
         fake_cluster.run_hooks(divide, scheduled=True)

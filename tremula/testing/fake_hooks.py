@@ -14,6 +14,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import MARK, Mark, validate_function
 from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.runtime.api.hook_options import HookKeywords
+from tremula.runtime.calls.attempt import log_failure
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.payloads import validate_hook
@@ -147,6 +148,7 @@ class HookAttempt(FakeAttempt[HookRun]):
         super().__init__(state, client, hook.function, context)
 
     def record(self, outcome: Outcome) -> HookRun:
+        log_failure(self._context, outcome)
         events = self._context.events
         return HookRun(
             handler=self._hook.name,

@@ -102,7 +102,7 @@ class RuleCaller:
                 continue
             # log the error, because the caller must not see source locations
             if isinstance(outcome, Failed):
-                self.log.warning("veto rule failed", rule=rule.name, error=outcome.error)
+                self.log.warning("veto rule failed", rule=rule.name, **outcome.log_fields())
             if verdict.record_failure(rule, item, _failure(outcome, rule, deadline >= end, times)):
                 return True
         return False

@@ -151,7 +151,7 @@ async def test_other_payloads_than_bytes_and_text_are_json() -> None:
         reply = await client.reply(request)
         assert reply is not None
         assert (reply.payload, reply.content_type) == encoded
-        for wrong in ({1, 2}, float("nan"), {"a": b""}):
+        for wrong in (object(), float("nan")):
             with pytest.raises(Malformed):
                 await client.publish_later("t", wrong, delay="1h")
 

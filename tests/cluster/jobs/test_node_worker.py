@@ -256,6 +256,7 @@ async def test_a_dead_letter_has_each_attempt_with_its_output(site: Site) -> Non
         assert (first["number"], first["log"]) == (1, "looking attempt=1\n")
         assert (second["number"], second["log"]) == (2, "looking attempt=2\n")
         assert "no such customer" in second["error"]
+        assert "Traceback (most recent call last)" in second["error"]
         assert first["started_ms"] <= first["ended_ms"] <= second["started_ms"]
         letter = await client.request("dlq.show", ["hook.print", revision])
         (only,) = letter["failures"]

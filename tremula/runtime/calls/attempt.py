@@ -7,7 +7,6 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
-from traceback import format_exception
 from typing import Any, ClassVar, Self
 
 from tremula.jobs.arguments import UnknownArgument
@@ -20,7 +19,6 @@ from tremula.runtime.api.exceptions import (
     Retry,
     Snooze,
     Stopped,
-    TryAgain,
 )
 from tremula.runtime.calls.alarms import cancel_alarm, watch_alarms
 from tremula.runtime.calls.context import JobContext
@@ -72,18 +70,19 @@ async def call_async(
 
 
 def log_failure(context: HookContext, outcome: Outcome) -> None:
-    """Write the full traceback of a failed attempt to the log, unless it is there already."""
+    """Write the full traceback of a failed attempt to a worker's log, unless it is there already."""
     if not isinstance(outcome, Failed) or outcome.cause is None or outcome.is_logged:
         return
     error = outcome.cause
-    if not isinstance(context, JobContext):
-        if not isinstance(error, GiveUp | TryAgain):
-            text = "".join(format_exception(error)).rstrip()
-            context.log.warning("handler raised", revision=context.revision, traceback=text)
-    elif isinstance(error, GiveUp):
-        log.warning("%r gave up: %s", context, error, extra={"job_id": context.id})
+    extra: dict[str, object] = {"hook": context.handler, "revision": context.revision}
+    subject = f"attempt {context.attempt} of {context.handler}"
+    if isinstance(context, JobContext):
+        extra = {"job_id": context.id}
+        subject = repr(context)
+    if isinstance(error, GiveUp):
+        log.warning("%s gave up: %s", subject, error, extra=extra)
     else:
-        log.error("%r failed", context, exc_info=error, extra={"job_id": context.id})
+        log.error("%s failed", subject, exc_info=error, extra=extra)
 
 
 class TimedOut(Stopped, TimeoutError):
@@ -190,11 +189,6 @@ class _HookAttempt(_Attempt):
 
     def call(self, function: Function) -> object:
         return call_hook(function, self._context)
-
-    def _finish(self, *, has_raised: bool) -> None:
-        if isinstance(self.outcome, Failed):
-            log_failure(self._context, self.outcome)
-            self.outcome = replace(self.outcome, is_logged=True)
 
 
 class _JobAttempt(_Attempt):

@@ -7,7 +7,7 @@ from typing import Final
 from tremula.limits.events import ERROR_BYTES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Refused, TryAgain, Veto, retry_delay_ms
 from tremula.runtime.calls.outcomes import Failed
-from tremula.runtime.calls.tracebacks import error_line
+from tremula.runtime.calls.tracebacks import error_line, full_traceback
 from tremula.runtime.tasks.callables import NotRun, errors_in, is_wrong_loop
 from tremula.values.encoding import keep_tail
 
@@ -34,6 +34,7 @@ def failure_of(
         retry_in_ms=retry_delay_ms(error),
         did_not_run=isinstance(first, NotRun),
         quoted=first.response if isinstance(first, Refused) else "",
+        traceback="" if isinstance(first, GiveUp | TryAgain | NotRun) else full_traceback(error),
         cause=error,
     )
     if isinstance(first, TryAgain):

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from tremula.effects import Effect
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.tracebacks import TRACEBACK_BYTES_MAX
 from tremula.values.encoding import keep_tail
 
 
@@ -30,7 +31,11 @@ def within_limits(outcome: Outcome, limits: OutcomeLimits, *, is_job: bool = Fal
         except (TypeError, ValueError) as error:
             outcome = Failed(str(error), final=is_job)  # a retry would repeat the job's work
     if isinstance(outcome, Failed):
-        return replace(outcome, error=keep_tail(outcome.error, limits.error_bytes_max))
+        return replace(
+            outcome,
+            error=keep_tail(outcome.error, limits.error_bytes_max),
+            traceback=keep_tail(outcome.traceback, TRACEBACK_BYTES_MAX),
+        )
     return outcome
 
 

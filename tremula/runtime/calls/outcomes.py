@@ -54,8 +54,14 @@ class Failed:
     did_not_run: bool = False  # the function returned its work instead of doing it
     quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
     never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
+    traceback: str = field(default="", compare=False)  # of an exception, with its causes
     cause: BaseException | None = field(default=None, compare=False)  # stays in its process
     is_logged: bool = field(default=False, compare=False)  # the log has the cause already
+
+    def log_fields(self) -> dict[str, str]:
+        """Return the fields that describe it in a node's log."""
+        fields = {"kind": self.kind.value, "error": self.error}
+        return fields | {"traceback": self.traceback} if self.traceback else fields
 
     def under(self, policy: Policy, job: Event, attempt: int) -> Failed:
         """Apply the function's retry policy, except where the job has its own."""
@@ -91,6 +97,7 @@ _SENT_FIELDS: Final[dict[str, Any]] = {
     "exchange": tuple | list | None,
     "did_not_run": bool,
     "quoted": str,
+    "traceback": str,
     "never_blocks": bool,
 }
 """The fields of a failure on the wire. They go by name, because the two releases may differ."""

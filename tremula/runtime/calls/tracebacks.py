@@ -8,10 +8,11 @@ from typing import Final
 
 from tremula.errors import Malformed
 from tremula.limits.events import ERROR_BYTES_MAX
-from tremula.values.encoding import shorten
+from tremula.values.encoding import keep_tail, shorten
 
 _OWN_FOLDER: Final = f"{Path(__file__).parents[2]}{os.sep}"
 _LAST_FRAMES: Final = 3
+TRACEBACK_BYTES_MAX: Final = 16 * 1024  # of a failed attempt, in a node's log
 
 
 def user_traceback(error: BaseException) -> TracebackType | None:
@@ -47,3 +48,9 @@ def error_line(error: BaseException) -> str:
     frames = extract_tb(user_traceback(error))[-_LAST_FRAMES:]
     where = " < ".join(f"{each.filename}:{each.lineno} {each.name}" for each in reversed(frames))
     return f"{summary} [{where}]" if where else summary
+
+
+def full_traceback(error: BaseException) -> str:
+    """Format an exception as Python does, with its causes."""
+    lines = TracebackException(type(error), error, user_traceback(error)).format()
+    return keep_tail("".join(lines).rstrip(), TRACEBACK_BYTES_MAX)
