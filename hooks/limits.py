@@ -208,6 +208,9 @@ class HookLimits:
     owner_workers_max: int = limit(32, "The same for one token or other principal.")
 
     # The handler host. A frame holds twice the largest event or set of effects.
+    job_processes_max: int = limit(
+        16, "Processes for Python jobs; further jobs share the last. With 0 they share the hooks'."
+    )
     host_frame_bytes_max: int = limit(8 * MIB, "Size of a message to or from the handler host.")
     host_grace_ms: int = limit(500, "Time for an overdue attempt before its host is killed.")
     host_start_ms_max: int = limit(30_000, "Time to start the host and import user modules.")

@@ -32,4 +32,5 @@ def request_of(attempt: Attempt) -> Request:
         traceparent=attempt.traceparent,
         queue=handler.queue if attempt.is_job else None,
         settings=settings,
+        is_batch=handler.batch_max > 1,
     )

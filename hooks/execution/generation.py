@@ -6,6 +6,7 @@ A node runs one generation at a time, except that the old and the new one overla
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -15,12 +16,13 @@ from hooks.configuration.assembly import as_problem, assemble
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition, HandlerType
 from hooks.configuration.discovery import Directory, read_directory
 from hooks.configuration.schedules import DeclaredSchedule
-from hooks.configuration.sections import HooksConfig, LoadProblem
+from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
 from hooks.handlers.file_updater import RunBlocking
 from hooks.handlers.host import Host, HostNotStarted
+from hooks.handlers.host_code import HostCode
 from hooks.handlers.inprocess import InlineRunner
 from hooks.handlers.requirements import missing_requirement
 from hooks.handlers.shell import ShellRunner
@@ -30,6 +32,7 @@ from hooks.processes.watchdog import Watchdog
 from hooks.registry import Registry
 from hooks.webhooks.loader import webhook_factory
 from tremula.runtime.api.context import Clients
+from tremula.runtime.api.decorators import LOOP_VARIABLE
 from tremula.values.encoding import keep_tail
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)
@@ -81,6 +84,7 @@ class Generation:
         self.problems: tuple[LoadProblem, ...] = ()  # what this node could not load
         self.schedules: tuple[DeclaredSchedule, ...] = ()  # declared in this node's files
         self._may_serve, self._serving = trio.Event(), trio.Event()
+        self._is_last = False  # the node is stopping
         self._env = env
         self._boot_id = boot_id
         self._registry = registry
@@ -116,14 +120,12 @@ class Generation:
 
     def _make_host(self) -> Host:
         env = self._env
-        return Host(
-            self.config.modules,
-            env.port.log,
-            files=self._directory.modules,
-            entry_points=self.config.entry_points,
-            environment=env.environment,
+        config = self.config
+        loop = {} if config.loop is None else {LOOP_VARIABLE: config.loop}
+        code = HostCode(
+            CodeSources(config.modules, self._directory.modules, config.entry_points),
+            environment={**env.environment, **loop},
             paths=env.module_paths,
-            loop=self.config.loop,
             limits=env.limits,
             spawn=env.spawn,
             client=env.client,
@@ -132,6 +134,7 @@ class Generation:
                 **env.built_in,
             },
         )
+        return Host(code, env.port.log)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the handlers and report started, then serve from `serve` until `stop`.
@@ -144,6 +147,8 @@ class Generation:
             try:
                 if self.host is not None:
                     await nursery.start(self.host.run)
+                elif self._lazy_host is not None:
+                    await nursery.start(partial(self._lazy_host.run, on_demand=True))
                 handlers = self._load()
             except (HostNotStarted, HooksRefused) as error:
                 refusal = error  # raised below, so that the nursery does not wrap it
@@ -163,24 +168,24 @@ class Generation:
 
     async def stop(self) -> None:
         """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
+        self._is_last = True
         if self.service is not None:
             await self.service.stop()
         await self.shut_down_host()
 
     async def shut_down_host(self) -> None:
         """Wait for the shut-down callbacks of the handlers, which run only once."""
-        if self.host is not None:
-            await self.host.shut_down()
+        if host := self.host or self._lazy_host:
+            await host.shut_down(is_last=self._is_last)
 
     def _load(self) -> tuple[HandlerDefinition, ...]:
         """Return the handlers that this node can run."""
         handlers: tuple[HandlerDefinition, ...] = ()
-        if self._predecessor and self.host and self.host.main.startup_errors:
-            raise HostNotStarted(self.host.main.startup_errors[0])  # keep the old handlers
+        self._check_start_up()
         if self.config.enabled:
             source = self._registry.found if self._registry else []
-            found = self.host.main.functions if self.host else source
-            unread = [*self._directory.problems, *(self.host.main.problems if self.host else ())]
+            found = self.host.code.functions if self.host else source
+            unread = [*self._directory.problems, *(self.host.code.problems if self.host else ())]
             tables, limits = self._directory.tables, self._env.limits
             assembly = assemble(self.config, found, tables, unread, limits)
             if fatal := assembly.fatal or self._new_problems(assembly.problems):
@@ -190,14 +195,21 @@ class Generation:
         self._log_problems(handlers)
         return handlers
 
+    def _check_start_up(self) -> None:
+        """Keep the old handlers if a callback fails, unless it fails for them too."""
+        if self._predecessor is None or self.host is None:
+            return
+        old = self._predecessor.host
+        for callback, error in self.host.startup_errors.items():
+            if old is None or callback not in old.startup_errors:
+                raise HostNotStarted(error)
+
     async def _serve(self, handlers: tuple[HandlerDefinition, ...], nursery: trio.Nursery) -> None:
         before = self._predecessor.service if self._predecessor is not None else None
         self.service = service = self._make_service(handlers, before, nursery)
         if before is not None:
             before.retire()
         nursery.start_soon(self._files.run, handlers, service.report_problem, service.wait_settled)
-        if self._lazy_host is not None:
-            nursery.start_soon(self._lazy_host.run_on_demand)
         async with trio.open_nursery() as serving:
             await serving.start(service.run)
             self._serving.set()

@@ -1,189 +1,247 @@
-"""The node's side of the handler host: a supervised process, and a second one for isolation.
+"""The handler host: the processes in which a node runs Python code, so that it cannot delay Raft.
 
-Python handlers run in a separate process so that they cannot delay Raft. If an attempt hangs or
-crashes the process, the process is killed and restarted. The outcome of each attempt depends on
-which one was at fault:
-
-    what happened                                    that attempt     the others in the process
-    an async handler is cancelled at its timeout     fails, timeout   unaffected
-    a sync handler is reported past its timeout      fails, timeout   rerun
-    an abandoned attempt does not end                not awaited      rerun
-    the process dies or hangs with one attempt       fails            -
-
-If the process dies or hangs with several attempts, all are suspects. They are rerun one at a time
-in the isolation process, where the culprit can be identified.
-
-A handler that was at fault stays in isolation until one of its attempts ends normally, so that it
-cannot keep interrupting the others. An interrupted attempt never counts as a failure.
+The node supervises them as a worker does (`tremula.runtime.supervisor`). Hooks, veto rules and
+built-in handlers share one process. Jobs have others.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 import trio
 
 from hooks.attempts.attempt import Attempt
+from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
-from hooks.handlers.host_process import HostProcess, Interrupted, handler_id_of
-from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.ports import ClientFactory, Spawn
+from hooks.handlers.host_code import HostCode
+from hooks.handlers.output_capture import OutputForwarder
+from hooks.limits import HookLimits
+from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
-from tremula.runtime.api.decorators import LOOP_VARIABLE, Loop
-from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.calls.outcomes import Outcome, Postponed
+from tremula.runtime.loading.program import WorkerError
+from tremula.runtime.processes.process_tree import GRACE_S, describe_status
+from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.child import Child, Observer
+from tremula.runtime.supervisor.hook_pool import HookPool
+from tremula.runtime.supervisor.job_pool import JobPool
+from tremula.runtime.supervisor.pool import Pool
+from tremula.runtime.supervisor.settings import ProcessLimits
+from tremula.runtime.tasks.callback_result import CallbackResult
+
+_NAME: Final = "main"  # in the log
 
 
 class HostNotStarted(Exception):
     """The configured modules failed to load, or the interpreter failed to start."""
 
 
-NO_BUILT_INS: Final[Mapping[str, ClientFactory]] = {}
+class _HostCall(Call):
+    cancels_task = True
+
+    def __init__(self, attempt: Attempt, on_end: OnEnd, pool: Pool, limits: HookLimits) -> None:
+        super().__init__(request_of(attempt), self._end)
+        self.job_id = attempt.delivery.event.revision if attempt.is_job else None
+        self.output_max = limits.output_shown_bytes_max
+        self._attempt = attempt
+        self._caller: OnEnd | None = on_end
+        self._pool = pool
+        self._limits = limits
+
+    def is_cancelled(self) -> bool:
+        return self._attempt.cancel_signal is not None and self._attempt.cancel_signal.is_set()
+
+    def report(self, text: str, percent: int | None) -> None:
+        super().report(text, percent)
+        if self._attempt.job_output is not None:
+            self._attempt.job_output(text, percent)
+
+    def abandon(self) -> None:
+        """Stop it without waiting. Another node may run it after the lease's margin."""
+        if self._caller is not None:
+            self._pool.stop(self, self._limits.host_grace_ms / 1000)
+            self._end(None)
+
+    def _end(self, outcome: Outcome | None) -> None:
+        caller, self._caller = self._caller, None
+        self.on_end = _ignore  # without a reference cycle, the events are freed at once
+        if caller is not None:
+            caller(outcome)
 
 
-class Host(Runner):
-    """Runs Python handlers in supervised processes."""
+def _ignore(outcome: Outcome | None) -> None:
+    pass
 
-    def __init__(
-        self,
-        modules: Sequence[str],
-        log: Log,
-        *,
-        environment: Mapping[str, str],
-        files: Sequence[str] = (),
-        entry_points: bool | Sequence[str] = False,
-        paths: Sequence[str] = (),
-        loop: Loop | None = None,
-        limits: HookLimits = DEFAULT_LIMITS,
-        spawn: Spawn = trio.lowlevel.open_process,
-        client: ClientFactory | None = None,
-        built_in: Mapping[str, ClientFactory] = NO_BUILT_INS,
-    ) -> None:
-        """`paths` are searched for modules after the interpreter's own path.
 
-        `client` tells the host how to create `context.client` for its handlers.
-        """
-        if loop is not None:
-            environment = {**environment, LOOP_VARIABLE: loop}
-        settings = {
-            "sources": [list(modules), list(files), entry_points],
-            "paths": list(paths),
-            "limits": asdict(limits),
-            "client": None if client is None else list(client),
-            "built_in": {kind: list(factory) for kind, factory in built_in.items()},
-        }
-        arguments = settings, environment, log, limits, spawn, self._isolate
-        self.main = HostProcess("main", *arguments)
-        self._isolation = HostProcess("isolation", *arguments)
+class Host(Runner, Observer):
+    """Runs Python handlers. Start `run` first."""
+
+    hooks: HookPool
+    _jobs: JobPool
+
+    def __init__(self, code: HostCode, log: Log) -> None:
+        self.code = code
+        self._log = log
+        self._limits = code.limits
+        self._output = OutputForwarder(log, _NAME, code.limits)
+        self._pools: list[Pool] = []
         self._is_wanted = trio.Event()
-        self._isolation_wanted = trio.Event()
-        self._isolation_lock = trio.StrictFIFOLock()
-        self._isolated: dict[str, int] = {}  # handler id -> how many processes it brought down
 
     @property
     def restarts(self) -> int:
-        """How many times a host process was restarted after it died or was killed."""
-        return self.main.restarts + self._isolation.restarts
+        """How many processes have died, or were killed for an attempt."""
+        return sum(pool.restarts for pool in self._pools)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    @property
+    def pid(self) -> int | None:
+        """The process of the hooks."""
+        return self.hooks.main.keeper.pid if self.hooks.main else None
+
+    @property
+    def startup_errors(self) -> Mapping[str, str]:
+        """The errors of the start-up callbacks that are being retried, by callback."""
+        return {name: text for each in self._ready() for name, text in each.startup_errors.items()}
+
+    async def run(
+        self,
+        on_demand: bool = False,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
         """Keep the processes running until cancelled.
 
         Raises HostNotStarted if the first start fails, because that indicates a bad configuration.
+        A host without user code can start `on_demand` instead, and then retries.
         """
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.main.run)
-            problem = await self.main.wait_first_start()
-            if problem is None:
-                nursery.start_soon(self._run_isolation)
-                task_status.started()
-                await trio.sleep_forever()
-            nursery.cancel_scope.cancel()
-        raise HostNotStarted(problem)
+        try:
+            async with trio.open_nursery() as nursery:
+                self._open_pools(nursery)
+                if on_demand:
+                    task_status.started()
+                    await self._is_wanted.wait()
+                await self._keep_loaded(None if on_demand else task_status)
+        except BaseExceptionGroup as group:
+            raise unwrap_single(group) from None
 
-    async def run_on_demand(self) -> None:
-        """Like `run`, but start on first use and retry a failure. For a host without user code."""
-        await self._is_wanted.wait()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.main.run)
-            nursery.start_soon(self._run_isolation)
+    async def shut_down(self, *, is_last: bool = True) -> None:
+        """Run the shut-down callbacks in all processes. Call this after the last attempt."""
+        with trio.move_on_after(self._limits.host_callbacks_ms_max / 1000):
+            async with trio.open_nursery() as nursery:
+                for pool in self._pools:
+                    nursery.start_soon(partial(pool.close, is_last=is_last))
+            return
+        self._log.warning("shut-down callbacks exceeded host_callbacks_ms_max", host=_NAME)
+        for pool in self._pools:
+            pool.kill()
 
-    async def shut_down(self) -> None:
-        """Run the shut-down callbacks in both processes. Call this after the last attempt."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.main.shut_down)
-            nursery.start_soon(self._isolation.shut_down)
+    def _open_pools(self, nursery: trio.Nursery) -> None:
+        limits = self._limits
+        for_hooks = ProcessLimits(
+            grace_s=limits.host_grace_ms / 1000,
+            shared_max=1,
+            alone_max=limits.job_processes_max - 1,
+            start_s_min=(limits.host_start_ms_max + limits.host_callbacks_ms_max) / 1000,
+            restart_s_first=limits.host_restart_ms_first / 1000,
+            restart_s_max=limits.host_restart_ms_max / 1000,
+            exit_s_max=limits.host_callbacks_ms_max / 1000,
+            threads_s_max=0,
+            frame_bytes_max=limits.host_frame_bytes_max,
+        )
+        self.hooks = HookPool(for_hooks, nursery, self)
+        self._jobs = JobPool(replace(for_hooks, grace_s=GRACE_S), nursery, self)
+        self._pools = [self.hooks, self._jobs]
 
-    async def _run_isolation(self) -> None:
-        await self._isolation_wanted.wait()
-        await self._isolation.run()
+    async def _keep_loaded(self, starting: trio.TaskStatus[None] | None) -> None:
+        while True:
+            delay_ms = self._limits.host_restart_ms_first
+            try:
+                async with self.code.loaded(self._output) as template:
+                    first, other = self._pools_in_order()
+                    other.use(template)
+                    await first.switch_to(template)
+                    if starting is not None:
+                        starting.started()
+                        starting = None
+                    await template.process.wait()
+            except (WorkerError, OSError) as error:
+                self._log.error("handler host not started", host=_NAME, reason=str(error))
+                if starting is not None:
+                    raise HostNotStarted(str(error)) from None
+                delay_ms = self._limits.host_restart_ms_max
+            finally:
+                for pool in self._pools:
+                    pool.template = None
+                    pool.kill()  # without their parent, they are strays of the node
+            await trio.sleep(delay_ms / 1000)
+
+    def _pools_in_order(self) -> tuple[Pool, Pool]:
+        """Return the pool that gets a process now, and the one that waits for an attempt."""
+        kinds = {"queue" in each.options for each in self.code.functions}
+        if kinds == {True} and self._limits.job_processes_max:
+            return self._jobs, self.hooks
+        self._jobs.fallback = self.hooks
+        return self.hooks, self._jobs
+
+    def _ready(self) -> list[Child]:
+        return [child for pool in self._pools for child in pool.children if child.is_ready]
+
+    # --- Runner ---
 
     def job_policy(self, attempt: Attempt) -> Policy:
-        handler_id = handler_id_of(attempt)
-        found = (each.policy for each in self.main.functions if each.handler_id == handler_id)
+        _, handler_id = request_of(attempt).route
+        found = (each.policy for each in self.code.functions if each.handler_id == handler_id)
         return Policy(*next(found, ()))
 
     def prepare(self) -> None:
         self._is_wanted.set()
 
     async def execute(self, attempt: Attempt) -> Outcome:
-        """Run an attempt, and rerun it if another attempt brings down the process."""
-        self.prepare()
-        return await self.rerun(Interrupted(suspect=False), attempt)
+        result: CallbackResult[Outcome | None] = CallbackResult()
+        stop = self._start(attempt, result.set)
+        try:
+            return await result.wait() or Postponed()
+        finally:
+            stop()
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
-        """Start an attempt. It needs a task only if its process fails. Hot path."""
-        if not self.main.is_ready or handler_id_of(attempt) in self._isolated:
-            return super().begin(attempt, tasks, on_end)
-        return _TasklessAttempt(self, attempt, tasks, on_end).stop
+        return self._start(attempt, on_end)
 
-    async def rerun(self, last: Interrupted, attempt: Attempt) -> Outcome:
-        """Rerun an interrupted attempt until it has an outcome."""
-        handler_id = handler_id_of(attempt)
-        while not last.suspect and handler_id not in self._isolated:
-            outcome = await self.main.execute(attempt)
-            if not isinstance(outcome, Interrupted):
-                return outcome
-            last = outcome
-        return await self._execute_isolated(handler_id, attempt)
+    def _start(self, attempt: Attempt, on_end: OnEnd) -> Stop:
+        """Hot path."""
+        self._is_wanted.set()
+        pool = self._jobs if attempt.is_job and self._limits.job_processes_max else self.hooks
+        call = _HostCall(attempt, on_end, pool, self._limits)
+        pool.start(call)
+        return call.abandon
 
-    def _isolate(self, handler_id: str) -> None:
-        """Run a handler that brought down a process in the isolation process from now on."""
-        self._isolated[handler_id] = self._isolated.get(handler_id, 0) + 1
+    # --- Observer ---
 
-    async def _execute_isolated(self, handler_id: str, attempt: Attempt) -> Outcome:
-        self._isolation_wanted.set()
-        async with self._isolation_lock:
-            before = self._isolated.get(handler_id)
-            while isinstance(outcome := await self._isolation.execute(attempt), Interrupted):
-                pass  # killed externally before the attempt began
-            if self._isolated.get(handler_id) == before:
-                self._isolated.pop(handler_id, None)
-        return outcome
+    def accepts(self, child: Child, is_same_code: bool) -> bool:
+        """Code that holds a port or a lock works only in one process, which jobs must then use."""
+        errors = child.startup_errors.keys()
+        others = self._ready()
+        is_worse = any(errors - each.startup_errors.keys() for each in others)
+        if child in self._jobs.children and others and (is_worse or not is_same_code):
+            self._log.warning("jobs share a process, because their code does not start twice")
+            return False
+        if not is_same_code:
+            self._log.error("handler host has loaded other handlers than before", host=_NAME)
+        return True
 
+    def on_failed_start(self, allowed_s: float) -> None:
+        self._log.error("handler host not started", host=_NAME, reason="see the error above")
 
-class _TasklessAttempt:
-    """An attempt started without a task. It gets one if its process dies."""
+    def on_death(self, child: Child) -> None:
+        if child.is_ready:
+            self._log.warning(
+                "handler host died",
+                host=_NAME,
+                status=describe_status(child.keeper.status),
+                attempts=len(child.calls),
+                killed=child.was_killed,
+            )
 
-    __slots__ = ("_attempt", "_call", "_host", "_on_end", "_stop", "_tasks")
-
-    def __init__(self, host: Host, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> None:
-        self._host = host
-        self._attempt = attempt
-        self._tasks = tasks
-        self._on_end = on_end
-        self._stop: Stop | None = None  # stops its task, if it has one
-        self._call = host.main.launch(attempt, self._on_result)
-
-    def stop(self) -> None:
-        if self._stop is not None:
-            self._stop()
-        elif self._host.main.abandon(self._call):
-            self._on_end(None)
-
-    def _on_result(self, result: Outcome | Interrupted) -> None:
-        if isinstance(result, Interrupted):
-            rerun = partial(self._host.rerun, result)
-            self._stop = self._tasks.start(rerun, self._attempt, self._on_end)
-        else:
-            self._on_end(result)
+    def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
+        self._output.write(level, message, fields)

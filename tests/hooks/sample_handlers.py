@@ -8,13 +8,14 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 
 import trio
 import trio.lowlevel
 
-from tremula import effects
+from tremula import Stopped, effects
 from tremula.effects import Effect
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
@@ -277,3 +278,10 @@ def leaves_a_thread(context: HookContext) -> None:
     thread = threading.Thread(target=sys.exit, args=("enough",))
     thread.start()
     thread.join()
+
+
+@hook()
+def ignores_its_stop(context: HookContext) -> None:
+    with suppress(Stopped):
+        threading.Event().wait()
+    threading.Event().wait()

@@ -1,6 +1,5 @@
 """A handler succeeds only if its code ran, in the handler host and in process."""
 
-import os
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -8,11 +7,11 @@ import pytest
 import trio
 
 from hooks.attempts.runner import Runner
-from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
 from hooks.registry import Registry
 from tests.hooks import callable_kinds
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, RUNNABLE
+from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.effects import put
 from tremula.runtime.api.decorators import hook
@@ -25,7 +24,7 @@ async def runner(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Async
     if request.param == "inline":
         yield InlineRunner(Registry().collect([callable_kinds]), ListLog())
     else:
-        host = Host([callable_kinds.__name__], ListLog(), environment=os.environ)
+        host = make_host([callable_kinds.__name__], ListLog())
         await nursery.start(host.run)
         yield host
 

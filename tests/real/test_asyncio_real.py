@@ -86,7 +86,7 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 async def test_handlers_share_a_pool_until_a_reload_or_stop(
     tmp_path: Path, postgres_url: str
 ) -> None:
-    """Hooks, dry runs, vetoes and jobs use the pool, which closes after its last attempt."""
+    """Hooks, dry runs, vetoes and jobs use their process's pool, which closes after its last attempt."""
     (tmp_path / "_db.py").write_text(DATABASE)
     (tmp_path / "hooks.py").write_text(HANDLERS)
     cluster = RealCluster(tmp_path, "a", settings=SETTINGS, environment={"DATABASE": postgres_url})
@@ -115,6 +115,7 @@ async def test_handlers_share_a_pool_until_a_reload_or_stop(
                 await client.put("closed/1", "")
             assert await (await client.submit("q", "fetch")).wait() == ["hello", "hello"]
             assert await (await client.submit("q", "old")).wait() == "yes"
+            await noted("open")  # in the process of the jobs
             job = await client.submit("q", "waits")
             await noted("waits")
             await job.cancel()
@@ -125,7 +126,7 @@ async def test_handlers_share_a_pool_until_a_reload_or_stop(
             (tmp_path / "hooks.py").write_text(HANDLERS + "# changed")
             await noted("open")
             database.execute("SELECT pg_advisory_unlock(1)")
-            await noted("finished", "close")
+            await noted("finished", "close", "close")
 
             (tmp_path / "_db.py").write_text(DATABASE.replace("DATABASE", "MISSING"))
             await cluster.until_logged("a", "callback connect failed")

@@ -68,7 +68,16 @@ schema = "fruit.json"
 
 
 def hosts_of(pid: int) -> list[int]:
-    """Return the pids of a node's handler hosts."""
+    """Return the pids of the processes that run a node's handlers."""
+    return [
+        runner
+        for template in children_of(pid)
+        for keeper in children_of(template)
+        for runner in children_of(keeper)
+    ]
+
+
+def children_of(pid: int) -> list[int]:
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():

@@ -7,10 +7,10 @@ from tests.waiting import TIMEOUT_S
 
 OUT_OF_DESCRIPTORS = """
 import resource, trio
-from tremula.runtime.runner.loops import Loops
+from tremula.runtime.runner.loops import wait
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
-Loops().wait("trio", trio.sleep(0))
+wait("trio", trio.sleep(0))
 """
 
 

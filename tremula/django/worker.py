@@ -35,6 +35,7 @@ from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
+from tremula.runtime.loading.program import Handler, Program
 from tremula.runtime.queues.attempt import WorkerChannel
 from tremula.runtime.queues.worker import (
     POLL_INTERVAL_S,
@@ -42,7 +43,6 @@ from tremula.runtime.queues.worker import (
     on_stop_signal,
     work,
 )
-from tremula.runtime.supervisor.settings import Handler, Program
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
 from tremula.runtime.tasks.callables import errors_in
 

@@ -19,11 +19,9 @@ from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.net.identity import CertificateError
 from tremula.runtime.calls.logs import worker_log_handler
 from tremula.runtime.loading.loop_choice import project_loop
+from tremula.runtime.loading.program import Handler, Program, WorkerError
 from tremula.runtime.loading.routes import checked_definition, policy_of
 from tremula.runtime.supervisor.settings import (
-    Handler,
-    Program,
-    WorkerError,
     WorkerSettings,
     add_process_options,
     argument,
@@ -40,7 +38,7 @@ def main() -> None:
     if not hasattr(os, "fork"):
         parser.error("this system cannot fork: use client.work, or WSL")
     from tremula.runtime.processes.resources import core_count
-    from tremula.runtime.runner.template_main import take_role
+    from tremula.runtime.runner.worker_site import take_role
     from tremula.runtime.supervisor.supervisor import supervise
 
     logging.basicConfig(level=options.log_level, handlers=[worker_log_handler()])

@@ -4,15 +4,12 @@ The checks use the same code as a node at startup. Python code is imported by a 
 host, which is killed afterwards or at a timeout, so user code never runs in the calling process.
 """
 
-import os
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import asdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
+
+import trio
 
 from cluster.core.config.file import ANY_NODE, NOTHING, load, located
 from cluster.core.config.models import NodeConfig
@@ -25,15 +22,10 @@ from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
 from hooks.configuration.toml_files import UnreadableFile, read_toml
-from hooks.handlers import frames
+from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.registry import RegisteredFunction
 from hooks.schedules.cron_syntax import step_warning
-
-
-class _ImportResult(NamedTuple):
-    functions: tuple[RegisteredFunction, ...] = ()
-    problems: tuple[LoadProblem, ...] = ()
+from tremula.runtime.supervisor.template import NotLoaded
 
 
 class ValidationResult(NamedTuple):
@@ -158,7 +150,10 @@ def _assembly(
     limits: HookLimits,
 ) -> Assembly:
     sources = CodeSources(config.modules, listing.modules, config.entry_points)
-    code = _import(sources, environment, paths, limits) if any(sources) else _ImportResult()
+    code = HostCode(sources, environment, paths, limits)
+    if any(sources):
+        with ThreadPoolExecutor() as thread:  # the caller may be inside trio
+            thread.submit(trio.run, _import, code).result()
     problems = [*listing.problems, *code.problems]
     return assemble(config, code.functions, listing.tables, problems, limits)
 
@@ -173,59 +168,10 @@ def _located(problem: LoadProblem) -> LocatedProblem:
     return LocatedProblem(location, named)
 
 
-def _import(
-    sources: CodeSources,
-    environment: Mapping[str, str],
-    paths: Sequence[str],
-    limits: HookLimits,
-) -> _ImportResult:
-    """Import the sources in a temporary handler host and return what it found."""
-    settings = {
-        "sources": list(sources), "paths": list(paths), "limits": asdict(limits), "client": None,
-    }  # fmt: skip
-    host = subprocess.Popen(
-        [sys.executable, "-P", "-m", "hooks.handlers.host_main"],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,  # only a running node logs the output of modules
-        start_new_session=True,
-        env={**environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-    )
-    with host:
-        try:
-            start = frames.pack(frames.START, frames.VERSION, settings)
-            output, _ = host.communicate(start, timeout=limits.host_start_ms_max / 1000)
-        except subprocess.TimeoutExpired as expired:
-            text = f"did not load in {limits.host_start_ms_max} ms"
-            return _decode_output(expired.output or b"", limits, text)
-        finally:
-            # Kill the whole group: a module may have started other processes.
-            with suppress(ProcessLookupError):
-                os.killpg(host.pid, signal.SIGKILL)
-    return _decode_output(output, limits, "the process in which it was imported ended")
-
-
-def _decode_output(output: bytes, limits: HookLimits, otherwise: str) -> _ImportResult:
-    """Decode the host's output. If it ends early, report `otherwise` for the current source."""
+async def _import(code: HostCode) -> None:
+    """Import the code in a temporary process, which runs no callbacks."""
     try:
-        messages = list(frames.FrameReader(limits.host_frame_bytes_max).feed(output))
-    except ValueError as error:
-        return _failed_import(f"the handler host sent an invalid message: {error}")
-    loading = "Python code"
-    for message in messages:
-        if message[0] == frames.LOADING:
-            loading = str(message[1])
-        if message[0] == frames.REFUSED:
-            return _failed_import(str(message[1]))
-        if message[0] == frames.READY:
-            functions = [RegisteredFunction(*each) for each in message[1]]
-            problems = [
-                LoadProblem(name=name, text=text, suggestion=suggestion)
-                for name, text, suggestion in message[2]
-            ]
-            return _ImportResult(tuple(functions), tuple(problems))
-    return _failed_import(otherwise, loading)
-
-
-def _failed_import(text: str, name: str = "Python code") -> _ImportResult:
-    return _ImportResult(problems=(LoadProblem(name=name, text=text),))
+        async with code.loaded():
+            pass
+    except NotLoaded as error:
+        code.problems = [LoadProblem(name=error.source or "Python code", text=error.reason)]

@@ -72,7 +72,7 @@ async def test_both_kinds_of_handlers_see_real_events(tmp_path: Path) -> None:
     async with running(runtime(cluster, table)) as hooks:
         await until(lambda: floor(cluster, "python") >= 10 and floor(cluster, "command") >= 10)
         assert hooks.host is not None
-        pid = hooks.host.main.pid
+        pid = hooks.host.pid
         assert pid is not None
         assert hooks.service is not None
         stopped = {each.definition.name: each.metrics.completed for each in hooks.service.works}

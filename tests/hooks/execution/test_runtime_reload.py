@@ -70,8 +70,8 @@ async def test_reload_replaces_the_host_only_if_modules_load(tmp_path: Path) -> 
             await nursery.start(hooks.run)
             await hooks.serve()
             assert hooks.host is not None
-            assert hooks.host.main.files == [str(tmp_path / "reloaded_handlers.py")]
-            first_pid = hooks.host.main.pid
+            assert hooks.host.code.files == [str(tmp_path / "reloaded_handlers.py")]
+            first_pid = hooks.host.pid
             order(cluster, "k1")
             await until(lambda: cluster.value("seen/k1") == b"first")
 
@@ -81,14 +81,14 @@ async def test_reload_replaces_the_host_only_if_modules_load(tmp_path: Path) -> 
             write_module(tmp_path, "bad", more='retry_count="many"')
             with pytest.raises(HooksRefused, match="retry_count"):
                 await hooks.reload(modules)
-            assert hooks.host.main.pid == first_pid
+            assert hooks.host.pid == first_pid
             order(cluster, "k2")
             await until(lambda: cluster.value("seen/k2") == b"first")
 
             write_module(tmp_path, "second")
             await hooks.reload(modules)
             assert hooks.host is not None
-            assert hooks.host.main.pid != first_pid
+            assert hooks.host.pid != first_pid
             assert first_pid is not None
             await until(lambda: not is_alive(first_pid))
             order(cluster, "k3")

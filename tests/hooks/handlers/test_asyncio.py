@@ -1,6 +1,5 @@
 """asyncio handlers and callbacks in a real handler host."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,11 +7,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.registry import Registry
 from tests.hooks.handlers.test_host import TIMED_OUT, run, running
+from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition
 from tests.waiting import TIMEOUT_S, until
 from tremula import HookContext, hook, put
@@ -81,7 +80,7 @@ def write(folder: Path, **modules: str) -> list[str]:
 async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
     """Timeouts, exits and a wrong loop fail one attempt. Only a blocked loop restarts the host."""
     async with running(files=write(tmp_path, handlers=HANDLERS)) as host:
-        assert 'expected "asyncio" or "trio"' in host.main.problems[0].text
+        assert 'expected "asyncio" or "trio"' in host.code.problems[0].text
         for name, text, is_final in [
             ("exits_in_a_task", "SystemExit: enough", False),
             ("own_timeout", "TimeoutError", False),
@@ -107,7 +106,7 @@ async def test_a_failed_start_up_holds_only_its_handlers_until_it_succeeds(tmp_p
     broken = "import os, tremula\ntremula.on_startup(lambda: os._exit(1))\n1 / 0"
     files, log = write(tmp_path, broken=broken, pool=CALLBACKS, handlers=HANDLERS), ListLog()
     limits = HookLimits(host_callbacks_ms_max=2_000, host_restart_ms_max=100)
-    host = Host([], log, files=files, environment=os.environ, limits=limits)
+    host = make_host([], log, files=files, limits=limits)
 
     async def has_started() -> bool:
         return await run(host, "uses_pool") == Succeeded((put("calls", "first connect last"),))
@@ -159,16 +158,16 @@ async def test_the_projects_loop_replaces_the_guess(tmp_path: Path) -> None:
 
 
 BREAKS_THE_LOOP = """
-import asyncio, os, trio
-from tremula.runtime.tasks.asyncio_thread import run_in_asyncio
+import asyncio, os
+from tremula.runtime.tasks.asyncio_thread import AsyncioTask
 async def close_selector():
     os.dup2(1, asyncio.get_running_loop()._selector.fileno())
     await asyncio.Event().wait()
 try:
-    trio.run(run_in_asyncio, close_selector)
+    AsyncioTask(close_selector).result()
 except RuntimeError as error:
     print(error)
-print(trio.run(run_in_asyncio, lambda: asyncio.sleep(0, "restarted")))
+print(AsyncioTask(lambda: asyncio.sleep(0, "restarted")).result())
 """
 
 

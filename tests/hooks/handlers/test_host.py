@@ -2,9 +2,11 @@
 
 import os
 import signal
+import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from subprocess import PIPE, Popen
 
 import pytest
 import trio
@@ -14,9 +16,10 @@ from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Tasks
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.limits import HookLimits
+from tests.hooks.hosts import make_host
 from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
-from tests.waiting import TIMEOUT_S, until
+from tests.waiting import TIMEOUT_S, until, until_sync
 from tremula.effects import put
 from tremula.runtime.api.decorators import Loop
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
@@ -30,9 +33,7 @@ SAMPLES = "tests.hooks.sample_handlers"
 async def running(
     *modules: str, log: ListLog | None = None, files: Sequence[str] = (), loop: Loop | None = None
 ) -> AsyncIterator[Host]:
-    host = Host(
-        modules, log or ListLog(), files=files, loop=loop, environment=os.environ, limits=LIMITS
-    )
+    host = make_host(modules, log or ListLog(), files=files, loop=loop, limits=LIMITS)
     async with trio.open_nursery() as nursery:
         with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
@@ -74,7 +75,7 @@ async def test_handlers_return_their_effects() -> None:
         outcome = await run(host, "is_async", "hello")
         assert isinstance(outcome, Succeeded)
         assert outcome.effects[0].arguments[:3] == ("seen", None, b"hello")
-        found = {function.handler_id: function for function in host.main.functions}
+        found = {function.handler_id: function for function in host.code.functions}
         assert found["returns_effects"].pattern == "hooks.kv.*"
         assert dict(found["returns_effects"].options) == {"priority": 10}
 
@@ -150,7 +151,7 @@ async def test_attempts_run_concurrently_after_a_cancellation() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["blocks", "blocks_its_loop", "ignores_cancellation", "holds_the_interpreter"]
+    "name", ["ignores_its_stop", "blocks_its_loop", "ignores_cancellation", "holds_the_interpreter"]
 )
 async def test_a_hanging_handler_is_killed_and_the_others_are_not_blamed(name: str) -> None:
     """Whatever way a handler hangs, it times out, and the others in its process succeed."""
@@ -196,7 +197,7 @@ async def test_a_crashing_handler_is_isolated_until_it_succeeds() -> None:
         main_pid = await ready_pid(host)
         second = await run_attempt(host, attempt(handler, number=2))
         assert isinstance(second, Failed)
-        assert host.main.pid == main_pid, "the second crash did not touch the main process"
+        assert host.pid == main_pid, "the second crash did not touch the main process"
         assert await run_attempt(host, attempt(handler, number=3)) == Succeeded()
         assert await run_attempt(host, attempt(handler, number=4)) == Succeeded()
 
@@ -234,15 +235,15 @@ async def test_a_cancelled_sync_attempt_is_killed_soon() -> None:
         pid = await ready_pid(host)
         with trio.move_on_after(0.1):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(run, host, "blocks", "0", 30_000)
+                nursery.start_soon(run, host, "ignores_its_stop", "0", 30_000)
         with trio.fail_after(15):  # well before the blocked attempt's 30 s timeout
             assert await run(host, "sleeps", "0.4") == Succeeded()
         assert not is_alive(pid)
         assert host.restarts == 1
         pid = await ready_pid(host)
         with trio.move_on_after(0.1):  # isolated from now on, although no failure was reported
-            await run(host, "blocks", "0", 30_000)
-        assert await run(host, "blocks", "0", 150) == TIMED_OUT
+            await run(host, "ignores_its_stop", "0", 30_000)
+        assert await run(host, "ignores_its_stop", "0", 150) == TIMED_OUT
         assert await ready_pid(host) == pid
 
 
@@ -251,7 +252,7 @@ async def test_a_host_killed_from_outside_is_started_again() -> None:
     async with running(SAMPLES) as host:
         first = await ready_pid(host)
         os.kill(first, signal.SIGKILL)
-        await until(lambda: host.main.pid not in (None, first))
+        await until(lambda: host.pid not in (None, first))
         assert await ready_pid(host) != first
         assert host.restarts == 1
 
@@ -260,7 +261,10 @@ async def test_an_attempt_waits_through_a_failed_restart(tmp_path: Path) -> None
     """An attempt that arrives while the host cannot start runs after a later start succeeds."""
     broken = tmp_path / "broken"
     file = tmp_path / "fragile.py"
-    file.write_text(f"import os\nif os.path.exists({str(broken)!r}):\n    os._exit(3)\n")
+    file.write_text(
+        "import os, tremula\n"
+        f"tremula.on_startup(lambda: os.path.exists({str(broken)!r}) and os._exit(3))"
+    )
     async with running(SAMPLES, files=[str(file)]) as host, trio.open_nursery() as nursery:
         broken.touch()
         os.kill(await ready_pid(host), signal.SIGKILL)
@@ -274,34 +278,35 @@ async def test_an_attempt_waits_through_a_failed_restart(tmp_path: Path) -> None
         assert await run(host, "sleeps") == Succeeded()
 
 
-async def test_a_host_exits_with_its_node(tmp_path: Path) -> None:
-    """The host exits when its pipe closes, whatever its handlers do."""
-    spawned: list[trio.Process] = []
+NODE = f"""
+import sys, trio
+from tests.hooks.handlers.test_host import run, running
+async def main():
+    async with running("{SAMPLES}") as host:
+        print(host.pid, host.hooks.template.process.pid, flush=True)
+        await run(host, "blocks_its_loop", sys.argv[1], 30_000)
+trio.run(main)
+"""
 
-    async def spawn(*args: object, **options: object) -> trio.Process:
-        spawned.append(await trio.lowlevel.open_process(*args, **options))  # type: ignore[call-overload]
-        return spawned[-1]
 
-    host = Host([SAMPLES], ListLog(), environment=os.environ, limits=LIMITS, spawn=spawn)
-    async with trio.open_nursery() as nursery:
-        await nursery.start(host.run)
-        nursery.start_soon(run, host, "blocks_its_loop", str(tmp_path / "blocked"), 30_000)
-        await until((tmp_path / "blocked").exists)
-        (process,) = spawned
-        assert process.stdin is not None
-        await process.stdin.aclose()  # as when the node dies
-        await until(lambda: not is_alive(process.pid))
-        nursery.cancel_scope.cancel()
+def test_a_host_exits_with_its_node(tmp_path: Path) -> None:
+    """It does not matter what its handlers do."""
+    blocked = tmp_path / "blocked"
+    with Popen([sys.executable, "-c", NODE, blocked], stdout=PIPE) as node:
+        until_sync(blocked.exists)
+        node.kill()
+        pids = [int(each) for each in node.communicate()[0].split()]
+    until_sync(lambda: not any(map(is_alive, pids)))
 
 
 async def test_a_module_that_does_not_load_is_reported_and_the_others_serve() -> None:
     """A missing module is reported with the interpreter's message, and does not affect others."""
     modules = ["tests.hooks.no_such_module", SAMPLES]
     async with running(*modules) as host:
-        (problem,) = host.main.problems
+        (problem,) = host.code.problems
         assert problem.name == "tests.hooks.no_such_module"
         assert "No module named 'tests.hooks.no_such_module'" in problem.text
-        assert any(file.endswith("sample_handlers.py") for file in host.main.files)
+        assert any(file.endswith("sample_handlers.py") for file in host.code.files)
         assert await run(host, "sleeps", "0") == Succeeded()
 
 
@@ -312,11 +317,11 @@ async def test_a_module_that_raises_a_base_exception_fails_to_load(
     """The other modules still work."""
     file = tmp_path / "leaves.py"
     file.write_text(f"raise {kind}('enough')\n")
-    host = Host([SAMPLES], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
+    host = make_host([SAMPLES], ListLog(), files=[str(file)], limits=LIMITS)
     async with trio.open_nursery() as nursery:
         with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
-            (problem,) = host.main.problems
+            (problem,) = host.code.problems
             assert problem.text.startswith(f"{kind}: enough")
             assert await run(host, "returns_effects") == Succeeded((put("seen/k", "1"),))
         nursery.cancel_scope.cancel()
@@ -326,10 +331,10 @@ async def test_a_module_that_exits_the_process_prevents_startup(tmp_path: Path) 
     """Without a host no handler can run, so startup fails and names the module."""
     file = tmp_path / "leaves.py"
     file.write_text("import os\nos._exit(3)\n")
-    host = Host([], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
+    host = make_host([], ListLog(), files=[str(file)], limits=LIMITS)
     with (
         trio.fail_after(TIMEOUT_S),
-        pytest.raises(HostNotStarted, match=r"a message: it was at .*leaves"),
+        pytest.raises(HostNotStarted, match=r"ended\): it was at .*leaves"),
     ):
         await host.run()
 
@@ -343,11 +348,11 @@ async def test_unserializable_options_do_not_affect_other_handlers(tmp_path: Pat
         "@hook(5, name=[])\ndef odder(context): ...\n"
         "@hook('x')\ndef good(context): ...\n"
     )
-    host = Host([], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
+    host = make_host([], ListLog(), files=[str(file)], limits=LIMITS)
     with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(host.run)
-            assert [(f.handler_id, f.pattern, f.options) for f in host.main.functions] == [
+            assert [(f.handler_id, f.pattern, f.options) for f in host.code.functions] == [
                 ("odd", "x", {"priority": None, "retry_count": None, "timeout_ms": 5}),
                 ("odder", None, {"name": (), "pattern": 5}),
                 ("good", "x", {}),

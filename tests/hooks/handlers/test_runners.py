@@ -1,7 +1,6 @@
 """The same tests for both runners of Python handlers: the inline runner, which the simulator uses,
 and the handler host, which is a separate process."""
 
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -10,12 +9,12 @@ import trio
 
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner
-from hooks.handlers.host import Host
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.ports import ClientFactory
 from hooks.registry import Registry
 from tests.hooks import sample_clients, sample_handlers
+from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S
 from tremula.effects import put
@@ -39,10 +38,9 @@ async def running(kind: str) -> AsyncIterator[Runner]:
                 factory = ClientFactory(
                     "tests.hooks.sample_clients:open_clients", {"greeting": "hello"}
                 )
-                host = Host(
+                host = make_host(
                     ["tests.hooks.sample_handlers"],
                     ListLog(),
-                    environment=os.environ,
                     limits=LIMITS,
                     client=factory,
                 )

@@ -132,11 +132,11 @@ async def test_hanging_receivers_do_not_use_up_the_descriptors_of_a_host() -> No
     with running_receiver() as receiver, socket.create_server(("127.0.0.1", 0)) as silent:
         hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_ms=30_000)
         async with running() as host, trio.open_nursery() as nursery:
-            assert host.main.pid is not None
-            resource.prlimit(host.main.pid, resource.RLIMIT_NOFILE, (64, limits[1]))
+            assert host.pid is not None
+            resource.prlimit(host.pid, resource.RLIMIT_NOFILE, (64, limits[1]))
             for _ in range(200):
                 nursery.start_soon(sent, host, hanging)
-            await until(lambda: len(os.listdir(f"/proc/{host.main.pid}/fd")) > 200)
+            await until(lambda: len(os.listdir(f"/proc/{host.pid}/fd")) > 200)
             assert isinstance(await sent(host, webhook(receiver.url)), Succeeded)
             assert len(nursery.child_tasks) == 200
             nursery.cancel_scope.cancel()

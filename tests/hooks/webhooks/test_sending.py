@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 import time
 from base64 import b64encode
@@ -30,6 +29,7 @@ from hooks.limits import HookLimits
 from hooks.webhooks import signing
 from hooks.webhooks.loader import webhook_factory
 from pubsub.groups import Assignment
+from tests.hooks.hosts import make_host
 from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.workbench import ListLog, attempt, write_event
 from tremula.runtime.api.delivery import to_delivery
@@ -53,7 +53,7 @@ async def running(rules: WebhookRules | None = None) -> AsyncIterator[Host]:
     """Run a handler host that by default may send to loopback."""
     rules = rules or WebhookRules(open_networks=LOOPBACK)
     built_in = {"webhook": webhook_factory(rules)}
-    host = Host((), ListLog(), environment=os.environ, limits=LIMITS, built_in=built_in)
+    host = make_host((), ListLog(), limits=LIMITS, built_in=built_in)
     async with trio.open_nursery() as nursery:
         with trio.fail_after(60):
             await nursery.start(host.run)

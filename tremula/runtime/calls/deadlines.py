@@ -19,7 +19,7 @@ class Deadline:
 
     __slots__ = ("_at", "_clock", "_timeout_ms")
 
-    def __init__(self, timeout_ms: int, clock: Callable[[], float]) -> None:
+    def __init__(self, timeout_ms: float, clock: Callable[[], float]) -> None:
         self._timeout_ms = timeout_ms
         self._clock = clock
         self._at = clock() + timeout_ms / 1000

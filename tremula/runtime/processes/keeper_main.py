@@ -83,12 +83,14 @@ class Keeper:
         signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
         os.set_inheritable(control, False)
 
-    def start(self, become_command: Callable[[set[int]], None]) -> None:
+    def start(
+        self, become_command: Callable[[set[int]], None], *, adopts_orphans: bool = True
+    ) -> None:
         """Fork, and call the function there with all signals blocked and the wrapper's mask."""
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         for number in CAUGHT:
             signal.signal(number, lambda *_: None)  # `_receive` reads the number from `_signals`
-        process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, 1)
+        process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, adopts_orphans)
         if self._group >= 0:
             os.setpgid(0, self._group)
         gate, opener = os.pipe()

@@ -1,12 +1,11 @@
-"""The supervised worker (docs/adr/0074).
+"""The processes below a supervisor, which is a worker or a node (docs/adr/0074).
 
-    supervisor          has the connection and the leases, and runs none of the jobs' code
+    supervisor          has the connection and the leases, and runs no user code
       template          has imported that code, and forks the others
         keeper          ends the runner and its descendants, also without the supervisor
-          runner        runs one sync job at a time, or several async ones
+          runner        runs one attempt alone, or several in threads and on event loops
 
-`supervisor`, `pool`, `child`, `keeper` and `template` run in the first process; `template_main`,
-`runner`, `loops` and `cleanup` in the others.
+Start at `template_main`, and then `runner`.
 """
 
 from typing import Final

@@ -19,6 +19,8 @@ def classes(*paths: str) -> tuple[type[Any], ...]:
 def instances(*paths: str) -> list[Any]:
     """Return the instances of the named classes, except those that `gc.freeze` hides."""
     pending = list(classes(*paths))
+    if not pending:
+        return []
     wanted = set()
     while pending:
         kind = pending.pop()

@@ -4,109 +4,147 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Awaitable, Callable, Generator
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import copy_context
-from functools import cached_property, partial
-from types import coroutine
-from typing import Any, TypeVar
+from math import inf
+from typing import Any, Final, NoReturn
 
 import trio
 
 from tremula.runtime.api.decorators import Loop
 from tremula.runtime.calls.logs import log
-from tremula.runtime.runner.protocol import Board
-from tremula.runtime.tasks.callables import resolve
+from tremula.runtime.tasks.callables import ON_ASYNCIO, resolve
 
-T = TypeVar("T")
-OnEnd = Callable[[Callable[[], Any]], object]
-"""Gets a function that returns a task's result, or raises its exception."""
+Task = Callable[[], Coroutine[Any, Any, None]]  # it never raises
 
 
-class Loops:
-    """Starts tasks from the runner's main thread."""
-
-    def start(
-        self, loop: Loop, function: Callable[[], object], scope: trio.CancelScope, on_end: OnEnd
-    ) -> Callable[[], None]:
-        """Await `function()`, under trio in `scope`. Return a function that cancels it."""
-        if loop == "asyncio":
-            from tremula.runtime.tasks.asyncio_thread import AsyncioTask  # slow to import
-
-            task = AsyncioTask(function)
-            task.ended.add_done_callback(lambda _: on_end(task.result))
-            return task.cancel
-        token, nursery = self._trio
-        variables = copy_context()
-        token.run_sync_soon(
-            variables.run, lambda: nursery.start_soon(_run, function, scope, on_end)
-        )
-        return partial(token.run_sync_soon, scope.cancel)
-
-    def wait(self, loop: Loop, awaitable: Awaitable[object]) -> None:
-        """Block until an awaitable has ended on a loop."""
-        ended: Future[Callable[[], Any]] = Future()
-        self.start(loop, lambda: awaitable, trio.CancelScope(), ended.set_result)
-        result = ended.result()
-        result()
+class _TrioLoop:
+    def __init__(self) -> None:
+        self._has_thread = threading.Lock()  # acquired once
+        self._started: Future[tuple[trio.lowlevel.TrioToken, trio.Nursery]] = Future()
+        self._waiting: deque[Task] = deque()
+        self._is_scheduled = False
 
     @property
     def nursery(self) -> trio.Nursery:
         """A nursery that lasts as long as the process."""
-        return self._trio[1]
+        if self._has_thread.acquire(blocking=False):
+            threading.Thread(target=self._run, name="tremula-trio", daemon=True).start()
+        return self._started.result()[1]
 
-    @cached_property
-    def _trio(self) -> tuple[trio.lowlevel.TrioToken, trio.Nursery]:
-        started: Future[tuple[trio.lowlevel.TrioToken, trio.Nursery]] = Future()
+    def take_this_thread(self, rest: Callable[[], object]) -> NoReturn:
+        """Run the loop here, and `rest` in a new thread."""
+        self._has_thread.acquire()
+        threading.Thread(target=copy_context().run, args=[rest], name="tremula-runner").start()
+        self._run()
 
+    def call_soon(self, function: Callable[..., object], *args: object) -> None:
+        self._started.result()[0].run_sync_soon(function, *args)
+
+    def start(self, task: Task) -> None:
+        """Start tasks in order, from any thread. Hot path."""
+        self._waiting.append(task)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.call_soon(self.nursery.start_soon, self._run_waiting)
+
+    async def _run_waiting(self) -> None:
+        """If a task suspends, the next trio task takes over. Those that never do share one."""
+        self._is_scheduled = False
+        while self._waiting:
+            task = self._waiting.popleft()
+            if self._waiting and not self._is_scheduled:
+                self._is_scheduled = True
+                self.nursery.start_soon(self._run_waiting)
+            await task()
+
+    def _run(self) -> NoReturn:
         async def main() -> None:
             async with trio.open_nursery() as nursery:
-                started.set_result((trio.lowlevel.current_trio_token(), nursery))
+                self._started.set_result((trio.lowlevel.current_trio_token(), nursery))
                 await trio.sleep_forever()
 
-        threading.Thread(target=_run_trio, args=[main], name="tremula-trio", daemon=True).start()
-        return started.result()
+        try:
+            trio.run(main)
+        except BaseException as error:
+            _exit_after("trio", error)
+        raise AssertionError("it runs forever")
 
 
-def _run_trio(main: Callable[[], Awaitable[None]]) -> None:
-    """Exit if the loop fails. The supervisor then settles the jobs, and replaces this process."""
+class _AsyncioLoop:
+    def __init__(self) -> None:
+        self._loop: Any = None
+        self._waiting: deque[Task] = deque()
+        self._is_scheduled = False
+        self._tasks: set[object] = set()  # the loop has only weak references
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        if self._loop is None:
+            from tremula.runtime.tasks.asyncio_thread import watched_loop  # slow to import
+
+            self._loop = watched_loop(lambda error: _exit_after("asyncio", error))
+        self._loop.call_soon_threadsafe(function)
+
+    def start(self, task: Task) -> None:
+        """Start tasks in order, from any thread. Hot path."""
+        self._waiting.append(task)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.call_soon(self._start_waiting)
+
+    def _start_waiting(self) -> None:
+        self._is_scheduled = False
+        try:
+            while self._waiting:
+                task = self._loop.create_task(self._waiting.popleft()())
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+        except Exception as error:  # from a task factory that the user's code has set
+            _exit_after("asyncio", error)
+
+
+TRIO: Final = _TrioLoop()
+ASYNCIO: Final = _AsyncioLoop()
+
+
+def wait(loop: Loop, awaitable: Awaitable[object], timeout_s: float = inf) -> bool:
+    """Block until an awaitable has ended on a loop. Return False if it ran out of time."""
+    ended: Future[bool] = Future()
+
+    async def on_trio() -> bool:
+        with trio.move_on_after(timeout_s) as scope:
+            await resolve(awaitable)
+        return not scope.cancelled_caught
+
+    async def on_asyncio() -> bool:
+        import asyncio  # slow to import
+
+        ON_ASYNCIO.set(True)
+        try:
+            async with asyncio.timeout(timeout_s) as timeout:
+                await resolve(awaitable)
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+        return not timeout.expired()
+
+    async def run() -> None:
+        try:
+            ended.set_result(await (on_trio if loop == "trio" else on_asyncio)())
+        except BaseException as error:
+            ended.set_exception(error)
+
+    (TRIO if loop == "trio" else ASYNCIO).start(run)
+    return ended.result()
+
+
+def _exit_after(loop: Loop, error: BaseException | None) -> NoReturn:
+    """The supervisor then settles the attempts, and replaces this process."""
     try:
-        trio.run(main)
-    except BaseException as error:
         # Formatting a traceback may need an import, which fails if descriptors have run out.
-        log.error("the trio event loop has failed: %r", error)
-        log.exception("its traceback follows")
+        log.error("the %s event loop has failed: %r", loop, error)
+        log.error("its traceback follows", exc_info=error)
     finally:
         os._exit(1)
-
-
-async def _run(function: Callable[[], object], scope: trio.CancelScope, on_end: OnEnd) -> None:
-    ended: Future[object] = Future()
-    try:
-        with scope:
-            ended.set_result(await resolve(function()))
-        if scope.cancelled_caught:
-            raise RuntimeError("the function's cancel scope was cancelled")
-    except BaseException as error:
-        ended.set_exception(error)
-    on_end(ended.result)
-
-
-@coroutine
-def shown_on(board: Board, job_id: int, awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
-    """Await a job, and show its id whenever it runs, so that a blocked loop has a known cause."""
-    steps = awaitable.__await__()
-    step: Callable[[], Any] = partial(steps.send, None)
-    while True:
-        board.on_loop = job_id
-        try:
-            trap = step()
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        finally:
-            board.on_loop = 0
-        try:
-            step = partial(steps.send, (yield trap))
-        except BaseException as error:
-            step = partial(steps.throw, error)

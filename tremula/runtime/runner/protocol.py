@@ -1,28 +1,34 @@
-"""The messages between the processes of a worker.
+"""The messages between a supervisor and its processes.
 
-The template sends one frame, [[route, ...], whether it has starters, [source folder, ...],
-[temporary folder, ...]], and then forks a child for each three descriptors that it receives: the
-keeper's socket, the runner's socket and the `Board`.
+If the supervisor has settings for them, each gets [SETTINGS, value] first. From a template:
 
-From the supervisor to a runner:
+    [LOADING, name]         it is about to import this
+    [REFUSED, text]
+    [LOADED, [handler, ...], the site's details, [source folder, ...], [temporary folder, ...]]
 
-    [RUN, route key, event, attempt, token, cluster id, ancestors, monotonic time to start by]
-    [CANCEL, job id]        set `job.cancelled`
-    [STOP, job id]          cancel an async function; STOP_SIGNAL interrupts a sync one
+It then forks a child for each three descriptors that it receives: the keeper's socket, the runner's
+socket and the `Board`. To a runner:
+
+    [RUN, id, request, whether it is alone, monotonic time to start by]
+    [CANCEL, id, whether to cancel an async function]       set `job.cancelled`
+    [STOP, id, whether it is overdue]       interrupt it; if it is alone, STOP_SIGNAL does that
     [START_RUNS]            run the `on=` starters of the workflows
     [EXIT, seconds, last]   run the shut-down callbacks, wait this long for threads, and exit;
-                            `last` says that the whole worker is stopping
+                            `last` says that the supervisor is stopping
 
-From a runner to the supervisor:
+From a runner:
 
-    [READY, [route, ...]]   the start-up callbacks have succeeded
-    [SET_POLICY, job id, policy]
-    [REPORT, job id, text, percent or nil]
-    [DONE, job id, outcome or nil, traceparent, peak memory, whether it has left code running]
+    [LOADING, name]         an import or a start-up callback with its own time limit begins
+    [READY, [handler, ...], {start-up callback: error}]     again after each retry of those
+    [SET_POLICY, id, policy]
+    [REPORT, id, text, percent or nil]
+    [LOG, id or 0, level, message, fields]
+    [DONE, id, outcome or nil, traceparent, peak memory, whether it has left code running]
 """
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import signal
 from collections.abc import Mapping, Sequence
@@ -38,9 +44,11 @@ STOP_SIGNAL: Final = signal.SIGUSR1
 SUPERVISORS_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The other processes ignore these, which service managers and `pkill` send to all of them."""
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects that a cluster takes
+REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # a batch of events for one attempt
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
+SETTINGS, LOADING, LOADED, REFUSED, LOG = range(9, 14)
 
 
 RouteKey = tuple[str | None, str | None]
@@ -61,30 +69,20 @@ class Request(NamedTuple):
     traceparent: str | None = None
     queue: str | None = None  # if it runs a job
     settings: Mapping[str, Any] | None = None  # of a node's built-in handler
+    is_batch: bool = False  # the handler takes batches, even if this one has a single event
 
 
-class Board:
-    """Job ids in shared memory, for what cannot wait until a busy runner uses its socket."""
+class Board(ctypes.Structure):
+    """Numbers in shared memory, for what cannot wait until a busy runner uses its socket."""
 
-    SIZE_BYTES: Final = 16
+    _fields_ = (
+        ("cancelled", ctypes.c_int64),  # the id of the last CANCEL
+        ("stopped", ctypes.c_int64),  # that of the last STOP_SIGNAL
+        ("overdue", ctypes.c_int64),  # the same, if it was for a timeout
+        ("on_loop", ctypes.c_int64),  # the attempt that occupies its event loop now, or 0
+        ("stops_read", ctypes.c_int64),  # how many STOP messages the runner has read
+    )
 
-    def __init__(self, descriptor: int) -> None:
-        self._ids = memoryview(mmap.mmap(descriptor, self.SIZE_BYTES)).cast("q")
-
-    @property
-    def cancelled(self) -> int:
-        """The job that was cancelled last."""
-        return self._ids[0]
-
-    @cancelled.setter
-    def cancelled(self, job_id: int) -> None:
-        self._ids[0] = job_id
-
-    @property
-    def on_loop(self) -> int:
-        """The async job that occupies its event loop at this moment, or 0."""
-        return self._ids[1]
-
-    @on_loop.setter
-    def on_loop(self, job_id: int) -> None:
-        self._ids[1] = job_id
+    @classmethod
+    def open(cls, descriptor: int) -> Board:
+        return cls.from_buffer(mmap.mmap(descriptor, ctypes.sizeof(cls)))

@@ -7,6 +7,7 @@ forked, so that the import's exit functions are called once, by the process that
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import signal
@@ -15,77 +16,99 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.references import imported_modules, is_user_file, namespace_of
 from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
-from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.processes.keeper_main import CAUGHT, Keeper
-from tremula.runtime.queues.starters import starters_of
-from tremula.runtime.runner import FILES_VARIABLE, generators, import_state
+from tremula.runtime.runner import FILES_VARIABLE, generators, import_state, protocol
+from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.cleanup import Cleanup
 from tremula.runtime.runner.live_objects import instances
 from tremula.runtime.runner.output_files import flush, shared_files
 from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
-from tremula.runtime.runner.runner import flush_output, run_jobs
-from tremula.runtime.supervisor.settings import Handler, Program
+from tremula.runtime.runner.runner import flush_output, run_attempts
+from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.signal_handlers import replace_handler
 
 Run = Callable[[int, int], object]  # becomes a runner, with its socket and its board
 
 
-def take_role(program: Program) -> None:
-    """Return only if this process is the supervisor."""
+class Role:
+    """What the supervisor has started this process for."""
+
+    def __init__(self, name: str, *numbers: str) -> None:
+        self._name = name
+        self._descriptors = [int(each) for each in numbers]
+        for descriptor in self._descriptors:
+            os.set_inheritable(descriptor, False)
+        self._channel = Channel(self._descriptors[0])
+
+    def read_settings(self) -> Any:
+        for _, settings in self._channel.receive()[:1]:
+            return settings
+        sys.exit(1)
+
+    def announce(self, name: str) -> None:
+        """Say what is imported next, in case that hangs or crashes."""
+        self._channel.send(protocol.LOADING, name)
+
+    def take(self, site: Site) -> NoReturn:
+        if self._name == RUNNER:
+            use_saved_code()
+            run_attempts(site, _load(site), Cleanup(is_template=False), *self._descriptors)
+        try:
+            _load_and_serve(site, self._channel)
+        except WorkerError as error:
+            self._channel.send(protocol.REFUSED, str(error))
+            sys.exit(1)
+
+
+def given_role() -> Role | None:
     given = os.environ.pop(ROLE_VARIABLE, None)
-    if given is None:
-        return
-    role, *numbers = given.split()
-    descriptors = [int(each) for each in numbers]
-    for descriptor in descriptors:
-        os.set_inheritable(descriptor, False)
-    process_tree.prctl(process_tree.SET_DEATH_SIGNAL, signal.SIGKILL)  # an import may hang
-    if role == RUNNER:
-        use_saved_code()
-        run_jobs(program, _load(program), Cleanup(is_template=False), *descriptors)
-    _load_and_serve(program, descriptors[0])
+    return None if given is None else Role(*given.split())
 
 
-def _load(program: Program) -> Sequence[Handler]:
+def _load(site: Site) -> Sequence[Handler]:
     files = shared_files()
-    handlers = program.load()
+    handlers = site.load()
     gc.unfreeze()  # the code may have hidden its objects
     files.end_import()
     return handlers
 
 
-def _load_and_serve(program: Program, descriptor: int) -> NoReturn:
+def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
+    descriptor = channel.descriptor
+    # An import may hang. SIGIO ends this process if the supervisor dies meanwhile.
+    fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC if sys.platform == "linux" else 0)
     folder = os.getcwd()
     with generators.watch_seeds():
-        handlers = _load(program)
+        handlers = _load(site)
     flush_output()
     unforkable = import_state.unforkable_state(descriptor)
     obstacle = unforkable or import_state.exclusive_state()
     if obstacle:
         save_code([each.function.__module__ for each in handlers])
-    with open(descriptor, "wb", closefd=False) as supervisor:
-        supervisor.write(_describe(handlers, import_state.detach_temporary_folders()))
-    process_tree.prctl(process_tree.SET_DEATH_SIGNAL, 0)
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)
+    channel.write(_describe(site, handlers, import_state.detach_temporary_folders()))
     if obstacle:
         _log_obstacle(obstacle)
     flush(instances("logging.handlers.BufferingHandler"))  # or each fork would write its records
     files = shared_files().share() if obstacle else []
     if not unforkable:
-        run = partial(run_jobs, program, handlers, Cleanup(is_template=True))
+        run = partial(run_attempts, site, handlers, Cleanup(is_template=True))
         gc.freeze()  # so that collections in the runners do not copy these pages
-        _serve(descriptor, run, only_once=obstacle is not None)
+        _serve(descriptor, run, site.adopts_orphans, only_once=obstacle is not None)
     os.chdir(folder)  # the import may have left the folder in which the command finds the code
     for each in (descriptor, *files):
         os.set_inheritable(each, True)
     os.environ[FILES_VARIABLE] = " ".join(map(str, files))
-    command = [sys.executable, "-P", "-m", __name__, str(descriptor), *program.command]
-    os.execv(sys.executable, command)
+    arguments = [str(descriptor), str(site.adopts_orphans), *site.command]
+    os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, *arguments])
 
 
 def _log_obstacle(obstacle: str) -> None:
@@ -98,15 +121,20 @@ def _log_obstacle(obstacle: str) -> None:
         log.warning("because of %s, processes do not share `multiprocessing` locks", obstacle)
 
 
-def _describe(handlers: Sequence[Handler], temporary: Sequence[str]) -> bytes:
+def _describe(site: Site, handlers: Sequence[Handler], temporary: Sequence[str]) -> bytes:
     routes = [each.describe() for each in handlers]
-    has_starters = bool(starters_of(each.function for each in handlers))
     files = [namespace_of(name).get("__file__") for name in imported_modules()]
     folders = {os.path.dirname(os.path.abspath(each)) for each in files if is_user_file(each)}
-    return pack(routes, has_starters, [*map(os.fsencode, folders)], [*map(os.fsencode, temporary)])
+    return pack(
+        protocol.LOADED,
+        routes,
+        site.details,
+        [*map(os.fsencode, folders)],
+        [*map(os.fsencode, temporary)],
+    )
 
 
-def _serve(descriptor: int, run: Run, *, only_once: bool = False) -> None:
+def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool = False) -> None:
     """Fork children, and exit when the supervisor closes the socket or dies."""
     supervisor = socket.fromfd(descriptor, socket.AF_UNIX, socket.SOCK_STREAM)
     supervisor.setblocking(True)  # the code may have set a default timeout
@@ -123,7 +151,7 @@ def _serve(descriptor: int, run: Run, *, only_once: bool = False) -> None:
                 os.close(descriptor)
                 if request != FORK_SAVED:
                     discard_saved_code()
-                _keep(run, *descriptors)
+                _keep(run, adopts_orphans, *descriptors)
             for each in descriptors:
                 os.close(each)
             if only_once:
@@ -135,7 +163,7 @@ def _serve(descriptor: int, run: Run, *, only_once: bool = False) -> None:
     os._exit(1)
 
 
-def _keep(run: Run, control: int, channel: int, board: int) -> NoReturn:
+def _keep(run: Run, adopts_orphans: bool, control: int, channel: int, board: int) -> NoReturn:
     handlers = {number: signal.getsignal(number) or signal.SIG_DFL for number in CAUGHT}
     handlers[signal.SIGCHLD] = signal.SIG_DFL
 
@@ -153,7 +181,7 @@ def _keep(run: Run, control: int, channel: int, board: int) -> NoReturn:
     try:
         os.setsid()
         keeper = Keeper(control, group=-1, forwards_signals=False)
-        keeper.start(become_runner)
+        keeper.start(become_runner, adopts_orphans=adopts_orphans)
         os.close(channel)
         keeper.run()
     except BaseException:
@@ -166,4 +194,4 @@ def _execute_runner(command: list[str], channel: int, board: int) -> None:
 
 
 if __name__ == "__main__":
-    _serve(int(sys.argv[1]), partial(_execute_runner, sys.argv[2:]))
+    _serve(int(sys.argv[1]), partial(_execute_runner, sys.argv[3:]), sys.argv[2] == "True")

@@ -1,40 +1,78 @@
 """The supervisor's side of one runner and its keeper.
 
 An attempt that was stopped or has crashed ends only when the keeper reports that no process is
-left. The exception is an async job that obeys its cancellation and leaves nothing running.
+left. The exception is one in a shared process that obeys, and leaves nothing running.
 """
 
 from __future__ import annotations
 
+import ctypes
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from math import inf
 from typing import Any, Final
 
 import trio
 
-from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
-from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, outcome_from_wire
+from tremula.runtime.calls.logs import format_line, log
+from tremula.runtime.calls.outcomes import (
+    Failed,
+    FailureKind,
+    Outcome,
+    outcome_from_wire,
+)
 from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.resources import memory_file, resident_bytes
-from tremula.runtime.queues.attempt import LOST, TIMEOUT, Attempt
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Board
+from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.keeper import KeeperLink
-from tremula.runtime.supervisor.settings import RouteKey, WorkerSettings
+from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 from tremula.values.units import format_size
 
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
-EXIT_S_MAX: Final = 30.0  # for the shut-down callbacks
-THREADS_S_MAX: Final = 5.0  # of that time, for the threads that are no daemons
-RESTART_DELAY_MS: Final = 2_000  # for a job whose process did not start
+
+
+class Fate(Enum):
+    """How a call has left its process. Only the first two come with an outcome."""
+
+    RETURNED = auto()
+    AT_FAULT = auto()  # the process has ended because of it
+    SUSPECTED = auto()  # because of it, or of another
+    INNOCENT = auto()
+    EXPIRED = auto()  # because a lease has ended
+    NOT_STARTED = auto()
+
+
+class Observer:
+    """The supervisor's view of its processes. A node overrides what a worker does here."""
+
+    def accepts(self, child: Child, is_same_code: bool) -> bool:
+        """Decide whether a process that has started may take calls."""
+        if not is_same_code:
+            log.warning("the jobs' definitions have changed on disk")
+            child.template.is_outdated = True
+        return is_same_code
+
+    def on_failed_start(self, allowed_s: float) -> None:
+        log.error(
+            "a process did not start; see above, or look for an import or an @on_startup function"
+            " that takes more than %.0f s",
+            allowed_s,
+        )
+
+    def on_death(self, child: Child) -> None:
+        """It has died, or was killed for an attempt."""
+
+    def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
+        """See `Site.log`."""
 
 
 class Child:
@@ -43,218 +81,243 @@ class Child:
     def __init__(
         self,
         template: Template,
-        settings: WorkerSettings,
-        *,
-        is_shared: bool,
-        on_suspect: Callable[[int], None],
+        limits: ProcessLimits,
+        observer: Observer,
+        on_end: Callable[[Child, Call, Outcome | None, Fate], None],
     ) -> None:
-        """`on_suspect` gets the id of a job that should have a process to itself next time."""
-        self.is_shared = is_shared  # it runs several async jobs concurrently
+        self.template = template
+        self.is_shared = False  # it runs several calls concurrently
         self.is_ready = False
+        self.startup_errors: Mapping[str, str] = {}  # by callback; it keeps retrying them
         self.started = trio.Event()  # it is ready, or has failed
         self.ended = trio.Event()
         self.was_dismissed = False  # it was asked to exit
-        self.attempts: dict[int, Attempt] = {}  # by job id
-        self._template = template
-        self._settings = settings
-        self._on_suspect = on_suspect
+        self.was_killed = False
+        self.calls: dict[int, Call] = {}  # they are sent once it is ready
+        self._limits = limits
+        self._observer = observer
+        self._on_end = on_end
         self._is_retired = False
         self._jobs_taken = 0
-        self._unsent: dict[int, RouteKey] = {}  # the attempts that wait for the start
-        self._stopping: dict[int, float] = {}  # when each stopped attempt is killed
+        self._stopping: dict[int, float] = {}  # when each stopped call is killed
+        self._stops_sent = 0
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
         self._cancelled: set[int] = set()
         self._kill_at = trio.current_time() + template.start_s_max
-        self._was_killed = False
-        self._fault: str | None = None  # why it was killed, if a job is to blame
-        self._reader = FrameReader(protocol.FRAME_BYTES_MAX)
-        self._output = bytearray()
+        self._fault: str | None = None  # why it was killed, if a call is to blame
+        self._reader = FrameReader(limits.frame_bytes_max or protocol.FRAME_BYTES_MAX)
+        self._output = bytearray(template.greeting)
         self._has_output = trio.Event()
+        self._has_output.set()
         connection, keepers_end = _socket_pair()
-        self._keeper = KeeperLink(connection)
+        self.keeper = KeeperLink(connection)
         self._runner, runners_end = _socket_pair()
         with keepers_end, runners_end, memory_file("tremula-board") as file:
-            file.truncate(Board.SIZE_BYTES)
-            self._board = Board(file.fileno())
+            file.truncate(ctypes.sizeof(Board))
+            self._board = Board.open(file.fileno())
             template.fork([keepers_end.fileno(), runners_end.fileno(), file.fileno()])
 
     @property
-    def takes_jobs(self) -> bool:
-        return not (self._is_retired or self._stopping or self._keeper.is_ending)
+    def is_ending(self) -> bool:
+        return self._is_retired or self.keeper.is_ending
+
+    @property
+    def takes_calls(self) -> bool:
+        return not (self._stopping or self.is_ending)
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self.calls or self.is_ending)
+
+    @property
+    def needs_checks(self) -> bool:
+        has_deadline = min(self._kill_at, self.keeper.lease_until) < inf
+        return bool(self.calls or has_deadline or self._limits.kill_memory)
 
     # --- requests of the pool ---
 
-    def add(self, attempt: Attempt, route: RouteKey) -> None:
-        """Run an attempt as soon as the process is ready. Hot path."""
-        job_id = attempt.job.id
-        self.attempts[job_id] = attempt
+    def add(self, call: Call) -> None:
+        """Run a call as soon as the process is ready. Hot path."""
+        self.calls[call.id] = call
         if self.is_ready:
-            self._begin(attempt, route)
-        else:
-            self._unsent[job_id] = route
-        self._jobs_taken += 1
-        if self._jobs_taken == self._settings.max_jobs:
-            self.retire()
+            self._begin(call)
+        if call.job_id is not None:
+            self._jobs_taken += 1
+            if self._jobs_taken == self._limits.max_jobs:
+                self.retire()
 
-    def stop(self, attempt: Attempt) -> None:
-        """Interrupt an attempt, and kill the processes unless it ends in time."""
-        job_id = attempt.job.id
-        if job_id in self._unsent:
-            del self._unsent[job_id]
-            self._end(job_id, None)
+    def stop(self, call: Call, kill_after_s: float) -> None:
+        """Interrupt a call, and kill the processes unless it ends in time."""
+        if not self.is_ready:
+            return self._end(call, None)
+        kill_at = trio.current_time() + kill_after_s
+        self._stopping[call.id] = min(kill_at, self._stopping.get(call.id, inf))
+        if call.is_stopped:
+            call.is_overdue = False  # its caller no longer wants an outcome
             return
-        cleanup_s = {TIMEOUT: self._settings.grace_s, LOST: 0.0}.get(
-            attempt.stop_reason or "", CLEANUP_S
-        )
-        kill_at = trio.current_time() + cleanup_s
-        self._stopping[job_id] = kill_at
+        call.is_stopped = True
         if not self.is_shared:
             self.retire()
-            if self._keeper.pid is not None:
+            self._board.overdue = call.id if call.is_overdue else 0
+            self._board.stopped = call.id
+            if self.keeper.pid is not None:
                 # The keeper continues it once it has listed the descendants to terminate, so that
-                # they include no command of the job's cleanup.
-                process_tree.send_signal(self._keeper.pid, signal.SIGSTOP)
-                process_tree.send_signal(self._keeper.pid, protocol.STOP_SIGNAL)
-            self._keeper.stop(kill_at)
-        self.send(protocol.STOP, job_id)
+                # they include no command of the function's cleanup.
+                process_tree.send_signal(self.keeper.pid, signal.SIGSTOP)
+                process_tree.send_signal(self.keeper.pid, protocol.STOP_SIGNAL)
+            self.keeper.stop(kill_at)
+        self._stops_sent += 1
+        self.send(protocol.STOP, call.id, call.is_overdue)
 
     def retire(self, within_s: float = inf, *, is_last: bool = False) -> None:
-        """Take no more jobs, and exit after the last one. The caller enforces `within_s`."""
+        """Take no more calls, and exit after the last one. The caller enforces `within_s`."""
         self._is_retired = True
-        if len(self.attempts) == len(self._held):
+        if len(self.calls) == len(self._held):
             self.was_dismissed = True
-            threads_s = 0 if self._held else min(THREADS_S_MAX, within_s / 2)
+            threads_s = 0 if self._held else min(self._limits.threads_s_max, within_s / 2)
             self.send(protocol.EXIT, threads_s, is_last)
-            exit_s = EXIT_S_MAX if self.is_ready else 0
+            exit_s = self._limits.exit_s_max if self.is_ready else 0
             self._kill_at = min(self._kill_at, trio.current_time() + exit_s)
+
+    def kill(self, fault: str | None = None) -> None:
+        if not self.was_killed:
+            self.was_killed = True
+            self._is_retired = True
+            self._fault = fault
+            self.keeper.stop()
 
     def check(self, now: float) -> None:
         """Pass on leases and cancellations, and enforce the limits. Call this often."""
-        self._keeper.set_lease(min(map(_safe_until, self.attempts.values()), default=inf))
-        for job_id, attempt in self.attempts.items():
-            if (
-                attempt.has_begun
-                and attempt.job.cancelling.is_set()
-                and job_id not in self._cancelled
-            ):
-                self._cancelled.add(job_id)
-                self._board.cancelled = job_id
-                self.send(protocol.CANCEL, job_id)
-        limit = self._settings.kill_memory
+        self.keeper.set_lease(min((each.safe_until() for each in self.calls.values()), default=inf))
+        for call in self.calls.values() if self.is_ready else ():
+            if now >= call.deadline and not call.is_stopped:
+                call.is_overdue = True
+                grace_s = self._limits.grace_s
+                self.stop(call, min(grace_s, CLEANUP_S) if self._is_async(call) else grace_s)
+            elif call.is_cancelled() and call.id not in self._cancelled:
+                self._cancelled.add(call.id)
+                self._board.cancelled = call.id
+                self.send(protocol.CANCEL, call.id, call.cancels_task)
+        limit = self._limits.kill_memory
         if now >= min([self._kill_at, *self._stopping.values()]):
             self.kill()
-        elif limit and self._keeper.pid is not None and resident_bytes(self._keeper.pid) > limit:
+        elif limit and self.keeper.pid is not None and resident_bytes(self.keeper.pid) > limit:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
     async def run(self) -> None:
-        """Serve the process, and end its remaining attempts when it is gone."""
+        """Serve the process until it is gone. Then call `end_calls`."""
         with self._runner:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
-                await self._keeper.wait_ended()
+                await self.keeper.wait_ended()
                 nursery.cancel_scope.cancel()
             with suppress(BlockingIOError):
                 while self._receive():
                     pass
         self.started.set()
+
+    def end_calls(self) -> None:
+        """Fail a call only if it is certainly at fault."""
         self.ended.set()
-        outcomes = {job_id: self._outcome_after_exit(job_id) for job_id in self.attempts}
-        for job_id, outcome in outcomes.items():
-            self.attempts.pop(job_id).end(outcome)
+        culprits = {each.id for each in self.calls.values() if self._is_at_fault(each)}
+        for call in list(self.calls.values()):
+            outcome = None
+            if not self.is_ready:
+                fate = Fate.NOT_STARTED
+            elif call.id in culprits:
+                fate = Fate.AT_FAULT
+                outcome = self._outcome_of_culprit(call)
+            elif self.keeper.has_expired:
+                fate = Fate.EXPIRED
+            else:
+                fate = Fate.INNOCENT if culprits else Fate.SUSPECTED
+            self._on_end(self, call, outcome, fate)
 
-    # --- attempts ---
+    # --- calls ---
 
-    def _begin(self, attempt: Attempt, route: RouteKey) -> None:
-        job = attempt.job
-        until = _safe_until(attempt)
-        if until < self._keeper.lease_until:
-            self._keeper.set_lease(until)
-        attempt.begin()
-        cluster = job.cluster_id, ancestors_of(job.cluster_id)
-        start_by = until + self._keeper.to_monotonic
-        self.send(
-            protocol.RUN,
-            route,
-            job.delivery.event,
-            job.attempt,
-            job.fencing_token,
-            *cluster,
-            start_by,
-        )
+    def _is_async(self, call: Call) -> bool:
+        return call.request.route in self.template.async_routes
 
-    def _on_ready(self, described: Sequence[object]) -> None:
-        if frozenset(described) != self._template.described:
-            log.warning("the jobs' definitions have changed on disk")
-            self._template.is_outdated = True
-            self.kill()
+    def _begin(self, call: Call) -> None:
+        """Hot path."""
+        until = call.safe_until()
+        if until < self.keeper.lease_until:
+            self.keeper.set_lease(until)
+        if call.request.timeout_ms is not None:
+            call.deadline = trio.current_time() + call.request.timeout_ms / 1000
+            if self._is_async(call):  # its event loop cancels it first
+                call.deadline += self._limits.grace_s
+        call.on_begin()
+        start_by = until + self.keeper.to_monotonic
+        self.send(protocol.RUN, call.id, call.request, not self.is_shared, start_by)
+
+    def _on_ready(self, described: Sequence[object], errors: Mapping[str, str]) -> None:
+        self.startup_errors = errors
+        if self.is_ready or self.was_killed:
             return
+        if not self._observer.accepts(self, self.template.has_handlers(described)):
+            return self.kill()
         self.is_ready = True
         self.started.set()
         if not self.was_dismissed:
             self._kill_at = inf
-        for job_id, route in self._unsent.items():
-            self._begin(self.attempts[job_id], route)
-        self._unsent.clear()
+        for call in self.calls.values():
+            self._begin(call)
 
     def _on_done(
-        self, job_id: int, wire: Any, traceparent: str | None, peak_bytes: int, is_dirty: bool
+        self, call_id: int, wire: Any, traceparent: str | None, peak_bytes: int, is_dirty: bool
     ) -> None:
-        outcome = outcome_from_wire(wire)
-        self.attempts[job_id].job.traceparent = traceparent
-        if peak_bytes > (self._settings.max_memory or inf) and not self._is_retired:
-            log.info(
-                "process %s is replaced after using %d MiB", self._keeper.pid, peak_bytes >> 20
-            )
+        """Hot path."""
+        call = self.calls[call_id]
+        call.traceparent = traceparent
+        outcome = outcome_from_wire(wire, call.output)
+        if outcome is None:
+            outcome = _timed_out(call, f"cancelled at its timeout of {call.request.timeout_ms} ms")
+        if peak_bytes > (self._limits.max_memory or inf) and not self._is_retired:
+            log.info("process %s is replaced after using %d MiB", self.keeper.pid, peak_bytes >> 20)
             self._is_retired = True
-        if job_id in self._stopping and (is_dirty or not self.is_shared):
-            self._held[job_id] = outcome
+        if call.is_stopped and (is_dirty or not self.is_shared):
+            self._held[call_id] = outcome
             self.retire()
         else:
-            self._end(job_id, outcome)
+            self._end(call, outcome)
 
-    def _end(self, job_id: int, outcome: Outcome | None) -> None:
-        attempt = self.attempts.pop(job_id)
-        self._stopping.pop(job_id, None)
-        self._cancelled.discard(job_id)
+    def _end(self, call: Call, outcome: Outcome | None) -> None:
+        del self.calls[call.id]
+        self._stopping.pop(call.id, None)
+        self._cancelled.discard(call.id)
         if self._is_retired:
             self.retire()
-        attempt.end(outcome)
+        self._on_end(self, call, outcome, Fate.RETURNED)
 
-    def kill(self, fault: str | None = None) -> None:
-        if not self._was_killed:
-            self._was_killed = True
-            self._is_retired = True
-            self._fault = fault
-            self._keeper.stop()
+    def _is_at_fault(self, call: Call) -> bool:
+        is_alone = len(self.calls) == 1
+        if not call.is_stopped:
+            was_our_doing = self.keeper.has_expired or (self.was_killed and self._fault is None)
+            return is_alone and not was_our_doing
+        if is_alone or call.id in self._held or self._board.on_loop == call.id:
+            return True
+        was_loop_blocked = self._board.on_loop and self._is_async(call)
+        was_gil_held = self._board.stops_read < self._stops_sent
+        return not (was_loop_blocked or was_gil_held)
 
-    def _outcome_after_exit(self, job_id: int) -> Outcome | None:
-        """Fail a job only if it is certainly at fault. The others run again, each alone."""
-        job = self.attempts[job_id].job
-        if job_id in self._unsent:
-            return Postponed(RESTART_DELAY_MS)
-        if self.is_shared:
-            self._on_suspect(job_id)
-        if job_id in self._held:
-            return self._held[job_id]
-        if job_id in self._stopping:
-            was_blocked_by_another = self._board.on_loop not in (0, job_id)
-            return Postponed() if was_blocked_by_another else None
-        is_innocent = self._keeper.has_expired or (self._was_killed and self._fault is None)
-        if is_innocent or len(self.attempts) > 1:
-            return Postponed()
-        reason = self._fault or process_tree.describe_status(self._keeper.status)
-        log.error("the process of %r died: %s", job, reason, extra={"job_id": job_id})
-        if self._settings.crash_note:
-            log.warning("%r: %s", job, self._settings.crash_note, extra={"job_id": job_id})
-        return Failed(f"the job's process died: {reason}")
+    def _outcome_of_culprit(self, call: Call) -> Outcome | None:
+        if call.id in self._held:
+            return self._held[call.id]
+        if call.is_stopped:
+            return _timed_out(call, "killed at its timeout: it did not return")
+        process = "the job's process" if call.request.route[0] else "the handler host"
+        reason = self._fault or process_tree.describe_status(self.keeper.status)
+        return Failed(f"{process} died: {reason}", kind=FailureKind.CRASH, output=call.output)
 
     # --- the runner's socket ---
 
     def send(self, *message: object) -> None:
-        """Send a message without blocking. Hot path."""
+        """Send a message without blocking. A shared process gets them in groups. Hot path."""
         self._output += pack(*message)
-        self._flush()
+        if not self.is_shared:
+            self._flush()
         if self._output:
             self._has_output.set()
 
@@ -270,6 +333,7 @@ class Child:
         while True:
             await self._has_output.wait()
             self._has_output = trio.Event()
+            self._flush()
             while self._output:
                 await trio.lowlevel.wait_writable(self._runner)
                 self._flush()
@@ -288,12 +352,8 @@ class Child:
             for kind, *fields in self._reader.feed(data):
                 if kind == protocol.DONE:
                     self._on_done(*fields)
-                elif kind == protocol.READY:
-                    self._on_ready(*fields)
-                elif kind == protocol.SET_POLICY:
-                    self.attempts[fields[0]].set_policy(Policy(*fields[1]))
-                elif attempt := self.attempts.get(fields[0]):
-                    attempt.report(*fields[1:])
+                else:
+                    self._on_message(kind, *fields)
         except ConnectionError:
             return False
         except (ValueError, TypeError, LookupError) as error:  # a job may write to any descriptor
@@ -301,10 +361,27 @@ class Child:
             return False
         return bool(data)
 
+    def _on_message(self, kind: int, *fields: Any) -> None:
+        if kind == protocol.READY:
+            self._on_ready(*fields)
+        elif kind == protocol.LOADING:
+            if not (self.is_ready or self.was_dismissed):
+                self._kill_at = trio.current_time() + self.template.start_s_max
+        elif kind == protocol.LOG:
+            call_id, level, message, values = fields
+            self._observer.on_log(level, message, values)
+            self._on_message(protocol.REPORT, call_id, format_line(message, values), None)
+        elif kind == protocol.SET_POLICY:
+            self.calls[fields[0]].set_policy(Policy(*fields[1]))
+        elif call := self.calls.get(fields[0]):
+            call.report(*fields[1:])
 
-def _safe_until(attempt: Attempt) -> float:
-    """Return when the keeper kills an attempt. A supervisor that is running acts earlier."""
-    return attempt.job.until - attempt.margin_s * 0.75
+
+def _timed_out(call: Call, error: str) -> Failed | None:
+    """Return the outcome of a stopped call: none, unless it has exceeded its request's timeout."""
+    if call.is_overdue and call.request.timeout_ms is not None:
+        return Failed(error, kind=FailureKind.TIMEOUT, output=call.output)
+    return None
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:

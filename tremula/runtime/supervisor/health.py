@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from tremula.runtime.supervisor.settings import WorkerError
+from tremula.runtime.loading.program import WorkerError
 
 REQUEST_BYTES_MAX: Final = 8 * 1024
 REQUEST_S_MAX: Final = 2.0

@@ -51,7 +51,13 @@ class KeeperLink:
     async def wait_ended(self) -> None:
         """Wait until the runner and its descendants are gone. A cancellation kills them."""
         with self._socket, suppress(ConnectionError):
-            await self._read_reports()
+            try:
+                await self._read_reports()
+            except trio.Cancelled:
+                self.stop()
+                with trio.move_on_after(process_tree.KILL_WAIT_S, shield=True):
+                    await self._read_reports()
+                raise
         self.is_ending = True
         if b"ended" not in self._reports:
             await self._kill_session()

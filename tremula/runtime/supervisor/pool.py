@@ -1,173 +1,182 @@
-"""The executor of the supervised worker: choose or start a process for each attempt.
+"""Start and replace runners, and give each call to one. Subclasses choose which.
 
-The queues' concurrency bounds the number of processes. A sync job has one to itself, and async
-jobs share one for each core.
+A call that may have brought down a shared process runs alone next time, in an isolated one, where
+its fault is certain. An interrupted attempt never counts as a failure.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from collections.abc import Hashable
+from math import inf
 from typing import Final
 
 import trio
 
-from tremula.client.jobs.handle import Job
-from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Postponed
-from tremula.runtime.processes.resources import core_count
-from tremula.runtime.queues.attempt import Attempt
-from tremula.runtime.queues.worker import POLL_INTERVAL_S
-from tremula.runtime.runner import protocol
-from tremula.runtime.supervisor.child import RESTART_DELAY_MS, Child
-from tremula.runtime.supervisor.settings import WorkerError, WorkerSettings
-from tremula.runtime.supervisor.template import START_S_MAX, Route, Template
+from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.loading.program import WorkerError
+from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.child import Child, Fate, Observer
+from tremula.runtime.supervisor.settings import ProcessLimits
+from tremula.runtime.supervisor.template import START_S_MAX, Template
 
-SUSPECTS_MAX: Final = 10_000  # remembered ids of async jobs whose shared process has died
-START_S_MIN: Final = 10.0
+CHECK_INTERVAL_S: Final = 0.05
+SUSPECTS_MAX: Final = 10_000  # remembered jobs or handlers whose shared process has died
 START_FACTOR: Final = 5  # a later process may also take this many times as long as the first
-ISOLATED_MAX: Final = 8  # concurrent processes for such jobs
 
 
-class Pool:
-    """Implements `Executor`."""
+class Pool(ABC):
+    """Cancelling the nursery kills its processes."""
 
-    def __init__(self, settings: WorkerSettings, nursery: trio.Nursery) -> None:
-        self.template: Template | None = None
-        self.can_start = False  # whether the last new process became ready
-        self._settings = settings
+    isolated_max: int
+
+    def __init__(
+        self, limits: ProcessLimits, nursery: trio.Nursery, observer: Observer | None = None
+    ) -> None:
+        self.template: Template | None = None  # its owner closes it
+        self.children: list[Child] = []
+        self.can_start = True  # whether the last new process became ready
+        self.restarts = 0  # processes that have died, or were killed for an attempt
+        self._limits = limits
         self._nursery = nursery
-        self._cores = core_count()
-        self._children: list[Child] = []
-        self._general: list[Child] = []  # those that may get any job
-        self._suspects: dict[int, None] = {}
-        self._isolation = trio.Semaphore(ISOLATED_MAX)
-        self._waiting: dict[Attempt, trio.CancelScope] = {}  # for isolation
+        self._observer = observer or Observer()
+        self._general: list[Child] = []  # those that may get any call
+        self._isolated: list[Child] = []
+        self._waiting: dict[Call, None] = {}
+        self._suspects: dict[Hashable, None] = {}
+        self._backoff_s = limits.restart_s_first
+        self._fork_at = -inf  # no process starts earlier, because the last one has failed to
         self._is_closing = False
-        self._all_ended = trio.Event()
+        self._has_work = trio.Event()
         nursery.start_soon(self._check_children)
 
     async def switch_to(self, template: Template) -> None:
-        """Use this code for new jobs, once a process has started with it. Raises WorkerError."""
-        first = self._fork(template, is_shared=False)
+        """Use this code for new calls, once a process has started with it. Raises WorkerError."""
+        first = self._fork(template)
         began = trio.current_time()
         try:
             await first.started.wait()
         except trio.Cancelled:
             first.kill()
             raise
-        template.start_s_max = START_S_MIN + START_FACTOR * (trio.current_time() - began)
+        took_s = trio.current_time() - began
+        template.start_s_max = self._limits.start_s_min + START_FACTOR * took_s
         if not first.is_ready:
             raise WorkerError("a process did not start; see the error above")
-        for child in self._children:
+        self.use(template, first)
+
+    def use(self, template: Template, first: Child | None = None) -> None:
+        """Use this code for new calls. Running ones finish with the old code."""
+        for child in self.children:
             if child is not first:
                 child.retire()
-        if self.template is not None:
-            self.template.close()
         self.template = template
         self.can_start = True
-        self._general.append(first)
-        if template.has_starters:
-            self._nursery.start_soon(self._run_starters, template)
+        self._fork_at = -inf
+        self._general = [child for child in self.children if child is first]
+        self._has_work.set()
 
-    async def close(self) -> None:
-        """Let all processes exit, and wait for them."""
+    def start(self, call: Call) -> None:
+        """Run a call. It never ends before this returns. Hot path."""
+        if not self._place(call):
+            self._waiting[call] = None
+        self._has_work.set()
+
+    def stop(self, call: Call, kill_after_s: float) -> None:
+        """Interrupt a call, and kill its process unless it ends in time."""
+        if call in self._waiting:
+            del self._waiting[call]
+            return call.on_end(None)
+        for child in self.children:
+            if call.id in child.calls:
+                return child.stop(call, kill_after_s)
+        call.is_stopped = True  # its process has just ended, so it must not be repeated
+        call.is_overdue = False
+
+    async def close(self, *, is_last: bool = True) -> None:
+        """Let all processes exit, and wait for them. `is_last` says that no others follow."""
         self._is_closing = True
-        for child in self._children:
-            child.retire(trio.current_effective_deadline() - trio.current_time(), is_last=True)
-        if self._children:
-            await self._all_ended.wait()
+        children = list(self.children)
+        for child in children:
+            child.retire(trio.current_effective_deadline() - trio.current_time(), is_last=is_last)
+        self._has_work.set()
+        for child in children:
+            await child.ended.wait()
 
     def kill(self) -> None:
-        for child in self._children:
+        for child in self.children:
             child.kill()
 
-    def kill_jobs_of(self, queue: str) -> None:
-        for child in self._children:
-            if any(attempt.job.queue == queue for attempt in child.attempts.values()):
-                child.kill()
+    # --- for subclasses ---
 
-    # --- Executor ---
+    @abstractmethod
+    def _choose(self, call: Call) -> Child | None:
+        """Return a process for a call that is no suspect, or None if it must wait."""
 
-    def policy_of(self, job: Job) -> Policy | None:
-        route = self._route_of(job)
-        return None if route is None else route.policy
+    @abstractmethod
+    def _repeat(self, call: Call, fate: Fate) -> None:
+        """Deal with a call that has no outcome through no known fault of its own."""
 
-    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
-        if attempt.job.id in self._suspects:
-            self._waiting[attempt] = trio.CancelScope()
-            nursery.start_soon(self._isolate, attempt)
-        else:
-            self._place(attempt, is_isolated=False)
+    def _tend(self) -> bool:
+        """Do periodic work, and return whether there is more."""
+        self._place_waiting()
+        return bool(self._waiting)
 
-    def stop(self, attempt: Attempt) -> None:
-        if attempt in self._waiting:
-            self._waiting[attempt].cancel()
-        for child in self._children:
-            if child.attempts.get(attempt.job.id) is attempt:
-                return child.stop(attempt)
-
-    # --- other methods ---
-
-    def _route_of(self, job: Job) -> Route | None:
-        assert self.template is not None, "the code is loaded first"
-        routes = self.template.routes.get(job.queue)
-        return None if routes is None else routes.find(job.name)
-
-    def _place(self, attempt: Attempt, *, is_isolated: bool) -> Child | None:
-        """Give an attempt to a process, or postpone its job. Hot path."""
-        assert self.template is not None, "the code is loaded first"
-        route = self._route_of(attempt.job)  # a reload may have removed it
-        child = None
+    def _grow(self, group: list[Child]) -> Child | None:
+        """Add a process to a group, if one can start now."""
+        if self.template is None or trio.current_time() < self._fork_at:
+            return None
         try:
-            if route is not None and is_isolated:
-                child = self._fork(self.template, is_shared=False)
-            elif route is not None:
-                child = self._choose(self.template, route.is_async)
+            group.append(self._fork(self.template))
         except OSError as error:
             log.error("cannot start a process: %s", error)
-        if route is None or child is None:
-            token = trio.lowlevel.current_trio_token()
-            token.run_sync_soon(attempt.end, Postponed(RESTART_DELAY_MS))
-        else:
-            child.add(attempt, route.key)
-        return child
+            self._back_off()
+            return None
+        return group[-1]
 
-    def _choose(self, template: Template, is_async: bool) -> Child:
-        shared = []
-        for child in self._general:
-            if not child.attempts and child.takes_jobs:
-                child.is_shared = is_async
-                return child
-            if is_async and child.is_shared and child.takes_jobs:
-                shared.append(child)
-        if len(shared) >= self._cores:
-            return min(shared, key=lambda each: len(each.attempts))
-        child = self._fork(template, is_shared=is_async)
-        self._general.append(child)
-        return child
-
-    async def _isolate(self, attempt: Attempt) -> None:
-        with self._waiting[attempt]:
-            async with self._isolation:
-                await trio.lowlevel.checkpoint_if_cancelled()
-                del self._waiting[attempt]
-                child = self._place(attempt, is_isolated=True)
-                if child is not None:
-                    child.retire()
-                    await child.ended.wait()
-                return
-        del self._waiting[attempt]
-        attempt.end(None)
-
-    def _add_suspect(self, job_id: int) -> None:
-        self._suspects[job_id] = None
+    def _add_suspect(self, call: Call) -> None:
+        self._suspects[_subject_of(call)] = None
         if len(self._suspects) > SUSPECTS_MAX:
             del self._suspects[next(iter(self._suspects))]
 
-    def _fork(self, template: Template, *, is_shared: bool) -> Child:
-        child = Child(template, self._settings, is_shared=is_shared, on_suspect=self._add_suspect)
-        self._children.append(child)
+    # --- calls ---
+
+    def _place(self, call: Call) -> bool:
+        if call.is_suspect or (self._suspects and _subject_of(call) in self._suspects):
+            child = next((each for each in self._isolated if each.is_idle), None)
+            if child is None and len(self._isolated) < self.isolated_max:
+                child = self._grow(self._isolated)
+        else:
+            child = self._choose(call)
+        if child is not None:
+            child.add(call)
+        return child is not None
+
+    def _place_waiting(self) -> None:
+        self._waiting = {call: None for call in self._waiting if not self._place(call)}
+
+    def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
+        """Hot path."""
+        if fate is Fate.AT_FAULT and child.is_shared:
+            self._add_suspect(call)
+        elif fate is Fate.RETURNED and child in self._isolated:
+            self._suspects.pop(_subject_of(call), None)
+            self._place_waiting()
+            if child.is_idle and sum(each.is_idle for each in self._isolated) > 1:
+                child.retire()
+        if fate is Fate.RETURNED or fate is Fate.AT_FAULT:
+            call.on_end(outcome)
+        else:
+            self._repeat(call, fate)
+
+    # --- processes ---
+
+    def _fork(self, template: Template) -> Child:
+        child = Child(template, self._limits, self._observer, self._on_end)
+        self.children.append(child)
         self._nursery.start_soon(self._serve, child, template)
+        self._has_work.set()
         return child
 
     async def _serve(self, child: Child, template: Template) -> None:
@@ -175,33 +184,40 @@ class Pool:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(child.run)
             await child.started.wait()
-            if template is self.template and not child.was_dismissed:
-                self.can_start = child.is_ready
-                if not (child.is_ready or template.is_outdated):
-                    log.error(
-                        "a process did not start; see above, or look for an import or an"
-                        " @on_startup function that takes more than %.0f s",
-                        allowed_s,
-                    )
-                    template.start_s_max = min(2 * allowed_s, START_S_MAX)  # it may just be slow
-        self._children.remove(child)
-        if child in self._general:
-            self._general.remove(child)
-        if self._is_closing and not self._children:
-            self._all_ended.set()
+            if template is self.template and child.is_ready:
+                self.can_start = True
+                self._backoff_s = self._limits.restart_s_first
+            elif template is self.template and not child.was_dismissed:
+                self._back_off()
+                template.start_s_max = min(2 * allowed_s, START_S_MAX)  # it may just be slow
+                if not template.is_outdated:
+                    self._observer.on_failed_start(allowed_s)
+        for group in (self.children, self._general, self._isolated):
+            if child in group:
+                group.remove(child)
+        if child.calls or not child.was_dismissed:
+            self.restarts += 1
+            self._observer.on_death(child)
+        child.end_calls()
+        self._has_work.set()
 
-    async def _run_starters(self, template: Template) -> None:
-        """Keep a process for the workflows' `on=`, because their `id` functions are user code."""
-        while template is self.template and not self._is_closing:
-            child = self._fork(template, is_shared=False)
-            await child.started.wait()
-            child.send(protocol.START_RUNS)
-            await child.ended.wait()
-            await trio.sleep(RESTART_DELAY_MS / 1000)
+    def _back_off(self) -> None:
+        self.can_start = False
+        self._fork_at = trio.current_time() + self._backoff_s
+        self._backoff_s = min(2 * self._backoff_s, self._limits.restart_s_max)
 
     async def _check_children(self) -> None:
+        """Poll only while there is something to check, so that an idle node sleeps."""
         while True:
-            await trio.sleep(POLL_INTERVAL_S)
+            await self._has_work.wait()
+            await trio.sleep(CHECK_INTERVAL_S)
             now = trio.current_time()
-            for child in self._children:
+            for child in self.children:
                 child.check(now)
+            if not (self._tend() or any(each.needs_checks for each in self.children)):
+                self._has_work = trio.Event()
+
+
+def _subject_of(call: Call) -> Hashable:
+    """A handler stays a suspect until one of its attempts ends normally."""
+    return call.job_id or call.request.handler

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Final, TypeVar
 
-from tremula.client.environment import ConnectionSettings
-from tremula.jobs.definition import Policy
 from tremula.net.address import parse_address
-from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.processes.resources import core_count
 from tremula.values.units import parse_size
 
 T = TypeVar("T")
@@ -18,43 +17,30 @@ T = TypeVar("T")
 PROCESS_OPTIONS: Final = ("max_jobs", "max_memory", "kill_memory", "reload", "health")
 
 
-RouteKey = tuple[str, str | None]  # the queue and the names of a `Handler`
-
-
-class WorkerError(Exception):
-    """The worker cannot start."""
-
-
-class Handler(NamedTuple):
-    """A function, and the jobs that it gets."""
-
-    queue: str
-    names: str | None  # a name or a pattern; None means all
-    function: Callable[..., Any]
-    policy: Policy
-
-    def describe(self) -> tuple[object, ...]:
-        return self.queue, self.names, is_async(self.function), self.policy
-
-
-class Program(NamedTuple):
-    """The code of a worker."""
-
-    command: Sequence[str]  # starts a process that calls `take_role` with this program
-    load: Callable[[], Sequence[Handler]]  # imports the code; the supervisor never calls it
-    connection_of: Callable[[str], ConnectionSettings]  # by queue
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerSettings:
-    """The options of a supervised worker; see docs/guides/workers.md."""
+class ProcessLimits:
+    """How a pool treats its processes."""
 
-    concurrency: int  # for each queue
-    grace_s: float
-    drain_s: float
+    grace_s: float  # between interrupting an attempt at its timeout, and killing it
     max_jobs: int | None = None
     max_memory: int | None = None
     kill_memory: int | None = None
+    shared_max: int = field(default_factory=core_count)  # processes for async jobs
+    alone_max: float = inf  # sync jobs that have a process to themselves; further ones share
+    start_s_min: float = 10.0
+    restart_s_first: float = 0.1  # the backoff after a process did not start
+    restart_s_max: float = 2.0
+    exit_s_max: float = 30.0  # for the shut-down callbacks
+    threads_s_max: float = 5.0  # of that time, for the threads that are no daemons
+    frame_bytes_max: int | None = None  # instead of the protocol's
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerSettings(ProcessLimits):
+    """The options of a supervised worker; see docs/guides/workers.md."""
+
+    concurrency: int  # for each queue
+    drain_s: float
     reload: bool = False
     health: tuple[str, int] | None = None
     crash_note: str = ""  # for the log: what else a crash means for this kind of job

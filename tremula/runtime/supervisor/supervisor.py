@@ -19,16 +19,17 @@ from tremula.client import open_trio_client
 from tremula.client.jobs.consumer import Jobs
 from tremula.errors import TremulaError
 from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.program import Program, WorkerError
 from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.queues.worker import Work
 from tremula.runtime.runner.import_state import exclusive_exit_functions
 from tremula.runtime.runner.output_files import shared_files
 from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
+from tremula.runtime.supervisor.executor import ProcessExecutor, WorkerPool
 from tremula.runtime.supervisor.health import serve_health
 from tremula.runtime.supervisor.log_thread import log_in_thread
-from tremula.runtime.supervisor.pool import Pool
-from tremula.runtime.supervisor.settings import Program, WorkerError, WorkerSettings
-from tremula.runtime.supervisor.template import Template, linked_working_directory
+from tremula.runtime.supervisor.settings import WorkerSettings
+from tremula.runtime.supervisor.template import linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -84,7 +85,7 @@ class _Supervisor:
         self._temporary_folders: list[bytes] = []
         self._settings = settings
         self._nursery = nursery
-        self._pool = Pool(settings, nursery)
+        self._pool = WorkerPool(settings, nursery)
         self._workers: dict[str, Work] = {}
         self._stop = trio.Event()
         self._error: TremulaError | None = None  # of the first queue that has failed
@@ -111,7 +112,7 @@ class _Supervisor:
             await self._pool.close()
         finally:
             if self._pool.template is not None:
-                self._pool.template.close()
+                await self._pool.template.aclose()
             for folder in self._temporary_folders:
                 shutil.rmtree(folder, ignore_errors=True)
         if self._error is not None:
@@ -186,7 +187,8 @@ class _Supervisor:
         return times
 
     async def _load(self, working: trio.Nursery) -> None:
-        template = Template(self._program.command, self._folder, self._files)
+        previous = self._pool.template
+        template = await start_template(self._program.command, self._folder, self._files)
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
@@ -194,10 +196,12 @@ class _Supervisor:
             self._temporary_folders += template.temporary_folders
             await self._pool.switch_to(template)
         except BaseException:
-            template.close()
+            await template.aclose()
             raise
         finally:
             warning.cancel()
+        if previous is not None:
+            await previous.aclose()
         self._sources = self._source_times() | self._sources
         for queue in template.routes.keys() - self._workers.keys():
             await working.start(self._work, queue)
@@ -209,7 +213,8 @@ class _Supervisor:
         endpoints, tls, options = self._program.connection_of(queue)
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
             jobs = Jobs(client, queue, concurrency=settings.concurrency)
-            worker = Work(jobs, self._pool, grace_s=settings.grace_s, drain_s=settings.drain_s)
+            executor = ProcessExecutor(self._pool, settings)
+            worker = Work(jobs, executor, grace_s=settings.grace_s, drain_s=settings.drain_s)
             self._workers[queue] = worker
             task_status.started()
             try:

@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -14,10 +14,11 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from tremula.jobs.definition import Policy
+from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.loading.routes import Routes
-from tremula.runtime.processes.frames import FrameReader
+from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.runner import FILES_VARIABLE, protocol
-from tremula.runtime.supervisor.settings import RouteKey, WorkerError
+from tremula.runtime.runner.protocol import RouteKey
 
 START_S_MAX: Final = 600.0
 """Time to import the code, or to run its start-up callbacks, which may load a large model."""
@@ -46,64 +47,106 @@ def linked_working_directory() -> str | None:
     return None
 
 
-class Template:
-    """A template process. Close it after use."""
+class NotLoaded(WorkerError):
+    """The import has hung or ended its process."""
 
-    def __init__(self, command: Sequence[str], folder: str | None, files: Sequence[int]) -> None:
-        """`files` are the descriptors of the supervisor's `SharedFiles`."""
+    def __init__(self, reason: str, source: str | None) -> None:
+        where = "" if source is None else f": it was at {source}"
+        super().__init__(f"the code did not load ({reason}){where}")
+        self.reason = reason
+        self.source = source
+
+
+async def start_template(
+    command: Sequence[str],
+    folder: str | None = None,
+    files: Sequence[int] = (),
+    *,
+    settings: object = None,
+    environment: Mapping[str, str] | None = None,
+    spawn: Callable[..., Awaitable[trio.Process]] = trio.lowlevel.open_process,
+) -> Template:
+    """`files` are the descriptors of the supervisor's `SharedFiles`. Raises OSError."""
+    ours, theirs = socket.socketpair()
+    theirs.setblocking(True)
+    variables = {
+        **(os.environ if environment is None else environment),
+        protocol.ROLE_VARIABLE: f"{protocol.TEMPLATE} {theirs.fileno()}",
+        FILES_VARIABLE: " ".join(map(str, files)),
+    }
+    with ours, theirs:
+        process = await spawn(
+            command,
+            cwd=folder,
+            stdin=subprocess.DEVNULL,
+            env=variables,
+            pass_fds=[theirs.fileno(), *files],
+            start_new_session=True,
+        )
+        return Template(process, socket.socket(fileno=ours.detach()), settings)
+
+
+class Template(trio.abc.AsyncResource):
+    """A template process."""
+
+    def __init__(self, process: trio.Process, connection: socket.socket, settings: object) -> None:
+        self.process = process
+        self.greeting = b"" if settings is None else pack(protocol.SETTINGS, settings)
         self.routes: dict[str, Routes[Route]] = {}  # by queue
-        self.described: frozenset[object] = frozenset()  # the same, as a runner reports them
+        self.hooks: dict[str, Any] = {}  # declarations by id
+        self.async_routes: set[RouteKey] = set()
+        self.details: Any = None  # see `Site`
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
-        self.has_starters = False
         self.folders: Sequence[bytes] = ()  # of the user's modules
         self.temporary_folders: Sequence[bytes] = ()  # to remove after the last runner
+        self._described: Sequence[Any] = ()
         self._fork_request = protocol.FORK
-        self._socket, theirs = socket.socketpair()
-        theirs.setblocking(True)
-        variables = {
-            protocol.ROLE_VARIABLE: f"{protocol.TEMPLATE} {theirs.fileno()}",
-            FILES_VARIABLE: " ".join(map(str, files)),
-        }
-        with theirs:
-            # Not through trio, which would use a thread: the process dies with its parent thread.
-            self._process = subprocess.Popen(
-                command,
-                cwd=folder,
-                stdin=subprocess.DEVNULL,
-                env=os.environ | variables,
-                pass_fds=[theirs.fileno(), *files],
-                start_new_session=True,
-            )
+        self._socket = connection
+        connection.setblocking(False)
 
     async def load(self) -> None:
         """Wait until it has imported the code. Raises WorkerError."""
         reader = FrameReader(protocol.FRAME_BYTES_MAX)
-        with trio.move_on_after(START_S_MAX):
-            while True:
-                await trio.lowlevel.wait_readable(self._socket)
-                data = self._socket.recv(protocol.READ_BYTES)
-                if not data:
-                    raise WorkerError("the code did not load; see the error above")
-                for message in reader.feed(data):
-                    routes, self.has_starters, self.folders, self.temporary_folders = message
-                    return self._accept(routes)
-        raise WorkerError(f"the code did not load in {START_S_MAX:.0f} s")
+        source = None
+        stream = trio.SocketStream(trio.socket.from_stdlib_socket(self._socket))
+        with trio.move_on_after(self.start_s_max):
+            with suppress(trio.BrokenResourceError, ValueError):
+                await stream.send_all(self.greeting)
+                async for data in stream:
+                    for kind, *fields in reader.feed(bytes(data)):
+                        if kind == protocol.LOADED:
+                            return self._accept(*fields)
+                        if kind == protocol.REFUSED:
+                            raise NotLoaded(fields[0], None)
+                        (source,) = fields
+            raise NotLoaded("the process in which it was imported ended", source)
+        raise NotLoaded(f"did not load in {self.start_s_max * 1000:.0f} ms", source)
 
-    def _accept(self, routes: Sequence[Any]) -> None:
-        self.described = frozenset(routes)
+    def _accept(self, described: Sequence[Any], *others: Any) -> None:
+        self._described = described
+        self.details, self.folders, self.temporary_folders = others
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
-        for queue, names, is_async, policy in routes:
-            route = _route((queue, names), is_async, policy)
-            by_queue.setdefault(queue, []).append((names, route))
+        for queue, names, is_async, policy, declaration in described:
+            if is_async:
+                self.async_routes.add((queue, names))
+            if queue is not None:
+                route = _route((queue, names), is_async, policy)
+                by_queue.setdefault(queue, []).append((names, route))
+            elif declaration is not None:
+                self.hooks[names] = declaration
         try:
             self.routes = {queue: Routes(each) for queue, each in by_queue.items()}
         except ValueError as error:
             raise WorkerError(str(error)) from None
 
+    def has_handlers(self, described: Sequence[Any]) -> bool:
+        """Return whether a runner that has imported the code itself has found the same ones."""
+        return sorted(map(repr, described)) == sorted(map(repr, self._described))
+
     @property
     def is_alive(self) -> bool:
-        return self._process.poll() is None
+        return self.process.poll() is None
 
     def keep_code(self) -> None:
         """Give new processes this template's code, because that on disk has failed to load."""
@@ -115,9 +158,10 @@ class Template:
         with suppress(OSError):
             socket.send_fds(self._socket, [self._fork_request], descriptors)
 
-    def close(self) -> None:
+    async def aclose(self) -> None:
         """End the process. Its children continue."""
         self._socket.close()
         if self.is_alive:
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
+            os.killpg(self.process.pid, signal.SIGKILL)
+        with trio.CancelScope(shield=True):
+            await self.process.wait()

@@ -9,8 +9,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import trio
-
 from tremula.runtime.tasks.callables import ON_ASYNCIO, await_future, resolve
 
 _Ended = Future[asyncio.Task[object]]
@@ -68,6 +66,13 @@ def asyncio_loop() -> asyncio.AbstractEventLoop:
     return _thread().loop()
 
 
+def watched_loop(on_failure: Callable[[BaseException | None], object]) -> asyncio.AbstractEventLoop:
+    """Like `asyncio_loop`, and call `on_failure` if the loop fails."""
+    failed: _Ended = Future()
+    failed.add_done_callback(lambda _: on_failure(failed.exception()))
+    return _thread().loop_for(failed)
+
+
 class AsyncioTask:
     """A function that is awaited on an asyncio loop, as seen from another thread."""
 
@@ -109,16 +114,3 @@ class AsyncioTask:
     async def _run(self) -> object:
         ON_ASYNCIO.set(True)
         return await resolve(self._function())
-
-
-async def run_in_asyncio(function: Callable[[], object]) -> object:
-    """Await a function on that loop, from trio. A cancellation waits for its cleanup."""
-    task = AsyncioTask(function)
-    try:
-        await task.wait()
-    except trio.Cancelled:
-        task.cancel()
-        with trio.CancelScope(shield=True):
-            await task.wait()
-        raise
-    return task.result()

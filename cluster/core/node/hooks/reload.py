@@ -129,7 +129,7 @@ class HookReload:
         runtime = self._runtime
         config = self._config
         own = [str(file) for file in (config.file, config.included) if file is not None]
-        files = [*own, *runtime.config.schemas, *(runtime.host.main.files if runtime.host else ())]
+        files = [*own, *runtime.config.schemas, *(runtime.host.code.files if runtime.host else ())]
         templates = [
             handler.settings.template
             for handler in _definitions(runtime).values()

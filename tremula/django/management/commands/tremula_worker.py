@@ -17,8 +17,8 @@ from tremula.django.backend import tremula_backends
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
 from tremula.runtime.calls.logs import log, worker_log_handler
+from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.settings import (
-    WorkerError,
     WorkerSettings,
     add_process_options,
     process_options,
@@ -76,7 +76,7 @@ class Command(ServiceCommand):
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
         # Windows cannot import these.
         from tremula.runtime.runner.import_state import has_listener
-        from tremula.runtime.runner.template_main import take_role
+        from tremula.runtime.runner.worker_site import take_role
         from tremula.runtime.supervisor.supervisor import supervise
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]

@@ -1,0 +1,74 @@
+"""Run the `@on_startup` and `@on_shutdown` callbacks of a process."""
+
+from collections.abc import Callable
+
+from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
+from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.references import References
+from tremula.runtime.tasks.callables import is_async
+
+Callback = Callable[[], object]
+CallBack = Callable[[Callback], object]
+"""Runs a callback to its end, in the right thread or event loop."""
+
+
+class CallbackFailed(Exception):
+    """Names the callback. Its own exception is the cause."""
+
+
+class Callbacks:
+    """Each start-up callback succeeds once. Until then, code that shares a module with it waits."""
+
+    def __init__(self) -> None:
+        self.errors: dict[Callback, CallbackFailed] = {}  # of the pending start-up callbacks
+        self._succeeded: set[int] = set()  # positions in CALLBACKS
+
+    def error_for(self, function: object) -> CallbackFailed | None:
+        """Return the start-up error that keeps a function from running, if any."""
+        modules = References(function).user_modules if self.errors else set()
+        for callback, error in list(self.errors.items()):
+            if callback is function:
+                break  # a callback waits only for earlier ones
+            if modules & References(callback).user_modules:
+                return error
+        return None
+
+    def start_up(self, call: CallBack) -> None:
+        """Run the start-up callbacks that have not succeeded yet, in order."""
+        for position, (when, function) in enumerate(CALLBACKS):
+            if when != "startup" or position in self._succeeded:
+                continue
+            if error := self.error_for(function) or _error_of(call, function):
+                self.errors[function] = error
+            else:
+                self._succeeded.add(position)
+                if self.errors:
+                    self.errors.pop(function, None)
+
+    def shut_down(self, call: CallBack) -> list[CallbackFailed]:
+        """Run the shut-down callbacks in reverse order, and return their errors."""
+        functions = [function for when, function in CALLBACKS[::-1] if when == "shutdown"]
+        errors = [_error_of(call, each) for each in functions if not self.error_for(each)]
+        self._succeeded.clear()
+        return [error for error in errors if error]
+
+
+def name_of(function: object) -> str:
+    return getattr(function, "__name__", type(function).__name__)
+
+
+def _error_of(call: CallBack, function: Callback) -> CallbackFailed | None:
+    try:
+        call(function)
+    except CallbackFailed as failed:
+        return failed
+    except (Exception, SystemExit) as error:
+        advice = "declare it with `async def`"
+        if is_async(function):
+            advice = LOOP_ADVICE[choose_loop(function)]
+        reason = with_loop_advice(failure_of(error), advice).error
+        named = CallbackFailed(f"callback {name_of(function)} failed: {reason}")
+        named.__cause__ = error
+        return named
+    return None

@@ -1,0 +1,61 @@
+"""The socket from a template or a runner to its supervisor."""
+
+import os
+import threading
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any
+
+from tremula.runtime.processes.frames import FrameReader, pack
+from tremula.runtime.runner import protocol
+
+
+class Channel:
+    """Any thread of this process may send, but not its forks."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self._pid = os.getpid()
+        self._reader = FrameReader(protocol.REQUEST_BYTES_MAX)
+        self._lock = threading.RLock()  # a signal handler may log
+        self._pending: SimpleQueue[bytes] = SimpleQueue()
+        self._has_writer = threading.Lock()  # acquired once
+
+    @property
+    def is_in_fork(self) -> bool:
+        return os.getpid() != self._pid
+
+    def receive(self) -> list[tuple[Any, ...]]:
+        """Wait for messages. Return none if the supervisor is gone."""
+        with suppress(ConnectionError):
+            while data := os.read(self.descriptor, protocol.READ_BYTES):
+                if messages := list(self._reader.feed(data)):
+                    return messages
+        return []
+
+    def send(self, *message: object) -> None:
+        self.write(pack(*message))
+
+    def write(self, frame: bytes) -> None:
+        if not self.is_in_fork:
+            with self._lock:
+                while frame:
+                    frame = frame[os.write(self.descriptor, frame) :]
+
+    def write_soon(self, frame: bytes) -> None:
+        """Write a frame together with those that follow before this thread waits. Hot path.
+
+        Each read costs the supervisor as much as a message.
+        """
+        self._pending.put(frame)
+        if self._has_writer.acquire(blocking=False):
+            threading.Thread(target=self._write_pending, name="tremula-writer", daemon=True).start()
+
+    def _write_pending(self) -> None:
+        try:
+            while True:
+                first = self._pending.get()
+                others = [self._pending.get() for _ in range(self._pending.qsize())]
+                self.write(b"".join([first, *others]))
+        finally:
+            os._exit(1)  # the supervisor is gone, or the code has closed the descriptor

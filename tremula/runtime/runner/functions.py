@@ -1,0 +1,114 @@
+"""The functions of a runner, which may run once the start-up callbacks allow it."""
+
+import inspect
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from functools import cache, partial
+from importlib import import_module
+from math import inf
+
+from tremula.runtime.calls.attempt import Function
+from tremula.runtime.calls.logs import log
+from tremula.runtime.calls.outcomes import Failed
+from tremula.runtime.loading.callbacks import Callback, CallbackFailed, Callbacks, name_of
+from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.program import Handler
+from tremula.runtime.runner import loops, protocol
+from tremula.runtime.runner.channel import Channel
+from tremula.runtime.runner.protocol import Request, RouteKey
+from tremula.runtime.runner.site import Site
+from tremula.runtime.tasks.callables import is_async
+
+
+class Functions:
+    def __init__(self, site: Site, handlers: Sequence[Handler], channel: Channel) -> None:
+        self.handlers = handlers
+        self._by_route = {(each.queue, each.names): each.function for each in handlers}
+        self.async_routes = {route for route, each in self._by_route.items() if is_async(each)}
+        self.loop_of = cache(lambda route: choose_loop(self._by_route[route]))
+        self._site = site
+        self._channel = channel
+        self._callbacks = Callbacks()
+        self._held: dict[RouteKey, Failed] = {}  # by a start-up callback
+
+    def find(self, request: Request) -> Function | Failed:
+        """Hot path."""
+        function = self._held.get(request.route) or self._by_route.get(request.route)
+        if function is None:
+            return Failed(f'no function "{request.route[1]}" in the modules as they are now')
+        if request.settings is None or isinstance(function, Failed):
+            return function
+        return partial(function, settings=request.settings)
+
+    def start_up(self) -> None:
+        """Run the pending callbacks. The pools that they open then help to choose the loops."""
+        self._callbacks.start_up(self._call_back)
+        for error in dict.fromkeys(self._callbacks.errors.values()):
+            if self._site.callback_s_max is None:
+                raise error
+            self._log("start-up failed", error)
+        hold_ms = round(self._site.callback_retry_s * 1000)
+        self._held = {
+            route: Failed(str(reason), hold_handler_ms=hold_ms)
+            for route, function in self._by_route.items()
+            if (reason := self._callbacks.error_for(function))
+        }
+        for queue, name in self.async_routes - self._held.keys():
+            if queue is None:  # its timeout may be too short for this
+                import_module(self.loop_of((queue, name)))
+
+    def report_ready(self) -> None:
+        errors = {
+            f"{getattr(callback, '__module__', '')}:{name_of(callback)}": str(error)
+            for callback, error in self._callbacks.errors.items()
+        }
+        self._channel.send(protocol.READY, [each.describe() for each in self.handlers], errors)
+        if errors:
+            threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()
+
+    def shut_down(self) -> None:
+        for error in self._callbacks.shut_down(self._call_back):
+            self._log("shut-down failed", error)
+
+    def _retry(self) -> None:
+        time.sleep(self._site.callback_retry_s)
+        self.start_up()
+        self.report_ready()
+
+    def _call_back(self, function: Callback) -> None:
+        seconds = self._site.callback_s_max
+        if seconds is None:
+            _run_to_end(function, inf)
+            return
+        self._channel.send(protocol.LOADING, name_of(function))
+        ended: Future[bool] = Future()
+
+        def run() -> None:
+            try:
+                ended.set_result(_run_to_end(function, seconds))
+            except BaseException as error:
+                ended.set_exception(error)
+
+        threading.Thread(target=run, name="tremula-callback", daemon=True).start()
+        if not (wait([ended], seconds).done and ended.result()):
+            raise CallbackFailed(
+                f"callback {name_of(function)} timed out: shorten it, or raise [limits.hooks]"
+                " host_callbacks_ms_max"
+            )
+
+    def _log(self, message: str, error: CallbackFailed) -> None:
+        if self._site.callback_s_max is None:
+            log.error("a shut-down callback failed", exc_info=error.__cause__)
+        else:
+            self._channel.send(protocol.LOG, 0, "error", message, {"reason": str(error)})
+
+
+def _run_to_end(function: Callback, timeout_s: float) -> bool:
+    returned = function()
+    if isinstance(returned, Future):
+        returned = returned.result()
+    if not inspect.isawaitable(returned):
+        return True
+    return loops.wait(choose_loop(function), returned, timeout_s)

@@ -1,0 +1,182 @@
+"""One attempt inside a runner: call its function, interrupt it, and report for it."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Awaitable, Callable, Generator
+from contextvars import Context
+from functools import partial, partialmethod
+from math import inf
+from types import coroutine
+from typing import Any
+
+import trio
+
+from tremula.events.ancestry import ClusterId
+from tremula.jobs.definition import Policy
+from tremula.limits.events import JOB_LOG_BYTES_MAX
+from tremula.runtime.api.decorators import Loop
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.exceptions import Stopped
+from tremula.runtime.calls.attempt import Function, call_sync
+from tremula.runtime.calls.context import attach, context_class
+from tremula.runtime.calls.deadlines import Deadline
+from tremula.runtime.calls.failures import failure_of
+from tremula.runtime.calls.logs import format_line
+from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.calls.tracebacks import error_line, error_text
+from tremula.runtime.runner import protocol
+from tremula.runtime.runner.channel import Channel
+from tremula.runtime.runner.loops import ASYNCIO, TRIO
+from tremula.runtime.runner.protocol import Board, Request
+from tremula.runtime.runner.site import Site
+from tremula.runtime.tasks.interruption import Interruption
+from tremula.values.encoding import keep_tail
+
+
+class Running:
+    """Implements `WorkerChannel`, and a `Log` that writes to the supervisor's."""
+
+    was_stopped = False
+    is_on_loop = False
+    _was_cancelled = False
+    _is_overdue = False
+    _must_cancel_task = False
+    _cancel_task: Callable[[], None] | None = None
+    _interruption: Interruption | None = None
+
+    def __init__(
+        self, call_id: int, request: Request, site: Site, channel: Channel, board: Board
+    ) -> None:
+        """Hot path."""
+        self.id = call_id
+        self.request = request
+        self._channel = channel
+        self._board = board
+        self._deadline = Deadline(request.timeout_ms or inf, time.monotonic)
+        deliveries = tuple(map(Delivery.from_wire, request.deliveries))
+        newest = deliveries[-1]
+        cluster_id, ancestors = request.cluster
+        self.span = site.start_span(request, newest.event)
+        self.context = context_class(newest, None if request.settings else request.queue)(
+            deliveries=deliveries,
+            handler=request.handler,
+            attempt=request.attempt,
+            fencing_token=request.token,
+            cluster_id=ClusterId.of(cluster_id, ancestors) if ancestors else cluster_id,
+            log=site.log(request, newest.event, self) or self,
+            coalesced=request.coalesced,
+            traceparent=request.traceparent if self.span is None else self.span.traceparent,
+            clients=site.clients(request.queue),
+            job=self,
+            is_batch=request.is_batch,
+        )
+
+    # --- calling ---
+
+    def call_in_thread(self, function: Function) -> Outcome | Awaitable[Outcome]:
+        """Hot path."""
+        self._interruption = Interruption(Stopped)
+        self.obey_signal()  # it may have come too early
+        try:
+            return self._interruption.run(
+                partial(call_sync, function, self.context, self.is_overdue)
+            )
+        except BaseException as error:
+            return failure_of(error, error_text if self.request.queue else error_line)
+
+    @coroutine
+    def await_on(
+        self, loop: Loop, attempt: Awaitable[Outcome], variables: Context
+    ) -> Generator[Any, Any, Outcome]:
+        """Show the attempt's id whenever it runs, so that a blocked loop has a known cause."""
+        steps = self._cancellable(loop, attempt).__await__()
+        step: Callable[[Any], Any] = steps.send
+        value: Any = None
+        while True:
+            self._board.on_loop = self.id
+            try:
+                trap = variables.run(step, value)
+            except StopIteration as end:
+                outcome: Outcome = end.value
+                return outcome
+            finally:
+                self._board.on_loop = 0
+            try:
+                step, value = steps.send, (yield trap)
+            except BaseException as error:
+                step, value = steps.throw, error
+
+    def _cancellable(self, loop: Loop, attempt: Awaitable[Outcome]) -> Awaitable[Outcome]:
+        self.is_on_loop = True
+        if loop == "trio":
+            scope = trio.CancelScope()
+            attach(self.context, scope=scope)
+            self._cancel_task = partial(TRIO.call_soon, scope.cancel)
+            limited = self._deadline.under_trio(attempt, self.context)
+        else:
+            import asyncio  # slow to import, and already loaded wherever this line runs
+
+            task = asyncio.current_task()
+            assert task is not None, "this is a step of it"
+            self._cancel_task = partial(ASYNCIO.call_soon, task.cancel)
+            limited = self._deadline.under_asyncio(attempt)
+        if self._must_cancel_task:
+            self._cancel_task()
+        return limited
+
+    # --- stopping ---
+
+    def cancel(self, cancels_task: bool) -> None:
+        self._was_cancelled = True
+        if cancels_task:
+            self._must_cancel_task = True
+            if self._cancel_task is not None:
+                self._cancel_task()
+
+    def stop(self, is_overdue: bool) -> None:
+        self._is_overdue = is_overdue
+        self.was_stopped = True
+        self.cancel(cancels_task=True)
+        if self._interruption is not None:
+            thread = self._interruption.thread
+            if thread and thread == threading.main_thread().ident:
+                signal.pthread_kill(thread, protocol.STOP_SIGNAL)
+            else:
+                self._interruption.request()
+
+    def obey_signal(self) -> None:
+        """Interrupt the function if it must stop. If it is alone, only the board may say so."""
+        if self._interruption and (self.was_stopped or self._board.stopped == self.id):
+            self.was_stopped = True
+            self._interruption.request()
+
+    def is_overdue(self) -> bool:
+        return self._is_overdue or self._board.overdue == self.id or self._deadline.is_overdue()
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self._was_cancelled or self._board.cancelled == self.id
+
+    # --- reporting ---
+
+    def report(self, text: str, percent: int | None) -> None:
+        self._channel.send(protocol.REPORT, self.id, keep_tail(text, JOB_LOG_BYTES_MAX), percent)
+
+    def set_policy(self, policy: Policy) -> None:
+        self._channel.send(protocol.SET_POLICY, self.id, policy)
+
+    def _log(self, level: str, message: str, /, **fields: object) -> None:
+        fields["handler"] = self.request.handler
+        plain = {name: keep_tail(str(value), protocol.READ_BYTES) for name, value in fields.items()}
+        text = keep_tail(str(message), protocol.READ_BYTES)
+        if self._channel.is_in_fork:
+            print(format_line(text, plain), end="")
+        self._channel.send(protocol.LOG, self.id, level, text, plain)
+
+    debug = partialmethod(_log, "debug")
+    info = partialmethod(_log, "info")
+    warning = partialmethod(_log, "warning")
+    error = partialmethod(_log, "error")

@@ -1,0 +1,56 @@
+"""What differs between the processes of a worker and those of a node."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from tremula.events.event import Event
+from tremula.runtime.api.context import Clients, HookContext, JobChannel, Log
+from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.loading.program import Handler
+from tremula.runtime.runner.protocol import FRAME_BYTES_MAX, Request
+
+if TYPE_CHECKING:
+    from tremula.runtime.tasks.tracing import Span
+
+
+class Site(ABC):
+    """The kind of supervisor that a runner serves."""
+
+    command: Sequence[str]  # starts another process with this site
+    details: object = None  # what the supervisor learns about the code, besides its handlers
+    adopts_orphans = True  # unless the supervisor does
+    outcome_bytes_max = FRAME_BYTES_MAX // 2
+    callback_s_max: float | None = None
+    """With a limit, a failed start-up callback holds only its handlers, and is retried."""
+    callback_retry_s = 0.0
+
+    @abstractmethod
+    def load(self) -> Sequence[Handler]:
+        """Import the code. Raises WorkerError."""
+
+    @abstractmethod
+    def clients(self, queue: str | None) -> Clients | None: ...
+
+    @abstractmethod
+    def finish(self, context: HookContext, outcome: Outcome) -> Outcome:
+        """Return the outcome to report."""
+
+    def log(self, request: Request, event: Event, channel: JobChannel) -> Log | None:
+        """Return an attempt's logger, or None to send its lines to the supervisor."""
+        return None
+
+    def start_span(self, request: Request, event: Event) -> Span | None:
+        return None
+
+    def needs_trio_in_main_thread(self) -> bool:
+        return False
+
+    async def start_runs(self, handlers: Sequence[Handler], channel: int) -> None:
+        """Run the `on=` starters of the workflows, until the descriptor is readable."""
+        return None
+
+    def close(self) -> None:
+        return None

@@ -1,0 +1,78 @@
+"""The processes of a worker program, which have its credentials and write to its log."""
+
+from collections.abc import Sequence
+from functools import cache, partial
+
+import trio
+
+from tremula.client.client import Client, make_client
+from tremula.client.jobs.handle import start_attempt_span
+from tremula.events.event import Event
+from tremula.net.dialer import TcpDialer
+from tremula.runtime.api.context import HookContext, JobChannel, Log
+from tremula.runtime.calls.attempt import log_failure
+from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.loading.program import Handler, Program
+from tremula.runtime.loading.routes import checked_definition
+from tremula.runtime.queues.clients import WorkerClients
+from tremula.runtime.queues.starters import start_runs, starters_of
+from tremula.runtime.runner.loops import TRIO
+from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.site import Site
+from tremula.runtime.runner.template_main import given_role
+from tremula.runtime.tasks.tracing import Span
+
+
+def take_role(program: Program) -> None:
+    """Return only if this process is the supervisor."""
+    if role := given_role():
+        role.take(_WorkerSite(program))
+
+
+class _WorkerSite(Site):
+    """Its `details` say whether it has starters."""
+
+    def __init__(self, program: Program) -> None:
+        self.command = program.command
+        self._program = program
+        self._clients: dict[str | None, WorkerClients] = {}
+
+    def load(self) -> Sequence[Handler]:
+        handlers = self._program.load()
+        self.details = bool(starters_of(each.function for each in handlers))
+        return handlers
+
+    def clients(self, queue: str | None) -> WorkerClients:
+        if queue not in self._clients:
+            trio_client = cache(partial(self._open_trio_client, queue))
+            self._clients[queue] = WorkerClients(self._program.connection_of(queue), trio_client)
+        return self._clients[queue]
+
+    def finish(self, context: HookContext, outcome: Outcome) -> Outcome:
+        log_failure(context, outcome)
+        return outcome
+
+    def log(self, request: Request, event: Event, channel: JobChannel) -> Log:
+        return WorkerLog(event.revision, channel)
+
+    def start_span(self, request: Request, event: Event) -> Span | None:
+        return start_attempt_span(request.queue, event, request.attempt) if request.queue else None
+
+    async def start_runs(self, handlers: Sequence[Handler], channel: int) -> None:
+        async with trio.open_nursery() as nursery:
+            for handler in handlers:
+                for starter in starters_of([handler.function]):
+                    queue = checked_definition(handler.function).queue  # `--queue` may differ
+                    nursery.start_soon(start_runs, self._open_trio_client(queue), queue, starter)
+            await trio.lowlevel.wait_readable(channel)
+            nursery.cancel_scope.cancel()
+
+    def close(self) -> None:
+        for clients in self._clients.values():
+            clients.close()
+
+    def _open_trio_client(self, queue: str | None) -> Client:
+        endpoints, tls, options = self._program.connection_of(queue)
+        nursery = TRIO.nursery
+        return make_client(nursery, endpoints, network=TcpDialer(nursery), tls=tls, options=options)

@@ -1,0 +1,49 @@
+"""An attempt, as a pool of processes sees it."""
+
+from collections.abc import Callable
+from itertools import count
+from math import inf
+from typing import Final
+
+from tremula.jobs.definition import Policy
+from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.runner.protocol import Request
+
+_IDS: Final = count(1)
+
+
+class Call:
+    """A source of attempts overrides the methods that concern it."""
+
+    job_id: int | None = None
+    cancels_task = False  # whether a cancelled job's async function is cancelled at once
+    output_max = 4096  # characters that `report` keeps
+    # The pool sets these:
+    output = ""
+    deadline = inf  # when it is stopped for the request's timeout
+    is_stopped = False
+    is_overdue = False  # that was for a timeout
+    is_suspect = False  # it may have brought down a process, and must run alone
+    traceparent: str | None = None  # of the span that its process has started
+
+    def __init__(self, request: Request, on_end: Callable[[Outcome | None], None]) -> None:
+        """`on_end` is called once, when the code no longer runs. None means that it was stopped."""
+        self.id = next(_IDS)
+        self.request = request
+        self.on_end = on_end
+
+    def safe_until(self) -> float:
+        """Return when the keeper kills its process, even if the supervisor is paused."""
+        return inf
+
+    def is_cancelled(self) -> bool:
+        return False
+
+    def on_begin(self) -> None:
+        """It is sent to a process that is ready."""
+
+    def report(self, text: str, percent: int | None) -> None:
+        self.output = (self.output + text)[-self.output_max :]
+
+    def set_policy(self, policy: Policy) -> None:
+        """See `WorkerChannel`."""

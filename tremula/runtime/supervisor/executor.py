@@ -1,0 +1,127 @@
+"""Run the jobs that a worker has claimed in its pool of processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from tremula.client.jobs.handle import Job
+from tremula.events.ancestry import ancestors_of
+from tremula.jobs.definition import Policy
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.logs import log
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
+from tremula.runtime.queues.attempt import LOST, TIMEOUT, Attempt
+from tremula.runtime.runner import protocol
+from tremula.runtime.runner.protocol import Request, RouteKey
+from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.child import CLEANUP_S
+from tremula.runtime.supervisor.job_pool import RESTART_DELAY_MS, JobPool
+from tremula.runtime.supervisor.settings import WorkerSettings
+from tremula.runtime.supervisor.template import Route, Template
+
+
+class _JobCall(Call):
+    """`Work` enforces its time limit, which the function may still change."""
+
+    def __init__(
+        self, attempt: Attempt, route: RouteKey, on_end: Callable[[Outcome | None], None]
+    ) -> None:
+        job = attempt.job
+        event = job.delivery.event
+        request = Request(
+            route=route,
+            handler=event.topic,
+            deliveries=[Delivery(event, event.topic, False, is_job=True)],
+            attempt=job.attempt,
+            token=job.fencing_token,
+            cluster=(job.cluster_id, ancestors_of(job.cluster_id)),
+            timeout_ms=None,
+            queue=job.queue,
+        )
+        super().__init__(request, on_end)
+        self.job_id = job.id
+        self._attempt = attempt
+
+    def safe_until(self) -> float:
+        """A supervisor that is running acts earlier."""
+        return self._attempt.job.until - self._attempt.margin_s * 0.75
+
+    def is_cancelled(self) -> bool:
+        return self._attempt.job.cancelling.is_set()
+
+    def on_begin(self) -> None:
+        self._attempt.begin()
+
+    def report(self, text: str, percent: int | None) -> None:
+        self._attempt.report(text, percent)
+
+    def set_policy(self, policy: Policy) -> None:
+        self._attempt.set_policy(policy)
+
+
+class WorkerPool(JobPool):
+    """Also keeps a process for the workflows' `on=`, because their `id` functions are user code."""
+
+    async def switch_to(self, template: Template) -> None:
+        await super().switch_to(template)
+        if template.details:
+            self._nursery.start_soon(self._run_starters, template)
+
+    def kill_jobs_of(self, queue: str) -> None:
+        for child in self.children:
+            if any(call.request.queue == queue for call in child.calls.values()):
+                child.kill()
+
+    async def _run_starters(self, template: Template) -> None:
+        while template is self.template and not self._is_closing:
+            child = self._fork(template)
+            await child.started.wait()
+            child.send(protocol.START_RUNS)
+            await child.ended.wait()
+            await trio.sleep(RESTART_DELAY_MS / 1000)
+
+
+class ProcessExecutor:
+    """Implements `Executor`."""
+
+    def __init__(self, pool: JobPool, settings: WorkerSettings) -> None:
+        self._pool = pool
+        self._settings = settings
+        self._calls: dict[Attempt, Call] = {}
+
+    def policy_of(self, job: Job) -> Policy | None:
+        route = self._route_of(job)
+        return None if route is None else route.policy
+
+    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+        route = self._route_of(attempt.job)
+        if route is None:  # a reload has removed it
+            token = trio.lowlevel.current_trio_token()
+            return token.run_sync_soon(attempt.end, Postponed(RESTART_DELAY_MS))
+        call = self._calls[attempt] = _JobCall(attempt, route.key, partial(self._end, attempt))
+        self._pool.start(call)
+
+    def stop(self, attempt: Attempt) -> None:
+        if call := self._calls.get(attempt):
+            call.is_overdue = attempt.stop_reason == TIMEOUT
+            cleanup_s = {TIMEOUT: self._settings.grace_s, LOST: 0.0}
+            self._pool.stop(call, cleanup_s.get(attempt.stop_reason or "", CLEANUP_S))
+
+    def _route_of(self, job: Job) -> Route | None:
+        assert self._pool.template is not None, "the code is loaded first"
+        routes = self._pool.template.routes.get(job.queue)
+        return None if routes is None else routes.find(job.name)
+
+    def _end(self, attempt: Attempt, outcome: Outcome | None) -> None:
+        job = attempt.job
+        job.traceparent = self._calls.pop(attempt).traceparent or job.traceparent
+        if isinstance(outcome, Failed) and outcome.kind is FailureKind.CRASH:
+            log.error("%r: %s", job, outcome.error, extra={"job_id": job.id})
+            if self._settings.crash_note:
+                log.warning("%r: %s", job, self._settings.crash_note, extra={"job_id": job.id})
+        elif outcome is None and attempt.stop_reason is None:  # it would have begun too late
+            outcome = Postponed()
+        attempt.end(outcome)

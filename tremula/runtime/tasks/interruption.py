@@ -1,0 +1,46 @@
+"""Raise an exception in a sync function that another thread is running."""
+
+import ctypes
+import threading
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class Interruption:
+    """Stops one call. The exception is raised at most once, and only inside `run`."""
+
+    __slots__ = ("_error", "_is_requested", "_lock", "thread")
+
+    def __init__(self, error: type[BaseException]) -> None:
+        self.thread: int | None = None  # the one that is in `run`
+        self._error = error
+        self._is_requested = False
+        self._lock = threading.Lock()
+
+    def run(self, function: Callable[[], T]) -> T:
+        """Hot path."""
+        try:
+            self.thread = threading.get_ident()
+            if self._is_requested:
+                raise self._error
+            return function()
+        finally:
+            with self._lock:
+                self.thread = None
+
+    def request(self) -> None:
+        """In a signal handler of that thread, this ends even a blocking call.
+
+        From another thread, it takes effect between two lines of Python.
+        """
+        if self._is_requested:
+            return
+        self._is_requested = True
+        if self.thread == threading.get_ident():
+            raise self._error
+        if self.thread is not None:
+            with self._lock:
+                thread = ctypes.c_ulong(self.thread or 0)
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(self._error))
