@@ -1,105 +1,12 @@
-"""Collect the functions that `@hook` has marked.
-
-Handlers written for earlier releases import the decorators and their context from here.
-"""
-
-import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from types import ModuleType
-from typing import Any, Protocol
+"""Handlers written for earlier releases import the decorators and their context from here."""
 
 from tremula.runtime.api.context import ClientUnavailable, HookContext
-from tremula.runtime.api.decorators import MARK, Mark, hook, job, validate_function
+from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Veto
-from tremula.runtime.calls.payloads import validate_hook
 from tremula.runtime.loading.declarations import is_marked, marked
-from tremula.runtime.loading.routes import policy_of
+from tremula.runtime.loading.registry import BuiltIn, Function, RegisteredFunction, Registry
 
 __all__ = [
     "BuiltIn", "ClientUnavailable", "Function", "GiveUp", "HookContext", "RegisteredFunction",
     "Registry", "Snooze", "Veto", "hook", "is_marked", "job", "marked",
 ]  # fmt: skip
-
-Function = Callable[..., object] | Callable[..., Awaitable[object]]
-
-
-@dataclass(frozen=True, slots=True)
-class RegisteredFunction:
-    """A decorated function that the handler host found."""
-
-    handler_id: str
-    where: str  # module and function, for messages
-    pattern: str | None
-    options: Mapping[str, object]  # not validated yet; `assemble` does that
-    policy: Sequence[Any] = ()  # the fields of its `Policy`
-    has_namesake: bool = False  # another function of this name was not registered
-
-
-class BuiltIn(Protocol):
-    """The implementation of a built-in handler type."""
-
-    async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
-        """Run one attempt with the handler's settings."""
-
-
-class Registry:
-    """The discovered handler functions, by handler id."""
-
-    def __init__(self) -> None:
-        self.functions: dict[str, Function] = {}
-        self.built_in: dict[str, BuiltIn] = {}  # by type; a handler host brings its own
-        self._found: dict[str, RegisteredFunction] = {}
-
-    @property
-    def found(self) -> list[RegisteredFunction]:
-        """The decorator arguments of each function, in the order of registration."""
-        return list(self._found.values())
-
-    def add(self, function: Callable[..., Any], where: str = "") -> None:
-        """Register a marked function.
-
-        Raises ValueError if its name is taken or it cannot be called.
-        """
-        mark: Mark = getattr(function, MARK)
-        handler_id = str(getattr(function, "__name__", type(function).__name__))
-        pattern, options = None, mark.options
-        if isinstance(mark.name, str):
-            handler_id = mark.name
-        elif mark.name is not None:
-            options = {**options, "name": mark.name}  # invalid; reported with the options
-        if isinstance(mark.pattern, str):
-            pattern = mark.pattern
-        elif mark.pattern is not None:
-            options = {**options, "pattern": mark.pattern}
-        if self.functions.get(handler_id) is function:
-            return
-        where = where or f"{function.__module__}:{handler_id}"
-        if handler_id in self.functions:
-            other = self._found[handler_id].where
-            self.note_namesake(handler_id)
-            rivals = f"two decorators of {where}" if where == other else f"{where} and {other}"
-            raise ValueError(
-                f'{rivals} both register a handler "{handler_id}": give the new one another `name`'
-            )
-        if problem := validate_function(function):
-            raise ValueError(f"{where} {problem}")
-        policy = policy_of(function)
-        if problem := validate_hook(function, options.get("batch_max")):
-            raise ValueError(f"{where} {problem}")
-        self.functions[handler_id] = function
-        self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options, policy)
-        if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:
-            self.add(starter, where)  # the handler of events that submits this function's jobs
-
-    def note_namesake(self, handler_id: str) -> None:
-        """Record that a function which is not registered has this name too."""
-        if handler_id in self._found:
-            self._found[handler_id] = replace(self._found[handler_id], has_namesake=True)
-
-    def collect(self, modules: Iterable[ModuleType]) -> "Registry":
-        """Register every marked function of the modules, in source order."""
-        for module in modules:
-            for name, function in marked(module):
-                self.add(function, f"{module.__name__}:{name}")
-        return self

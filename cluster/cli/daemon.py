@@ -29,7 +29,7 @@ from cluster.core.system.logs import NodeLog
 from cluster.features.tracing.export import exporting
 from hooks.handlers.orphans import StrayReaper
 from hooks.ports import Spawn
-from hooks.registry import Registry
+from tremula.runtime.loading.registry import Registry
 
 
 class RealPorts:

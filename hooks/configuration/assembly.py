@@ -18,13 +18,14 @@ from hooks.configuration.relations import (
     unknown_after,
 )
 from hooks.configuration.schedules import SCHEDULES, DeclaredSchedule
-from hooks.configuration.sections import ENTRY_POINT, HooksConfig, LoadProblem
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.tables import resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.registry import RegisteredFunction
 from tremula.events.topics import closest
+from tremula.runtime.loading.registry import RegisteredFunction
+from tremula.runtime.loading.sources import ENTRY_POINT
 
 _FILE_KEYS: Final = ("handlers", "hooks", "schedules")
 

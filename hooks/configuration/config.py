@@ -15,7 +15,7 @@ from hooks.configuration.sections import HooksConfig
 from hooks.configuration.tables import Key, TableReader, keys_of
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.registry import RegisteredFunction
+from tremula.runtime.loading.registry import RegisteredFunction
 
 SECTION_KEYS: Final[Mapping[str, Key]] = {
     "veto" if name == "vetoes" else name: key for name, key in keys_of(HooksConfig).items()

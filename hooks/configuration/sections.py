@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, NamedTuple, get_args
+from typing import Final, get_args
 
 from hooks.capture import Rule
 from hooks.configuration import handler_parsers, tables
@@ -29,8 +29,6 @@ from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, is_reserved
 from tremula.runtime.api.decorators import Loop
 
-ENTRY_POINTS_GROUP: Final = "tremula.hooks"
-ENTRY_POINT: Final = "entry point "  # precedes the name of an entry point in a `LoadProblem`
 SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
 
 
@@ -101,14 +99,6 @@ class WebhookRules:
         (),
         "The same for webhooks that have an owner. `open_networks` does not apply to them.",
     )
-
-
-class CodeSources(NamedTuple):
-    """The sources of Python handlers that a handler host imports."""
-
-    modules: tuple[str, ...] = ()  # module names
-    files: tuple[str, ...] = ()  # absolute paths of the *.py files in the hooks directory
-    entry_points: bool | tuple[str, ...] = False  # all installed ones, or those with these names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,7 @@ from hooks.configuration.assembly import as_problem, assemble
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition, HandlerType
 from hooks.configuration.discovery import Directory, read_directory
 from hooks.configuration.schedules import DeclaredSchedule
-from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
@@ -29,10 +29,11 @@ from hooks.handlers.shell import ShellRunner
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClientFactory, ClusterPort, Spawn
 from hooks.processes.watchdog import Watchdog
-from hooks.registry import Registry
 from hooks.webhooks.loader import webhook_factory
 from tremula.runtime.api.context import Clients
 from tremula.runtime.api.decorators import LOOP_VARIABLE
+from tremula.runtime.loading.registry import Registry
+from tremula.runtime.loading.sources import CodeSources
 from tremula.values.encoding import keep_tail
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)

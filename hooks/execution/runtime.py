@@ -23,9 +23,9 @@ from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.execution.generation import Generation, HookEnvironment, HooksRefused
 from hooks.execution.service import HookService
 from hooks.handlers.host import Host, HostNotStarted
-from hooks.registry import Registry
 from hooks.replicated import worker_hooks
 from hooks.webhooks import state as webhook_state
+from tremula.runtime.loading.registry import Registry
 
 __all__ = ["HookRuntime", "HooksRefused"]
 

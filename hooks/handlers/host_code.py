@@ -13,12 +13,13 @@ from typing import Final
 import trio
 
 from hooks.attempts.requests import built_in_route
-from hooks.configuration.sections import CodeSources, LoadProblem
+from hooks.configuration.sections import LoadProblem
 from hooks.handlers.output_capture import OutputForwarder
 from hooks.limits import HookLimits
 from hooks.ports import ClientFactory, Spawn
-from hooks.registry import RegisteredFunction
 from tremula.errors import unwrap_single
+from tremula.runtime.loading.registry import RegisteredFunction
+from tremula.runtime.loading.sources import CodeSources
 from tremula.runtime.supervisor.template import Template, start_template
 
 _DRAIN_SECONDS: Final = 0.5  # time to read the remaining output of a dead process

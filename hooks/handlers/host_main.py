@@ -17,7 +17,7 @@ from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.references import References
-from tremula.runtime.processes.frames import pack
+from tremula.runtime.loading.sources import CodeSources, load_code
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import Role, given_role
@@ -49,7 +49,6 @@ class _NodeSite(Site):
         self._clients = settings["client"] and _Lazy(*settings["client"])
         self._needs_trio_in_main_thread = False
         self.command = sys.orig_argv
-        self.details = (), ()
         self.outcome_bytes_max = limits.host_frame_bytes_max
         self.callback_s_max = limits.host_callbacks_ms_max / 1000
         self.callback_retry_s = limits.host_restart_ms_max / 1000
@@ -59,7 +58,7 @@ class _NodeSite(Site):
             project_loop()
         except ValueError as error:
             raise WorkerError(str(error)) from None
-        handlers = self._import() if any(self._settings["sources"]) else []
+        handlers = self._import()
         for (queue, name), factory in self._settings["built_in"]:
             handlers.append(Handler(queue, name, _built_in(_Lazy(*factory)), Policy()))
         return handlers
@@ -75,27 +74,14 @@ class _NodeSite(Site):
         return self._needs_trio_in_main_thread
 
     def _import(self) -> list[Handler]:
-        # The first webhook waits for a process without user code, which does not need these.
-        from hooks.configuration.discovery import load_code
-        from hooks.configuration.sections import CodeSources
-
         sys.path += self._settings["paths"]
         share_with_folders(self._settings["paths"])
         code = load_code(CodeSources(*self._settings["sources"]), on_load=self._role.announce)
-        self.details = (
-            [[each.name, each.text, each.suggestion] for each in code.problems],
-            code.files,
-        )
+        self.details = code.problems, code.files
         functions = code.registry.functions
         self._needs_trio_in_main_thread = any(map(_is_bound_to_main_thread, functions.values()))
         return [
-            Handler(
-                None,
-                each.handler_id,
-                functions[each.handler_id],
-                Policy(),
-                [each.handler_id, each.where, each.pattern, _plain(each.options), each.policy],
-            )
+            Handler(None, each.handler_id, functions[each.handler_id], Policy(), each.to_wire())
             for each in code.registry.found
         ]
 
@@ -115,21 +101,6 @@ def _built_in(opened: _Lazy) -> Callable[..., Any]:
 
     setattr(run, LOOP, "trio")
     return run
-
-
-def _plain(options: Mapping[str, object]) -> dict[str, object]:
-    """Return a decorator's options with None for each value that msgpack cannot encode.
-
-    No option accepts such a value, and validation later rejects the None.
-    """
-    plain: dict[str, object] = {}
-    for key, value in options.items():
-        try:
-            pack(value)
-            plain[key] = value
-        except (TypeError, ValueError, OverflowError, RecursionError):
-            plain[key] = None
-    return plain
 
 
 if __name__ == "__main__" and (given := given_role()):

@@ -20,7 +20,6 @@ from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import JobLog
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.registry import Function, Registry
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Clients, HookContext, Log
 from tremula.runtime.calls.attempt import call_async, call_sync
@@ -30,6 +29,7 @@ from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.series import SERIES_MS_MAX
+from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.tasks.callables import is_async
 

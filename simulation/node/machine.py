@@ -25,7 +25,6 @@ from cluster.core.raft.log import StorageFailed
 from cluster.core.storage.disk_space import Disk
 from cluster.core.system.logs import NodeLog
 from hooks.ports import Spawn
-from hooks.registry import Registry
 from simulation.limits import configured
 from simulation.node.determinism import Scheduler
 from simulation.node.links import Links
@@ -33,6 +32,7 @@ from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks
 from simulation.options import Options
 from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS, TrueTime
+from tremula.runtime.loading.registry import Registry
 
 RESERVE_BYTES = 8 << 20  # per disk; small, so that a disk fills up soon
 PEER_PORT, CLIENT_PORT, HTTP_PORT = 7471, 7470, 7472

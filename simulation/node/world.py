@@ -20,7 +20,6 @@ from cluster.core.machine.corruption import CorruptState
 from cluster.core.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.core.storage.datadir import DataDirError
 from cluster.features.erasure.events import erased_data
-from hooks.registry import Registry
 from simulation.faults import draw_fault_schedule
 from simulation.history import History, Kind
 from simulation.limits import NODE_LIMITS, draw_limits, overridden
@@ -79,6 +78,7 @@ from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 from tremula.events.event import Event
+from tremula.runtime.loading.registry import Registry
 from tremula.runtime.tasks.callables import errors_in
 
 DISK_ERRORS = (StorageFailed, CorruptLog, CorruptState, DataDirError, ForgottenEntries)

@@ -12,7 +12,6 @@ from typing import NoReturn
 import trio
 
 from hooks.limits import DEFAULT_LIMITS
-from hooks.registry import Function
 from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine
 from simulation.testing.asyncio_clients import HandlerClients
@@ -22,6 +21,7 @@ from simulation.testing.step_crashes import Crashed
 from simulation.testing.virtual_loop import VirtualLoop
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import Loop
+from tremula.runtime.loading.registry import Function
 from tremula.runtime.tasks.callables import ON_ASYNCIO, call_blocking, is_async, resolve
 from tremula.workflows.runtimes.blocking import take_turns
 

@@ -22,7 +22,6 @@ from hooks.configuration.config import with_registered
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import HooksConfig
 from hooks.handlers.inprocess import INLINE_ADVICE
-from hooks.registry import Function, Registry
 from simulation.node.machine import Machine, ProcessKilled
 from simulation.testing.callbacks import Callback, preset_globals, without_faked
 from simulation.testing.module_copies import execute_copy
@@ -32,6 +31,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.runtime.loading.declarations import unstacked
 from tremula.runtime.loading.references import References
+from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.tasks.callables import is_wrong_loop
 
 HookSource = ModuleType | str | Callable[..., Any]

@@ -4,11 +4,11 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hooks.configuration.sections import CodeSources
 from hooks.handlers.host import Host
 from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tests.hooks.workbench import ListLog
+from tremula.runtime.loading.sources import CodeSources
 
 
 def make_host(

@@ -86,7 +86,7 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 async def test_handlers_share_a_pool_until_a_reload_or_stop(
     tmp_path: Path, postgres_url: str
 ) -> None:
-    """Hooks, dry runs, vetoes and jobs use their process's pool, which closes after its last attempt."""
+    """Hooks, dry runs and vetoes share a pool, and jobs another. Each closes after its last use."""
     (tmp_path / "_db.py").write_text(DATABASE)
     (tmp_path / "hooks.py").write_text(HANDLERS)
     cluster = RealCluster(tmp_path, "a", settings=SETTINGS, environment={"DATABASE": postgres_url})

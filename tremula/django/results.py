@@ -142,6 +142,8 @@ def add_error(result: Any, text: str) -> str:
     path, worker = "tremula.JobFailed", UNKNOWN_WORKER  # as for a timeout or a lost worker
     if found := _FAILURE.match(text):
         path, worker, text = found["type"], found["worker"], text[found.end() :]
+        # Stored errors name the internal module that our exceptions had in their release.
+        path = path.replace("tremula.handlers.exceptions.", "tremula.runtime.api.exceptions.")
     result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
     return worker
 

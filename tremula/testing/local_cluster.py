@@ -133,7 +133,7 @@ class LocalCluster:
     def _work(self, client: BlockingClient, queue: str, functions: Any, concurrency: int) -> None:
         try:
             with suppress(Closed):
-                client.work(queue, functions, concurrency=concurrency)
+                client.work(queue, functions, concurrency=concurrency, callbacks=False)
         except Exception as error:
             self._worker_errors.append(error)
 

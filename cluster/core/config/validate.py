@@ -19,12 +19,13 @@ from hooks.configuration.assembly import Assembly, as_problem, assemble
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.discovery import Directory, read_directory, read_handlers_file
 from hooks.configuration.file_settings import FileSettings
-from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
 from hooks.configuration.toml_files import UnreadableFile, read_toml
 from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.schedules.cron_syntax import step_warning
+from tremula.runtime.loading.sources import CodeSources
 from tremula.runtime.supervisor.template import NotLoaded
 
 

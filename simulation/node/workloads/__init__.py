@@ -11,11 +11,11 @@ from typing import Any, TypeVar
 
 import trio
 
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import Model
 from tremula.events.event import Event
+from tremula.runtime.loading.registry import Registry
 
 T = TypeVar("T")
 

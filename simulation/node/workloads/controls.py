@@ -13,7 +13,6 @@ from random import Random
 import apsw
 import trio
 
-from hooks.registry import Registry
 from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -27,6 +26,7 @@ from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 NUMBER = 5_200
 NAME = "controlled"

@@ -16,7 +16,6 @@ import trio
 
 from hooks.configuration.definition import group_name
 from hooks.ports import Unavailable
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import expect
@@ -36,6 +35,7 @@ from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 NAME: Final = "in_jobs"
 QUEUE: Final = "events"

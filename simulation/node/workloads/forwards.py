@@ -16,7 +16,6 @@ import trio
 
 from cluster.features.forwarding.handler import Forwarder as Runner
 from hooks.configuration.definition import HandlerType
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -28,6 +27,7 @@ from simulation.violation import Violation
 from tremula.client import Client
 from tremula.effects import Effect, delete, emit, publish, put
 from tremula.events.event import Event
+from tremula.runtime.loading.registry import Registry
 
 NUMBER: Final = 1_600
 """Chosen so that no other client has the same host."""

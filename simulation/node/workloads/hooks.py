@@ -12,7 +12,6 @@ from random import Random
 
 import trio
 
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
@@ -29,6 +28,7 @@ from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 NAME = "recorder"
 GROUP = f"hook.{NAME}"

@@ -25,7 +25,6 @@ from starlette.responses import Response
 from cluster.core.config.gateway import Incoming, Settings
 from cluster.gateway.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_senders
@@ -39,6 +38,7 @@ from tremula.effects import Effect, respond
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 NUMBER: Final = 1_200
 """The host of the gateways, chosen so that no other client has the same."""

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import trio
 
-from hooks.registry import Registry
 from pubsub.group_state import job_tables as tables
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -30,6 +29,7 @@ from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import job
 from tremula.runtime.api.exceptions import GiveUp, Snooze
+from tremula.runtime.loading.registry import Registry
 from tremula.runtime.queues import worker as job_worker
 
 PRODUCER, WORKERS = 930, (931, 932)

@@ -14,7 +14,6 @@ from typing import Any, Final
 import trio
 
 from hooks.configuration.definition import group_name
-from hooks.registry import Registry
 from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -29,6 +28,7 @@ from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.loading.registry import Registry
 
 NUMBER: Final = 1_500
 POLICIES: Final[dict[str, dict[str, Any]]] = {

@@ -18,7 +18,6 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from hooks.configuration.definition import group_name
-from hooks.registry import Registry
 from pubsub.publishing import replies
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -45,6 +44,7 @@ from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 NUMBER_FROM: Final = 1_100
 """Chosen so that no other client has the same host."""

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from hooks.configuration.definition import group_name
-from hooks.registry import Registry
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
 from simulation.node.workloads.handler_checks import (
@@ -25,6 +24,7 @@ from tremula.effects import Effect
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
 
 NODE_HANDLER = "everywhere"
 LEADER_HANDLER = "leading"

@@ -19,7 +19,6 @@ from typing import Any, Final
 import apsw
 import trio
 
-from hooks.registry import Registry
 from hooks.vetoes.state import listing
 from pubsub.consumer_groups import dead_letters
 from simulation.history import Outcome
@@ -59,6 +58,7 @@ from tremula import effects
 from tremula.client import Client
 from tremula.errors import DefiniteError, Vetoed
 from tremula.events.event import Event
+from tremula.runtime.loading.registry import Registry
 
 NUMBER_FROM: Final = 1_400
 UNEVALUATED: Final = "the rule cannot be evaluated"

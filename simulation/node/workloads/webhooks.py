@@ -15,7 +15,6 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerType
-from hooks.registry import Registry
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads import webhook_checks as checks
@@ -29,6 +28,7 @@ from simulation.violation import Violation
 from tremula.client import Client
 from tremula.effects import publish
 from tremula.events.event import Event
+from tremula.runtime.loading.registry import Registry
 
 NUMBER_FROM: Final = 1_300
 """Chosen so that no other client has the same host."""

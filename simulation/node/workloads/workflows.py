@@ -7,7 +7,6 @@ from random import Random
 from typing import Final
 
 from cluster.features.workflows import table
-from hooks.registry import Registry
 from pubsub.jobs import queues
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
@@ -20,6 +19,7 @@ from tremula.client import Client
 from tremula.events.event import Event
 from tremula.events.publisher import content
 from tremula.jobs.states import NAMES
+from tremula.runtime.loading.registry import Registry
 from tremula.values.rejection import Rejection
 
 NUMBER: Final = 1_900

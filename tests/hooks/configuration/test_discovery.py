@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from hooks.configuration.discovery import load_code, read_directory
-from hooks.configuration.sections import CodeSources
+from hooks.configuration.discovery import read_directory
+from hooks.configuration.sections import LoadProblem
 from hooks.limits import HookLimits
+from tremula.runtime.loading.sources import CodeSources, load_code
 
 HOOK = "from hooks.registry import hook\n\n@hook('orders.*')\ndef {name}(context): ...\n"
 HANDLER = '[[handlers]]\npattern = "orders.*"\ntype = "shell"\ncommand = "true"\n'
@@ -169,7 +170,7 @@ def test_invalid_entry_points_are_reported(tmp_path: Path) -> None:
     write(tmp_path, sample_entry_module__py="x = 1")
     fake_package(tmp_path, "number = sample_entry_module:x\nmissing = sample_entry_module:y")
     found = load_code(CodeSources(entry_points=("nubmer", "number", "missing")))
-    misspelt, number, missing = map(str, found.problems)
+    misspelt, number, missing = (str(LoadProblem(**each._asdict())) for each in found.problems)
     assert '(did you mean "number"?)' in misspelt
     assert "entry point number: is neither a module nor a function with @hook" in number
     assert "has no attribute 'y'" in missing

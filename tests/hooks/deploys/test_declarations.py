@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 
 from hooks.configuration.assembly import Assembly, assemble
-from hooks.configuration.discovery import load_code, read_directory
-from hooks.configuration.sections import CodeSources, HooksConfig
+from hooks.configuration.discovery import read_directory
+from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.execution.roster import ActiveConfig, NodeInfo, placement_of
 from tests.cluster.entries import Driver
 from tremula import HookContext, hook
+from tremula.runtime.loading.sources import CodeSources, load_code
 from tremula.testing import FakeCluster
 
 IMPORT = "from tremula import hook, job\n"
@@ -30,7 +31,12 @@ def load(folder: Path, files: dict[str, str]) -> Assembly:
         (folder / name).write_text(IMPORT + text if name.endswith(".py") else text)
     directory = read_directory(str(folder))
     code = load_code(CodeSources(files=directory.modules))
-    return assemble(HooksConfig(), code.registry.found, directory.tables, code.problems)
+    return assemble(
+        HooksConfig(),
+        code.registry.found,
+        directory.tables,
+        [LoadProblem(**each._asdict()) for each in code.problems],
+    )
 
 
 def runs(driver: Driver, node: str, assembly: Assembly) -> bool:

@@ -15,3 +15,4 @@ class Working(TypedDict, total=False):
     concurrency: int  # the number of concurrent jobs; default 1
     worker: str | None  # a name for this process
     grace: Duration  # time to finish after a cancellation or shutdown; default "5s"
+    callbacks: bool  # whether to run `@on_startup` and `@on_shutdown`; default True

@@ -8,8 +8,8 @@ nodes. The code that loads a module collects its marked functions.
 """
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from functools import partial
-from types import MethodType
+from functools import partial, wraps
+from types import FunctionType, MethodType
 from typing import (
     Any,
     Concatenate,
@@ -34,7 +34,7 @@ from tremula.runtime.api.hook_options import HookKeywords, Scope
 from tremula.runtime.api.marks import MARK as MARK
 from tremula.runtime.api.marks import Mark as Mark
 from tremula.runtime.api.marks import set_mark, with_attributes
-from tremula.runtime.tasks.callables import validate_callable
+from tremula.runtime.tasks.callables import is_async, validate_callable
 from tremula.values.units import format_timedeltas
 
 Loop = Literal["asyncio", "trio"]
@@ -51,7 +51,9 @@ _Async = Coroutine[Any, Any, _R]
 
 CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
 """The callbacks in the order of their definition. This is global so that any helper module can have
-them: only handler hosts and the processes of a supervised worker run them."""
+them."""
+CALLED_DIRECTLY: Final[set[object]] = set()
+"""The start-up callbacks that the program has called itself, so `client.work` must not."""
 
 
 def hook(
@@ -221,7 +223,7 @@ def exception_classes(given: object) -> tuple[type[BaseException], ...]:
 
 
 def on_startup(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
-    """Call a sync or async function in each handler host or worker process, at its start."""
+    """Call a sync or async function in each process, before its first hook or job."""
     return _add_callback("startup", loop, function)
 
 
@@ -238,7 +240,19 @@ def _add_callback(when: str, loop: Loop | None, function: Callable[[], object] |
     if problem := validate_function(function):
         raise TypeError(f"the function with @on_{when} {problem}")
     CALLBACKS.append((when, function))
-    return function
+    is_plain = when == "startup" and isinstance(function, FunctionType)
+    return _noting_calls(function) if is_plain else function
+
+
+def _noting_calls(function: Callable[..., Any]) -> Callable[..., Any]:
+    def call(*args: object, **kwargs: object) -> Any:
+        CALLED_DIRECTLY.add(function)
+        return function(*args, **kwargs)
+
+    async def call_and_await(*args: object, **kwargs: object) -> object:
+        return await call(*args, **kwargs)
+
+    return wraps(function)(call_and_await if is_async(function) else call)
 
 
 def validate_function(function: object) -> str | None:

@@ -59,6 +59,12 @@ def use_saved_code() -> None:
         discard_saved_code()
 
 
+def saved_spec(name: str) -> ModuleSpec | None:
+    """Find the copy of a module that is imported by its path."""
+    finders = (each for each in sys.meta_path if isinstance(each, _Finder))
+    return next((each.find_spec(name, None) for each in finders), None)
+
+
 class _Finder:
     def __init__(self, saved: Mapping[str, Sequence[bytes]]) -> None:
         self._saved = saved

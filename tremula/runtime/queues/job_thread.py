@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar
 
@@ -15,6 +15,7 @@ import trio
 from tremula.client.jobs.facade import BlockingJob
 from tremula.client.jobs.handle import Job
 from tremula.runtime.api.exceptions import Stopped
+from tremula.runtime.tasks.interruption import Interruption
 
 T = TypeVar("T")
 
@@ -36,12 +37,12 @@ class JobThread:
     async def run(self, function: Callable[[], T]) -> T:
         """Run a function and return its result. A cancellation raises `Stopped` in it."""
         self._finished = trio.Event()
-        self._work.put(function)
+        interruption = Interruption(Stopped)
+        self._work.put(partial(interruption.run, function))
         try:
             await self._finished.wait()
         except trio.Cancelled:
-            thread_id = ctypes.c_ulong(self._thread.ident or 0)
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(Stopped))
+            interruption.request()
             self.end()
             raise
         if self._error is not None:
@@ -62,7 +63,7 @@ class JobThread:
             while (work := self._work.get()) is not None:
                 self._result = work()
                 self._token.run_sync_soon(self._finished.set)
-        except BaseException as error:  # `Stopped` may also arrive just after the function
+        except BaseException as error:
             self._error = error
             with suppress(trio.RunFinishedError):  # The client is closed.
                 self._token.run_sync_soon(self._finished.set)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from contextvars import copy_context
 from functools import lru_cache, partial
 from math import inf
@@ -29,6 +29,7 @@ from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.queues.attempt import CANCELLED, LOST, STOPPED, TIMEOUT, Attempt, Executor
+from tremula.runtime.queues.callbacks import started_up
 from tremula.runtime.queues.starters import start_runs, starters_of
 from tremula.runtime.queues.threads import AsyncioAccess, ThreadExecutor
 from tremula.values.units import format_duration
@@ -267,4 +268,8 @@ async def work(
         tasks = [
             partial(start_runs, client, queue, each) for each in starters_of(executor.functions)
         ]
-        await Work(jobs, executor, grace_s=grace_s, drain_s=grace_s).run(stop, tasks)
+        is_simulated = client.settings is None
+        runs_callbacks = how.get("callbacks", True) and not is_simulated
+        callbacks = started_up(executor.functions, asyncio_access)
+        async with callbacks if runs_callbacks else nullcontext():
+            await Work(jobs, executor, grace_s=grace_s, drain_s=grace_s).run(stop, tasks)

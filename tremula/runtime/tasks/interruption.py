@@ -1,6 +1,5 @@
 """Raise an exception in a sync function that another thread is running."""
 
-import ctypes
 import threading
 from collections.abc import Callable
 from typing import TypeVar
@@ -29,6 +28,7 @@ class Interruption:
         finally:
             with self._lock:
                 self.thread = None
+            _receive_pending_exception()
 
     def request(self) -> None:
         """In a signal handler of that thread, this ends even a blocking call.
@@ -41,6 +41,12 @@ class Interruption:
         if self.thread == threading.get_ident():
             raise self._error
         if self.thread is not None:
+            import ctypes  # slow to import
+
             with self._lock:
                 thread = ctypes.c_ulong(self.thread or 0)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(self._error))
+
+
+def _receive_pending_exception() -> None:
+    """Python raises another thread's exception at the latest when it enters a function."""

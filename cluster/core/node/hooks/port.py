@@ -29,7 +29,6 @@ from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn
-from hooks.registry import Registry
 from hooks.replicated import deploys
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state.effect_unit import TRACED_SINCE
@@ -38,6 +37,7 @@ from tremula.events.event import Event
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
+from tremula.runtime.loading.registry import Registry
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
 DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts

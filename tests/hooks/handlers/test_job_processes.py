@@ -1,0 +1,76 @@
+"""On a node, jobs and hooks have separate processes, unless their code needs one."""
+
+from pathlib import Path
+
+import trio
+
+from hooks.handlers.host import Host
+from tests.hooks.handlers.test_asyncio import write
+from tests.hooks.handlers.test_host import run, running
+from tests.hooks.workbench import ListLog, attempt, definition, write_event
+from tests.waiting import until
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+
+APP = """
+import os, pathlib, time
+from tremula import hook, job
+folder = pathlib.Path(__file__).parent
+
+@hook()
+def crashes(context): os._exit(1)
+@hook()
+def overruns(context):
+    try:
+        time.sleep(600)  # sleep: blocks outside Python
+    finally:
+        (folder / "cleaned").touch()
+@job("q")
+def once(job):
+    (folder / "begun").touch(exist_ok=False)
+    while not (folder / "go").exists(): time.sleep(0.01)  # sleep: polls for the test's file
+"""
+EXCLUSIVE = """
+import fcntl, os, sqlite3
+from tremula import hook, job, on_startup
+database = sqlite3.connect(":memory:")
+source = open(__file__)
+on_startup(lambda: fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB))
+
+@hook(loop="trio")
+async def queries(context): database.execute("SELECT 1")
+@job("q")
+def pid(job): return os.getpid()
+"""
+
+
+async def run_job(host: Host, name: str) -> Outcome:
+    handler = definition(name=name, execution_mode="job", timeout_ms=600_000)
+    delivery = Delivery(write_event(), name, False, is_job=True)
+    return await host.execute(attempt(handler, deliveries=(delivery,), job_output=lambda *_: None))
+
+
+async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:
+    """Neither its timeout, at which it cleans up, nor its crash reaches the job."""
+
+    async def do_harm() -> None:
+        await until((tmp_path / "begun").exists)
+        while not (tmp_path / "cleaned").exists():  # on a busy machine, it may not even begin
+            assert isinstance(await run(host, "overruns", timeout_ms=200), Failed)
+        assert isinstance(await run(host, "crashes"), Failed)
+        (tmp_path / "go").touch()
+
+    async with running(files=write(tmp_path, app=APP)) as host, trio.open_nursery() as nursery:
+        nursery.start_soon(do_harm)
+        assert await run_job(host, "once") == Succeeded()
+
+
+async def test_code_that_needs_one_process_and_its_main_thread(tmp_path: Path) -> None:
+    """A job joins the hooks if its own process cannot start. That one imports the loaded code."""
+    log = ListLog()
+    async with running(files=write(tmp_path, app=EXCLUSIVE), log=log) as host:
+        write(tmp_path, app="def (")
+        assert await run(host, "queries") == Succeeded()
+        assert await run_job(host, "pid") == Succeeded(result=str(host.pid))
+    assert "BlockingIOError" in str(log.lines)
+    assert "jobs share a process" in str(log.lines)
