@@ -14,18 +14,26 @@ from tremula.runtime.processes.process_tree import list_processes, read_variable
 
 ROOT = Path(__file__).parents[2]
 SUPERVISED = ("-m", "tremula.worker")
+HOOKS_READY = "running hooks through"
 
 
 class WorkerProcess:
     """A Python program whose descendants inherit a mark, and which is killed after `with`."""
 
-    def __init__(self, endpoints: str, folder: Path, *arguments: str, **variables: str) -> None:
+    def __init__(
+        self,
+        endpoints: str,
+        folder: Path,
+        *arguments: str,
+        python: str = sys.executable,
+        **variables: str,
+    ) -> None:
         self._mark = token_hex(8)
         self._log = folder / f"worker-{self._mark}.log"
         own = {"TREMULA_ENDPOINTS": endpoints, "PYTHONPATH": str(ROOT), "WORKER_MARK": self._mark}
         with self._log.open("w") as log:
             self.process = subprocess.Popen(
-                [sys.executable, *arguments],
+                [python, *arguments],
                 cwd=folder,
                 env=os.environ | own | variables,
                 stdout=subprocess.DEVNULL,

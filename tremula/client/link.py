@@ -238,6 +238,14 @@ class Link:
         if request_id in self.sinks:
             self._queue(_pack((NO_REQUEST, "credit", (request_id, credits), None)))
 
+    def send_to_stream(self, request_id: int, name: str, value: object) -> None:
+        """Send a request without a response, unless the stream has ended. Raises LimitExceeded."""
+        if request_id in self.sinks:
+            args = [request_id, value]
+            data = _pack((NO_REQUEST, name, args, None))
+            self._check_size(data, args)
+            self._queue(data)
+
     def close_sink(self, request_id: int) -> None:
         """End a subscription; nothing more reaches its sink."""
         if self.sinks.pop(request_id, None) is not None:

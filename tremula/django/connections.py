@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any, ParamSpec, TypeVar
 
 from django import db
+from django.conf import settings
 from django.db.transaction import TransactionManagementError
 
 from tremula.outbox.transactions import commits_immediately
@@ -18,21 +19,29 @@ T = TypeVar("T")
 
 @contextmanager
 def checked_connections() -> Iterator[None]:
-    """Begin with usable connections. Roll back a transaction that the block leaves, and raise."""
+    """Begin with usable connections, and end without a transaction."""
     db.reset_queries()
     db.close_old_connections()
+    with no_open_transaction():
+        yield
+
+
+@contextmanager
+def no_open_transaction() -> Iterator[None]:
+    """Roll back a transaction that the block leaves, and raise."""
     try:
         yield
     finally:
-        abandoned = list(filter(_has_transaction, db.connections.all(initialized_only=True)))
+        used = db.connections.all(initialized_only=True) if settings.configured else []
+        abandoned = list(filter(_has_transaction, used))
         for connection in abandoned:
             del db.connections[connection.alias]  # once closed inside `atomic`, it never reconnects
             with suppress(db.Error):
                 connection.close()
     if abandoned:
         raise TransactionManagementError(
-            f"the task left a transaction open in the database {abandoned[0].alias!r}, so it was "
-            "rolled back; use `with transaction.atomic():`"
+            f"the function left a transaction open in the database {abandoned[0].alias!r}, so it "
+            "was rolled back; use `with transaction.atomic():`"
         )
 
 

@@ -27,15 +27,19 @@ from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.connections import check_connections_in_threads, checked_connections
 from tremula.django.framework import signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
+from tremula.django.middleware import close_old_connections
 from tremula.django.options import TaskContext, options_of, retry_on_of
+from tremula.django.project_hooks import imported_hooks
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy, parse_policy
 from tremula.runtime.api.decorators import on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log
+from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, add_outermost
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
 from tremula.runtime.loading.program import Handler, Program
+from tremula.runtime.loading.worker_hooks import select_hooks
 from tremula.runtime.queues.attempt import WorkerChannel
 from tremula.runtime.queues.worker import (
     POLL_INTERVAL_S,
@@ -192,19 +196,31 @@ class Worker:
 
 
 def program_of(
-    workers: Sequence[Worker], command: Sequence[str], allowed: Collection[str]
+    workers: Sequence[Worker],
+    command: Sequence[str],
+    allowed: Collection[str],
+    hooks: Collection[str],
+    *,
+    selects_tasks: bool,
 ) -> Program:
-    """Describe the workers to a supervisor."""
+    """Describe the workers to a supervisor. `hooks` has the patterns of `--hook`."""
 
     def load() -> list[Handler]:
-        import_task_modules(allowed)  # or each new process would, within the timeout of a task
+        # Otherwise each new process would import them, within the timeout of a task.
+        import_task_modules(() if hooks else allowed)
         db.connections.close_all()  # the imports and the system checks may have opened some
         caches.close_all()
         on_shutdown(db.connections.close_all)
         on_shutdown(_movers.shutdown)
-        return [Handler(each.job_queue, None, each.run_task, Policy()) for each in workers]
+        add_outermost(HOOK_MIDDLEWARE, close_old_connections)
+        handlers = select_hooks(imported_hooks(), hooks, selects_jobs=selects_tasks)
+        if hooks and not selects_tasks:
+            return handlers
+        return handlers + [
+            Handler(each.job_queue, None, each.run_task, Policy()) for each in workers
+        ]
 
-    by_queue = {each.job_queue: each for each in workers}
+    by_queue = {None: workers[0], **{each.job_queue: each for each in workers}}
     return Program(command, load, lambda queue: by_queue[queue].connection_settings())
 
 

@@ -1,4 +1,4 @@
-"""`tremula-worker MODULE...`: run the `@job` and `@workflow` functions of some modules."""
+"""`tremula-worker MODULE...`: run the `@hook`, `@job` and `@workflow` functions of some modules."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from tremula.jobs.definition import is_job
 from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.net.identity import CertificateError
 from tremula.runtime.calls.logs import worker_log_handler
+from tremula.runtime.loading.declarations import marked
 from tremula.runtime.loading.loop_choice import project_loop
 from tremula.runtime.loading.program import Handler, Program, WorkerError
 from tremula.runtime.loading.routes import checked_definition, policy_of
+from tremula.runtime.loading.worker_hooks import find_hooks, select_hooks
 from tremula.runtime.supervisor.settings import (
     WorkerSettings,
+    add_hook_option,
     add_process_options,
     argument,
     positive,
@@ -45,7 +48,7 @@ def main() -> None:
     connection = cache(partial(_connection, options.endpoints))
     program = Program(
         command=[sys.executable, "-P", "-m", "tremula.worker", *sys.argv[1:]],
-        load=partial(_load, options.modules, options.queue),
+        load=partial(_load, options.modules, options.queue, options.hook),
         connection_of=lambda queue: connection(),
     )
     settings = WorkerSettings(
@@ -65,7 +68,7 @@ def main() -> None:
 def _parser() -> ArgumentParser:
     parser = ArgumentParser(
         prog="tremula-worker",
-        description="Run jobs and workflows in supervised processes, until SIGTERM or Ctrl-C.",
+        description="Run hooks, jobs and workflows in supervised processes, until it is stopped.",
         epilog="Credentials come from TREMULA_TOKEN, TREMULA_CA and the client's other variables.",
     )
     add = parser.add_argument
@@ -73,6 +76,7 @@ def _parser() -> ArgumentParser:
     add("modules", nargs="+", metavar="MODULE", help="A module like shop.jobs, or a Python file.")
     add("--endpoints", metavar="HOST:PORT,...", help="Default: TREMULA_ENDPOINTS.")
     add("--queue", action="append", default=[], help="Work only on this queue. Repeatable.")
+    add_hook_option(parser)
     add(
         "--concurrency",
         type=argument(positive),
@@ -112,14 +116,21 @@ def _connection(endpoints: str | None) -> ConnectionSettings:
         raise WorkerError(str(error)) from None
 
 
-def _load(names: Sequence[str], queues: Sequence[str]) -> list[Handler]:
+def _load(names: Sequence[str], queues: Sequence[str], patterns: Sequence[str]) -> list[Handler]:
     sys.path.insert(0, os.getcwd())
-    functions = {
-        id(value): value
-        for module in map(_import, names)
-        for value in vars(module).values()
-        if is_job(value)
-    }
+    modules = [_import(name) for name in names]
+    jobs = _find_jobs(modules)
+    hooks = select_hooks(find_hooks(modules), patterns, selects_jobs=bool(queues))
+    if not jobs and (queues or not hooks):
+        wanted = "@job or @workflow" if queues else "@job, @workflow or @hook"
+        raise WorkerError(f"no function in {', '.join(names)} has {wanted}")
+    if queues or patterns:
+        jobs = [each for queue in dict.fromkeys(queues) for each in _of_queue(jobs, queue)]
+    return jobs + hooks
+
+
+def _find_jobs(modules: Sequence[ModuleType]) -> list[Handler]:
+    functions = {id(each): each for module in modules for _, each in marked(module) if is_job(each)}
     handlers = []
     try:
         project_loop()
@@ -130,11 +141,7 @@ def _load(names: Sequence[str], queues: Sequence[str]) -> list[Handler]:
             handlers.append(Handler(definition.queue, definition.name, function, policy))
     except (TypeError, ValueError) as error:
         raise WorkerError(str(error)) from None
-    if not handlers:
-        raise WorkerError(f"no function in {', '.join(names)} has @job or @workflow")
-    return [
-        each for queue in dict.fromkeys(queues) for each in _of_queue(handlers, queue)
-    ] or handlers
+    return handlers
 
 
 def _of_queue(handlers: list[Handler], queue: str) -> list[Handler]:

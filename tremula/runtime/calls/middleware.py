@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final, TypeVar
@@ -12,11 +13,11 @@ from tremula.runtime.calls.context import JobContext
 
 F = TypeVar("F", bound=Callable[[JobContext], Iterator[None]])
 H = TypeVar("H", bound=Callable[[HookContext], Iterator[None]])
-Middleware = dict[object, Callable[[Any], AbstractContextManager[None]]]
+Middleware = OrderedDict[object, Callable[[Any], AbstractContextManager[None]]]
 """From the outermost to the innermost."""
 
-JOB_MIDDLEWARE: Final[Middleware] = {}
-HOOK_MIDDLEWARE: Final[Middleware] = {}
+JOB_MIDDLEWARE: Final[Middleware] = OrderedDict()
+HOOK_MIDDLEWARE: Final[Middleware] = OrderedDict()
 
 
 def job_middleware(function: F) -> F:
@@ -33,6 +34,12 @@ def hook_middleware(function: H) -> H:
     """Like `job_middleware`, for hooks. It gets the `HookContext`. One function can have both."""
     _register(HOOK_MIDDLEWARE, "@hook_middleware", function)
     return function
+
+
+def add_outermost(table: Middleware, function: Callable[[Any], Iterator[None]]) -> None:
+    """Register our own middleware around the user's."""
+    table[function] = contextmanager(function)
+    table.move_to_end(function, last=False)
 
 
 def _register(table: Middleware, decorator: str, function: Callable[[Any], Iterator[None]]) -> None:

@@ -1,6 +1,7 @@
 """The functions of a runner, which may run once the start-up callbacks allow it."""
 
 import inspect
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -35,6 +36,8 @@ class Functions:
 
     def find(self, request: Request) -> Function | Failed:
         """Hot path."""
+        if "django.db" in sys.modules:  # even a function may be the first to import it
+            _check_django_connections()
         function = self._held.get(request.route) or self._by_route.get(request.route)
         if function is None:
             return Failed(f'no function "{request.route[1]}" in the modules as they are now')
@@ -49,6 +52,8 @@ class Functions:
             if self._site.callback_s_max is None:
                 raise error
             self._log("start-up failed", error)
+        if "django.db" in sys.modules:  # not within the timeout of the first attempt
+            _check_django_connections()
         hold_ms = round(self._site.callback_retry_s * 1000)
         self._held = {
             route: Failed(str(reason), hold_handler_ms=hold_ms)
@@ -103,6 +108,11 @@ class Functions:
             log.error("a shut-down callback failed", exc_info=error.__cause__)
         else:
             self._channel.send(protocol.LOG, 0, "error", message, {"reason": str(error)})
+
+
+@cache
+def _check_django_connections() -> None:
+    import_module("tremula.django.middleware").install()
 
 
 def _run_to_end(function: Callback, timeout_s: float) -> bool:

@@ -75,6 +75,16 @@ def add_process_options(parser: ArgumentParser) -> None:
     )
 
 
+def add_hook_option(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--hook",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="Run only this hook, or those that match a pattern like 'shop.*'. Repeatable.",
+    )
+
+
 def process_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of the parsed PROCESS_OPTIONS that were given."""
     return {name: options[name] for name in PROCESS_OPTIONS if options[name]}

@@ -1,4 +1,4 @@
-"""The supervisor: load the code, work on its queues, reload, report health and drain."""
+"""The supervisor: load the code, work on its queues and hooks, reload, report health and drain."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ from tremula.runtime.runner.output_files import shared_files
 from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
 from tremula.runtime.supervisor.executor import ProcessExecutor, WorkerPool
 from tremula.runtime.supervisor.health import serve_health
+from tremula.runtime.supervisor.hook_versions import HookVersions
 from tremula.runtime.supervisor.log_thread import log_in_thread
+from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
@@ -62,7 +64,7 @@ def supervise(program: Program, settings: WorkerSettings) -> None:
 async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
     with scope:
         await trio.sleep(SLOW_LOAD_S)
-        log.warning("still waiting for the import of the code, or for an @on_startup function")
+        log.warning("still waiting for the import of the code, an @on_startup function or a node")
 
 
 def _with_subpackages(folders: Iterable[bytes]) -> set[Path]:
@@ -86,9 +88,10 @@ class _Supervisor:
         self._settings = settings
         self._nursery = nursery
         self._pool = WorkerPool(settings, nursery)
+        self._hooks = HookVersions(program, settings, nursery, self._fail)
         self._workers: dict[str, Work] = {}
         self._stop = trio.Event()
-        self._error: TremulaError | None = None  # of the first queue that has failed
+        self._error: TremulaError | WorkerError | None = None  # the first one that stops it
         self._loading = trio.CancelScope()
         self._closing = trio.CancelScope()  # the shut-down callbacks
         self._closing_by = inf
@@ -103,25 +106,37 @@ class _Supervisor:
             async with trio.open_nursery() as working:
                 with self._loading:
                     await self._keep_loaded(working)
+            await self._hooks.wait_drained()
             if exclusive_exit_functions():
                 atexit._run_exitfuncs()  # after the runners', they might overwrite what those save
             self._closing.deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
-            with self._closing:
-                await self._pool.close()
-            self._pool.kill()
-            await self._pool.close()
+            await self._close([self._pool, *(each.pool for each in self._hooks.workers)])
         finally:
-            if self._pool.template is not None:
-                await self._pool.template.aclose()
+            for worker in list(self._hooks.workers):
+                await worker.template.aclose()
             for folder in self._temporary_folders:
                 shutil.rmtree(folder, ignore_errors=True)
         if self._error is not None:
             raise self._error
 
+    async def _close(self, pools: list[Pool]) -> None:
+        with self._closing:
+            async with trio.open_nursery() as nursery:
+                for pool in pools:
+                    nursery.start_soon(pool.close)
+        for pool in pools:
+            pool.kill()
+            await pool.close()
+
+    def _fail(self, error: TremulaError | WorkerError) -> None:
+        self._error = self._error or error
+        self._drain()
+
     def _drain(self) -> None:
         if not self._stop.is_set():
             self._closing_by = trio.current_time() + self._settings.drain_s
             self._stop.set()
+            self._hooks.drain(self._closing_by)
             self._loading.cancel()
 
     async def _obey(self, signals: AsyncIterator[int]) -> None:
@@ -131,12 +146,13 @@ class _Supervisor:
             if number == signal.SIGHUP:
                 self._is_reload_requested = True
             elif stopped_at == inf:
-                log.info("waiting for the running jobs; a second signal returns them")
+                log.info("waiting for the running jobs and hooks; a second signal returns them")
                 stopped_at = now
                 self._drain()
             elif now > stopped_at + ECHO_S:
                 log.info("returning the running jobs to their queues")
                 self._closing_by = now
+                self._hooks.drain(now)
                 self._closing.deadline = min(self._closing.deadline, now + EXIT_S_MIN)
                 for worker in self._workers.values():
                     worker.drain_s = 0
@@ -187,26 +203,27 @@ class _Supervisor:
         return times
 
     async def _load(self, working: trio.Nursery) -> None:
-        previous = self._pool.template
         template = await start_template(self._program.command, self._folder, self._files)
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
         try:
             await template.load()
             self._temporary_folders += template.temporary_folders
-            await self._pool.switch_to(template)
+            async with self._hooks.switch_to(template):
+                if template.routes:
+                    await self._pool.switch_to(template)
+                else:
+                    self._pool.use(template)
         except BaseException:
             await template.aclose()
             raise
         finally:
             warning.cancel()
-        if previous is not None:
-            await previous.aclose()
         self._sources = self._source_times() | self._sources
         for queue in template.routes.keys() - self._workers.keys():
             await working.start(self._work, queue)
-        queues = ", ".join(template.routes)
-        log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)
+        if queues := ", ".join(template.routes):
+            log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)
 
     async def _work(self, queue: str, task_status: trio.TaskStatus[None]) -> None:
         settings = self._settings
@@ -221,19 +238,18 @@ class _Supervisor:
                 await worker.run(self._stop)
             except TremulaError as error:  # the jobs of the other queues can still finish
                 log.error("the worker stops, because it cannot work on %s: %s", queue, error)
-                self._error = self._error or error
                 self._pool.kill_jobs_of(queue)
-                self._drain()
+                self._fail(error)
 
     def _problem(self) -> str | None:
-        """Return why the worker cannot take jobs, or None."""
+        """Return why the worker cannot take jobs or events, or None."""
         template = self._pool.template
         if self._stop.is_set():
             return "draining"
-        if template is None or not template.is_alive or not self._workers:
+        if template is None or not template.is_alive or template.routes.keys() - self._workers:
             return "loading the code"
         if not self._pool.can_start:
             return "a process did not start"
         if not all(worker.is_claiming for worker in self._workers.values()):
             return "no contact with the cluster"
-        return None
+        return self._hooks.problem()

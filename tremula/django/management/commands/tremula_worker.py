@@ -15,18 +15,20 @@ from tremula.client.jobs.options import Working
 from tremula.client.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.management.service import ServiceCommand, find_backend
+from tremula.django.project_hooks import imported_hooks
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
 from tremula.runtime.calls.logs import log, worker_log_handler
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.settings import (
     WorkerSettings,
+    add_hook_option,
     add_process_options,
     process_options,
 )
 
 
 class Command(ServiceCommand):
-    help = "Run tasks until SIGTERM or Ctrl-C."
+    help = "Run tasks and hooks until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: Any) -> None:
         parser.add_argument("queues", nargs="*", help="Default: all of the backend's QUEUES.")
@@ -50,6 +52,7 @@ class Command(ServiceCommand):
         parser.add_argument(
             "--worker-id", default=f"{socket.gethostname()[:48]}-{os.getpid()}", help=SUPPRESS
         )
+        add_hook_option(parser)
         add_process_options(parser)
 
     def set_up_logging(self, level: str) -> None:
@@ -67,7 +70,7 @@ class Command(ServiceCommand):
         if self._called_from_command_line and hasattr(os, "fork") and not options["threads"]:
             self._supervise(workers, options)
             return
-        if given := process_options(options):
+        if given := _needing_processes(options):
             flags = ", ".join(f"--{name.replace('_', '-')}" for name in given)
             raise CommandError(f"{flags}: not available with --threads, call_command or Windows")
         self._begin(workers, options)
@@ -80,8 +83,14 @@ class Command(ServiceCommand):
         from tremula.runtime.supervisor.supervisor import supervise
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
-        program = program_of(workers, command, options["task"])
-        take_role(program)
+        selects_tasks = bool(options["queues"] or options["task"] or options["backend"])
+        program = program_of(
+            workers, command, options["task"], options["hook"], selects_tasks=selects_tasks
+        )
+        try:
+            take_role(program)
+        except WorkerError as error:
+            raise CommandError(str(error)) from None
         grace_s = (in_ms("grace", options["grace"], None) or 0) / 1000
         settings = WorkerSettings(
             concurrency=options["concurrency"],
@@ -90,11 +99,12 @@ class Command(ServiceCommand):
             crash_note=NO_SIGNAL_NOTE,
             **process_options(options),
         )
-        self._begin(workers, options)
+        if selects_tasks or not options["hook"]:
+            self._begin(workers, options)
         try:
             supervise(program, settings)
         except WorkerError as error:
-            if process_options(options) or not has_listener():
+            if _needing_processes(options) or not has_listener():
                 raise CommandError(str(error)) from None
         else:
             return
@@ -111,8 +121,14 @@ class Command(ServiceCommand):
             worker.start_adopting(unprefixed=options["adopt_unprefixed"])
 
 
+def _needing_processes(options: dict[str, Any]) -> list[str]:
+    return [*process_options(options), *(["hook"] if options["hook"] else [])]
+
+
 def _work_in_threads(workers: list[Worker], options: dict[str, Any]) -> None:
     how = Working(concurrency=options["concurrency"], grace=options["grace"])
+    if hooks := ", ".join(imported_hooks()):
+        log.error("this worker does not run the hooks %s: they need one without --threads", hooks)
     trio.run(run_in_threads, workers, how)
 
 

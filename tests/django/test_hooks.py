@@ -1,0 +1,63 @@
+"""Hooks that use Django's database connections."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from tests.databases import Postgres
+from tests.real.processes import RealCluster
+from tests.waiting import until
+from tests.worker.processes import WorkerProcess
+
+pytestmark = pytest.mark.skipif(Postgres.find() is None, reason="Postgres is not installed")
+MODULE = "tests.django.project.receivers"
+DROP = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
+    WHERE datname = current_database() AND pid <> pg_backend_pid()"""
+
+
+@pytest.fixture(scope="module")
+def database() -> Iterator[str]:
+    with Postgres() as server:
+        yield server.create_database()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["worker", pytest.param("node", marks=pytest.mark.full)])
+async def test_a_dropped_connection_costs_no_attempt(
+    database: str, tmp_path: Path, place: str
+) -> None:
+    """That holds in every thread. A transaction that is left open fails only its own event."""
+    variables = {
+        "DATABASE_URL": database,
+        "DJANGO_SETTINGS_MODULE": "tests.django.project.settings",
+    }
+    settings = f'[hooks]\nmodules = ["{MODULE}"]' if place == "node" else ""
+    async with (
+        RealCluster(tmp_path, "a", settings=settings, environment=variables) as cluster,
+        cluster.client(timeout_ms=90_000) as client,
+    ):
+
+        async def run(hook: str, sql: str) -> str:
+            return (await client.hooks.wait(hook, await client.publish(f"sql.{hook}", sql))).state
+
+        async def are_deployed() -> bool:
+            return len(await client.hooks.list()) == 2
+
+        with ExitStack() as stack:
+            if place == "worker":
+                (tmp_path / "manage.py").write_text(
+                    f"import {MODULE}, django.core.management as m; m.execute_from_command_line()"
+                )
+                command = "manage.py", "tremula_worker"
+                address = str(cluster.endpoint("a"))
+                stack.enter_context(WorkerProcess(address, tmp_path, *command, **variables))
+            await until(are_deployed)
+            assert await run("blocking", "BEGIN") == "dead_letter"
+            for hook in ("blocking", "awaited"):
+                assert await run(hook, "SELECT 1") == "done"
+                with psycopg.connect(database) as connection:
+                    assert connection.execute(DROP).fetchall()
+                assert await run(hook, "SELECT 1") == "done"

@@ -1,0 +1,29 @@
+"""Find a project's hooks. Like signal receivers, they count once their module is imported."""
+
+import sys
+from types import ModuleType
+
+from django.apps import apps
+from django.utils.module_loading import module_has_submodule
+
+from tremula.runtime.api.marks import MARKS_BY_MODULE
+from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.program import Handler
+from tremula.runtime.loading.references import is_user_file
+from tremula.runtime.loading.worker_hooks import find_hooks
+
+
+def imported_hooks() -> dict[str, Handler]:
+    """An app's `hooks` module is only reported: its callbacks may work only on the nodes."""
+    for app in apps.get_app_configs():
+        name = f"{app.name}.hooks"
+        is_own = is_user_file(app.path)
+        if is_own and name not in sys.modules and module_has_submodule(app.module, "hooks"):
+            log.warning("to run the hooks in %s, import it in AppConfig.ready()", name)
+    own = [
+        module
+        for module in list(sys.modules.values())
+        if type(module) is ModuleType
+        and (module in MARKS_BY_MODULE or is_user_file(vars(module).get("__file__")))
+    ]
+    return find_hooks(own)

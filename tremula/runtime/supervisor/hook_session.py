@@ -1,0 +1,201 @@
+"""One session with a node's hook service: run the attempts that it sends, within its lease."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+import trio
+
+from tremula.client.dispatcher import Dispatcher
+from tremula.client.link import Link
+from tremula.errors import Closed, ConnectionLost, LimitExceeded, TremulaError, from_wire
+from tremula.groups import worker_session
+from tremula.groups.worker_session import Refusal
+from tremula.runtime.calls.logs import log
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
+from tremula.runtime.runner import protocol
+from tremula.runtime.runner.protocol import Request
+from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.child import CLEANUP_S
+from tremula.runtime.supervisor.hook_pool import HookPool
+
+REPORT_MESSAGES_MAX: Final = 500  # in one request
+
+Message = tuple[Any, ...]
+
+
+class _HookCall(Call):
+    def __init__(self, session: HookSession, attempt_id: int, request: Request) -> None:
+        super().__init__(request, partial(session.end_attempt, attempt_id))
+        self._session = session
+
+    def safe_until(self) -> float:
+        return self._session.lease_until
+
+
+class HookSession:
+    """Lasts for at most one link. Implements `Resumable` and `Sink`."""
+
+    def __init__(
+        self,
+        pool: HookPool,
+        hooks: Sequence[object],
+        on_attach: Callable[[list[Refusal]], None],
+        is_resumed: bool,
+    ) -> None:
+        self.attached = trio.Event()
+        self.ready = trio.Event()  # the node has joined the hooks' groups
+        self.is_over = False
+        self.error: TremulaError | None = None  # why it is over, unless it has drained
+        self.lease_until = -inf
+        self.link: Link | None = None
+        self._pool = pool
+        self._on_attach = on_attach
+        self._arguments = [f"{socket.gethostname()[:48]}-{os.getpid()}", hooks, is_resumed]
+        self._stream_id = 0
+        self._opened_at = -inf
+        self._heartbeat_s = inf
+        self._calls: dict[int, Call] = {}  # by the node's id of the attempt
+        self._outbox: list[Message] = []
+        self._changed = trio.Event()
+
+    async def run(self, dispatcher: Dispatcher) -> None:
+        """Return when the session is over, and none of its attempts runs."""
+        dispatcher.subscribe(self)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._send_heartbeats)
+            while not self.is_over:
+                await self._flush_after_change()
+            dispatcher.unsubscribe(self)
+            for call in list(self._calls.values()):
+                self._pool.stop(call, CLEANUP_S)
+            while self._calls:
+                await self._flush_after_change()
+            nursery.cancel_scope.cancel()
+        if self.link is not None:
+            self._flush()
+            self.link.close_sink(self._stream_id)  # the partitions need not wait for the lease
+            self.link.flush()
+
+    def drain(self) -> None:
+        """Let the node end the session when it has committed the running attempts."""
+        if self.attached.is_set():
+            self._send(worker_session.DRAIN)
+        else:
+            self.end()
+
+    def end(self, error: TremulaError | None = None) -> None:
+        """Stop the attempts."""
+        if not self.is_over:
+            self.is_over = True
+            self.error = error
+            self._changed.set()
+
+    # --- Resumable and Sink ---
+
+    def link_up(self, link: Link) -> None:
+        if not (self.is_over or link.session.closed):
+            self.link = link
+            self._opened_at = trio.current_time()
+            self._stream_id = link.open_sink(self, self._arguments, "hooks.attach")
+
+    def link_lost(self) -> None:
+        if self.link is not None:
+            self.end(ConnectionLost(self.link.session.close_reason or ""))
+
+    def client_closed(self) -> None:
+        self.end(Closed())
+
+    def take_end(self, error: list[Any] | None) -> None:
+        self.end(None if error is None else from_wire(error))
+
+    def take_events(self, first_number: int, events: list[Any]) -> None:
+        """Hot path."""
+        for message in events:
+            match message:
+                case [protocol.RUN, attempt_id, fields, *_]:
+                    self._start_attempt(attempt_id, Request(*fields[: len(Request._fields)]))
+                case [protocol.STOP, attempt_id, *_] if attempt_id in self._calls:
+                    self._pool.stop(self._calls[attempt_id], CLEANUP_S)
+                case [worker_session.LEASE, stamp, lease_ms, *_]:
+                    sent_at = self._opened_at if stamp is None else stamp
+                    self.lease_until = max(self.lease_until, sent_at + lease_ms / 1000)
+                case [worker_session.ATTACHED, heartbeat_ms, refusals, *_]:
+                    self._heartbeat_s = heartbeat_ms / 1000
+                    self._on_attach([Refusal(*each[: len(Refusal._fields)]) for each in refusals])
+                    self.attached.set()
+                case [worker_session.READY, *_]:
+                    self.ready.set()
+                case [worker_session.STANDBY, name, None, *_]:
+                    log.info('the hook "%s" gets events again', name)
+                case [worker_session.STANDBY, name, reason, *_]:
+                    log.warning('the hook "%s" gets no events in this worker: %s', name, reason)
+
+    def take_bookmark(self, revision: int) -> None:
+        """See `Sink`; the node keeps the positions."""
+
+    def take_change(self, kind: str, partition: int, token: int) -> None:
+        """See `Sink`; the node keeps the partitions."""
+
+    # --- attempts ---
+
+    def _start_attempt(self, attempt_id: int, request: Request) -> None:
+        """Hot path."""
+        self._check_lease()
+        if not self.is_over:
+            call = _HookCall(self, attempt_id, request._replace(route=(None, request.handler)))
+            self._calls[attempt_id] = call
+            self._pool.start(call)
+
+    def end_attempt(self, attempt_id: int, outcome: Outcome | None) -> None:
+        """Hot path."""
+        call = self._calls.pop(attempt_id)
+        if isinstance(outcome, Failed) and outcome.kind is not FailureKind.ERROR:
+            log.error('the hook "%s" failed: %s', call.request.handler, outcome.error)
+        self._send(protocol.DONE, attempt_id, outcome_to_wire(outcome), call.output)
+        if outcome is None:  # perhaps the keeper has killed it
+            self._check_lease()
+
+    def _check_lease(self) -> None:
+        if trio.current_time() >= self.lease_until:
+            self.end(ConnectionLost("the lease has expired"))
+
+    # --- reports ---
+
+    async def _send_heartbeats(self) -> None:
+        await self.attached.wait()
+        while True:
+            self._send(worker_session.HEARTBEAT, trio.current_time())
+            await trio.sleep(self._heartbeat_s)
+
+    def _send(self, *message: object) -> None:
+        self._outbox.append(message)
+        self._changed.set()
+
+    async def _flush_after_change(self) -> None:
+        await self._changed.wait()
+        self._changed = trio.Event()
+        self._flush()
+
+    def _flush(self) -> None:
+        for first in range(0, len(self._outbox), REPORT_MESSAGES_MAX):
+            self._report(self._outbox[first : first + REPORT_MESSAGES_MAX])
+        self._outbox.clear()
+
+    def _report(self, messages: list[Message]) -> None:
+        assert self.link is not None, "it is attached"
+        try:
+            self.link.send_to_stream(self._stream_id, "hooks.report", messages)
+        except LimitExceeded as error:
+            if len(messages) > 1:
+                for message in messages:
+                    self._report([message])
+            else:
+                _, attempt_id, *_ = messages[0]
+                failed = Failed(f"the effects cannot be sent: {error}")
+                self._report([(protocol.DONE, attempt_id, outcome_to_wire(failed))])

@@ -1,0 +1,108 @@
+"""Hand a worker's hooks from one version of the code to the next, without repeating an event."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from math import inf
+from typing import Final
+
+import trio
+
+from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.program import Program, WorkerError
+from tremula.runtime.supervisor.hook_pool import HookPool
+from tremula.runtime.supervisor.hook_worker import HookWorker
+from tremula.runtime.supervisor.settings import ProcessLimits
+from tremula.runtime.supervisor.template import Template
+
+GRACE_S_MAX: Final = 1.0  # after a timeout, because the other hooks wait for their shared process
+
+
+class HookVersions:
+    """Closes each template when its hooks have drained: until then they may need a new process."""
+
+    def __init__(
+        self,
+        program: Program,
+        limits: ProcessLimits,
+        nursery: trio.Nursery,
+        on_error: Callable[[WorkerError], None],
+    ) -> None:
+        self.workers: list[HookWorker] = []  # including those that start or drain
+        self._current: HookWorker | None = None
+        self._program = program
+        self._limits = replace(limits, grace_s=min(limits.grace_s, GRACE_S_MAX))
+        self._nursery = nursery
+        self._on_error = on_error
+
+    @asynccontextmanager
+    async def switch_to(self, template: Template) -> AsyncIterator[None]:
+        """Replace the current version, unless the block raises. Raises WorkerError."""
+        old = self._current
+        new = HookWorker(template, HookPool(self._limits, self._nursery))
+        self.workers.append(new)
+        # Otherwise its hooks may all be meant for the nodes, and must cost the jobs nothing.
+        depends_on_hooks = not template.routes or bool(old and old.accepted)
+        is_running = False
+        try:
+            if depends_on_hooks and template.hooks:
+                await new.pool.switch_to(template)
+                self._nursery.start_soon(self._run, new)
+                is_running = True
+                await new.decided.wait()
+                _check_refusals(new, old)
+            yield
+        except BaseException:
+            new.drain(inf)
+            self._nursery.start_soon(self._close, new)
+            raise
+        finally:
+            if not is_running:
+                self._nursery.start_soon(self._run, new)
+        self._current = new
+        if old is not None:
+            self._nursery.start_soon(self._replace, old, new)
+
+    def drain(self, stop_at: float) -> None:
+        for worker in self.workers:
+            worker.drain(stop_at)
+
+    async def wait_drained(self) -> None:
+        for worker in list(self.workers):
+            await worker.ended.wait()
+
+    def problem(self) -> str | None:
+        return self._current.problem() if self._current else None
+
+    async def _run(self, worker: HookWorker) -> None:
+        try:
+            await worker.run(self._program.connection_of(None))
+        except WorkerError as error:
+            self._on_error(error)
+
+    async def _replace(self, old: HookWorker, new: HookWorker) -> None:
+        for name in sorted(old.accepted - new.template.hooks.keys()):
+            log.warning('the new code has no hook "%s"', name)
+        if old.accepted:
+            await new.started.wait()
+        old.drain(inf)
+        await self._close(old)
+        if old.accepted:
+            log.info("the old code has finished its events")
+
+    async def _close(self, worker: HookWorker) -> None:
+        await worker.ended.wait()
+        await worker.pool.close(is_last=False)
+        await worker.template.aclose()
+        self.workers.remove(worker)
+
+
+def _check_refusals(new: HookWorker, old: HookWorker | None) -> None:
+    if old is not None:
+        for name, reason, _ in new.refusals.values():
+            if reason != "on_nodes" and name not in old.refusals:
+                raise WorkerError(f'the old code stays, because the hook "{name}" was refused')
+    if not (new.accepted or new.template.routes):
+        raise WorkerError("none of the hooks can run in this worker; see above")
