@@ -189,7 +189,7 @@ async def make_rename(cluster: RealCluster, client: Client) -> None:
     await cluster.until_logged("a", " reloaded ")
 
     async def has_joined() -> bool:
-        return bool((await client.request("group.describe", ["hook.sorted"]))["members"])
+        return any(row["members"] for row in await client.hooks.list(search="sorted"))
 
     await until(has_joined)
 

@@ -17,7 +17,7 @@ from cluster.core.machine.access.grants import Need, concealed, first_missing
 from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer, LoggedMeta
 from cluster.features.handlers import permissions
-from cluster.features.handlers.ownership import ON_NODES, OWNED, affected_names, claim_refusal
+from cluster.features.handlers.ownership import affected_names, claim_refusal
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.session import lease_clock_ms
@@ -32,8 +32,8 @@ from tremula.values.rejection import Rejection
 
 _BARRIER_S: Final = 10.0
 _REASONS: Final[dict[str, Reason]] = {
-    ON_NODES: "on_nodes",
-    OWNED: "owned",
+    "handler_in_use": "on_nodes",
+    "handler_owned": "owned",
     "limit_exceeded": "limit_exceeded",
 }
 

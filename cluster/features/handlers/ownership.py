@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import apsw
 
@@ -16,9 +16,6 @@ from hooks.replicated.worker_hooks import WorkerHook
 from pubsub.group_state.group_tables import load_group
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
-
-ON_NODES: Final = "handler_in_use"
-OWNED: Final = "handler_owned"
 
 
 def deploy(
@@ -102,11 +99,11 @@ def claim_refusal(connection: apsw.Connection, name: str, principal: str) -> Rej
         if found.is_released or may_replace(connection, found.owner, principal):
             return None
         remedy = f"choose another name, or stop its workers and run `cluster hook release {name}`"
-        return Rejection(OWNED, f'"{name}" belongs to {found.owner}: {remedy}')
+        return Rejection("handler_owned", f'"{name}" belongs to {found.owner}: {remedy}')
     row = registrations.find(connection, name)
     is_reported = connection.execute("SELECT 1 FROM hook_nodes WHERE name = ?", (name,)).get
     if is_reported or (row is not None and not row.removed):
-        return Rejection(ON_NODES, f'"{name}" runs on the nodes')
+        return Rejection("handler_in_use", f'"{name}" runs on the nodes')
     return None
 
 
