@@ -26,6 +26,7 @@ nav:
   - tutorial.md
   - Guides:
       - guides/hooks.md
+      - guides/hook-workers.md
       - guides/deploying-hooks.md
       - guides/templates.md
       - guides/testing.md
