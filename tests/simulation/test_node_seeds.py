@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from simulation.node.world import WORKLOADS, World
+from simulation.node.world import WORKLOADS, World, choose_small_subsets
 from tests.simulation.fingerprints import fingerprints
 
 
@@ -34,10 +34,11 @@ def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
     """The options of a seed are known without running it."""
     script = (Path(__file__).parents[2] / ".ci" / "run").read_text()
     sweeps = re.findall(r"--level node --seeds (\d+):(\d+) --nodes (\d+)", script)
-    worlds = (
-        World(seed, int(nodes))
+    selections = [
+        workloads
         for first, end, nodes in sweeps
         for seed in range(int(first), int(end))
-    )
-    runs = Counter(name for world in worlds for name in world.options.workloads)
-    assert [name for name in WORKLOADS if runs[name] < 5] == []
+        for workloads in (World(seed, int(nodes)).options.workloads, *choose_small_subsets(seed))
+    ]
+    runs = Counter(name for workloads in selections for name in workloads)
+    assert [name for name in WORKLOADS if runs[name] < 5 or (name,) not in selections] == []
