@@ -66,7 +66,7 @@ EXAMPLES: dict[str, list[Any]] = {
             ["delete", "app/b"],
         ]
     ],
-    "txn": TXN,
+    "txn": [*TXN, [f"00-{'1' * 32}-{'1' * 16}-01"] * len(TXN[1])],
     "get": ["app/k", "local"],
     "range": ["app/", "app0", 10, "app/a", False, "linearizable"],
     "count": ["app/", "app0"],
@@ -128,7 +128,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "idempotency.attach": ["a reply"],
     "group.define": ["spare", "orders.>", 1, ["time", 1], 1, GROUP_OPTIONS],
     "group.remove": ["spare"],
-    "group.join": ["parts", "n", HOUR_MS, "o"],
+    "group.join": ["parts", "n", HOUR_MS, "o", False],
     "group.keepalive": ["m"],
     "group.renew": [["m"]],
     "group.leave": ["n", "parts"],
