@@ -21,7 +21,6 @@ from hooks.execution.session import RESIDENT_JOINS_MAX, MemberSession
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
-from hooks.replicated import transitions
 from pubsub import groups
 from pubsub.group_state import inheritance
 from pubsub.history import is_paused
@@ -246,7 +245,7 @@ class Lanes:
             lane.rivals_since_ms = None
             if lane.definition.pattern != definition.pattern:  # it changed during the join
                 self._to_redefine.append(lane.definition)
-        elif refusal.code == transitions.WAITING:
+        elif refusal.code == "deploy_waiting":
             lane.obstacle = refusal.detail
             self._changed(lane)  # a reload must go on, because it may wait for the old service
             await trio.sleep(self._limits.assignments_poll_ms / 1000)

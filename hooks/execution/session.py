@@ -92,7 +92,7 @@ class MemberSession:
                 return result
             if defines and self._group_in_transition(definition):  # a deploy overtook the join
                 await self.remove_member(group, self.member)
-                return Rejection(transitions.WAITING, "waiting for another deploy")
+                return Rejection("deploy_waiting", "waiting for another deploy")
             self._groups[group] = None
             self._memberships += 1
             self._renew(sent_ms)

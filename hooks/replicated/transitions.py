@@ -5,7 +5,7 @@ policy have checkpointed and left. So no event runs twice or out of order.
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 import apsw
 import msgpack
@@ -18,8 +18,6 @@ from pubsub.group_state.group_tables import Group, load_group
 from tremula.jobs.states import RUNNING
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
-
-WAITING: Final = "deploy_waiting"
 
 
 def define(
@@ -56,11 +54,11 @@ def find_obstacle(connection: apsw.Connection, group: Group) -> Rejection | None
     for each in (group, *inheritance.sources(connection, group, pending_only=True)):
         query = "SELECT min(member) FROM group_members WHERE group_id = ?"
         if member := connection.execute(query, (each.id,)).get:
-            return Rejection(WAITING, f"waiting for {member} to finish under the previous policy")
+            return Rejection("deploy_waiting", f"waiting for {member} to leave the group")
     route = deploys.former_jobs(connection, handler_of(group.name) or "")
     if route is not None and _has_jobs(connection, route):
         detail = f'waiting for its earlier jobs "{route.job}" in the queue "{route.queue}"'
-        return Rejection(WAITING, detail)
+        return Rejection("deploy_waiting", detail)
     return None
 
 

@@ -14,11 +14,10 @@ from types import ModuleType
 
 from tremula.client.environment import ConnectionSettings, load_endpoints, resolve_settings
 from tremula.errors import TremulaError
-from tremula.jobs.definition import is_job
 from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.net.identity import CertificateError
 from tremula.runtime.calls.logs import worker_log_handler
-from tremula.runtime.loading.declarations import marked
+from tremula.runtime.loading.declarations import declares_job, marked
 from tremula.runtime.loading.loop_choice import project_loop
 from tremula.runtime.loading.program import Handler, Program, WorkerError
 from tremula.runtime.loading.routes import checked_definition, policy_of
@@ -130,7 +129,9 @@ def _load(names: Sequence[str], queues: Sequence[str], patterns: Sequence[str]) 
 
 
 def _find_jobs(modules: Sequence[ModuleType]) -> list[Handler]:
-    functions = {id(each): each for module in modules for _, each in marked(module) if is_job(each)}
+    functions = {
+        id(each): each for module in modules for _, each in marked(module) if declares_job(each)
+    }
     handlers = []
     try:
         project_loop()

@@ -10,7 +10,8 @@ from hooks.configuration.discovery import read_directory
 from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.execution.roster import ActiveConfig, NodeInfo, placement_of
 from tests.cluster.entries import Driver
-from tremula import HookContext, hook
+from tremula import HookContext, hook, job
+from tremula.runtime.loading.routes import stacked_jobs
 from tremula.runtime.loading.sources import CodeSources, load_code
 from tremula.testing import FakeCluster
 
@@ -62,6 +63,17 @@ def test_each_decorator_defines_a_handler(tmp_path: Path, text: str) -> None:
     assembly = load(tmp_path, {"m.py": text})
     assert assembly.problems == ()
     assert sorted(handler.name for handler in assembly.handlers) == ["handle", "other"]
+
+
+def test_a_worker_finds_each_stacked_job_once() -> None:
+    """A hook above them is not a further job."""
+
+    @hook("orders.*", name="note", batch_max=2)
+    @job("messages", name="mail")
+    @job("messages", name="sms")
+    def send(context: HookContext) -> None: ...
+
+    assert sorted(stacked_jobs(send)) == ["mail", "sms"]
 
 
 def test_stacked_hooks_get_their_own_events() -> None:

@@ -4,16 +4,18 @@ import json
 import signal
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+import trio
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.tables import keys_of
 from tests.hooks.deploys.changes import CHANGES, NEW_TOPIC, OLD_TOPIC, SHARED, STUCK_KEY, Call
 from tests.real.processes import RealCluster
 from tests.waiting import until
+from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula.client import Client
 from tremula.errors import Rejected
 
@@ -31,6 +33,9 @@ leader_drain_ms = 30000
 [hooks]
 directory = "{directory}"
 """
+each_way = pytest.mark.parametrize(
+    "ways", [("reload", "restart"), pytest.param(("restart", "reload"), marks=pytest.mark.full)]
+)
 
 
 class Application:
@@ -137,9 +142,7 @@ def test_each_setting_has_a_change() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "ways", [("reload", "restart"), pytest.param(("restart", "reload"), marks=pytest.mark.full)]
-)
+@each_way
 async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str]) -> None:
     """Each event is handled once and in order, by code that has declared it."""
     application = Application(tmp_path, CHANGES)
@@ -155,6 +158,35 @@ async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str
                     await deploy(cluster, application, place, is_new, way)
                     await application.publish(client)
         await cluster.until_converged()
+
+
+@pytest.mark.slow
+@each_way
+async def test_deploy_and_rollback_in_workers(tmp_path: Path, ways: tuple[str, str]) -> None:
+    """The same holds for all settings that apply to a worker."""
+    names = [name for name, each in CHANGES.items() if not each.uses("scope", "execution_mode")]
+    application = Application(tmp_path, names)
+
+    async def start(place: str, is_new: bool) -> WorkerProcess:
+        folder, endpoint = application.write(place, is_new), str(cluster.endpoint("a"))
+        worker = stack.enter_context(WorkerProcess(endpoint, folder, *SUPERVISED, "application"))
+        await trio.to_thread.run_sync(worker.wait_for, HOOKS_READY)
+        return worker
+
+    async with RealCluster(tmp_path, ["a"]) as cluster, cluster.client() as client:
+        with ExitStack() as stack:
+            workers = {place: await start(place, is_new=False) for place in PLACES[:2]}
+            for is_new, way in zip((True, False), ways, strict=True):
+                async with application.backlog(client, is_new):
+                    for place, worker in workers.items():
+                        if way == "restart":
+                            workers[place] = await start(place, is_new)
+                            await trio.to_thread.run_sync(worker.stop)
+                        else:
+                            application.write(place, is_new)
+                            worker.process.send_signal(signal.SIGHUP)
+                            await trio.to_thread.run_sync(worker.wait_for, "old code has finished")
+                        await application.publish(client)
 
 
 async def deploy(

@@ -24,6 +24,11 @@ def unstacked(function: Function) -> Iterator[Function]:
         below = getattr(below, MARK).below
 
 
+def declares_job(function: Function) -> bool:
+    """Return whether a function's top decorator is `@job`, and not a `@hook` above that."""
+    return is_job(function) and "queue" in getattr(function, MARK).options
+
+
 def marked(module: ModuleType) -> Iterator[tuple[str, Function]]:
     """Yield the variable and the function of each declaration, in source order."""
     for name, value in vars(module).items():

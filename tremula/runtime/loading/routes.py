@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar
 
 from tremula.events.topics import compiled, did_you_mean
-from tremula.jobs.definition import JobDefinition, Policy, definition_of
+from tremula.jobs.definition import JobDefinition, Policy, definition_of, is_job
 from tremula.runtime.api.decorators import MARK, JobSettings, validate_function
+from tremula.runtime.loading.declarations import declares_job, unstacked
 
 T = TypeVar("T")
 
@@ -47,6 +48,12 @@ def checked_definition(function: Callable[..., Any]) -> JobDefinition:
             hint = did_you_mean(option, known)
             raise TypeError(f'{definition.name}: there is no option "{option}"{hint}')
     return definition
+
+
+def stacked_jobs(function: Callable[..., Any]) -> dict[str, Callable[..., Any]]:
+    """Return a function for each job name that its decorators declare. Raises as above."""
+    declared = list(filter(declares_job, unstacked(function))) if is_job(function) else []
+    return {checked_definition(each).name: each for each in reversed(declared or [function])}
 
 
 def policy_of(function: Callable[..., Any]) -> Policy:

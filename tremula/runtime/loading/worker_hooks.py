@@ -18,7 +18,8 @@ def find_hooks(modules: Iterable[ModuleType]) -> dict[str, Handler]:
     """Return the hooks by name. The declaration of one that cannot run is the reason."""
     hooks: dict[str, Handler] = {}
     for module in modules:
-        for problem in unreachable(module).values():
+        lost = unreachable(module)
+        for problem in lost.values():
             log.error("%s: %s", module.__name__, problem)
         for _, function in marked(module):
             mark: Mark = getattr(function, MARK)
@@ -27,7 +28,7 @@ def find_hooks(modules: Iterable[ModuleType]) -> dict[str, Handler]:
             name = str(mark.name or getattr(function, "__name__", type(function).__name__))
             if name not in hooks:
                 hooks[name] = Handler(None, name, function, Policy(), _declare(name, function))
-            elif hooks[name].function is not function:
+            if name in lost or hooks[name].function is not function:
                 problem = "several hooks have this name: give the new one another `name`"
                 hooks[name] = hooks[name]._replace(declaration=problem)
     return hooks

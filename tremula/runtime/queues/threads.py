@@ -28,7 +28,7 @@ from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
-from tremula.runtime.loading.routes import Routes, checked_definition, policy_of
+from tremula.runtime.loading.routes import Routes, policy_of, stacked_jobs
 from tremula.runtime.queues.attempt import TIMEOUT, Attempt
 from tremula.runtime.queues.clients import WorkerClients
 from tremula.runtime.queues.job_thread import JobInThread, JobThread
@@ -81,7 +81,9 @@ class ThreadExecutor:
             return lambda name: by_name.get(name, unknown)
         if isinstance(functions, list | tuple) and functions:
             return Routes(
-                (checked_definition(each).name, self._route(each)) for each in functions
+                (name, self._route(each))
+                for function in functions
+                for name, each in stacked_jobs(function).items()
             ).find
         only = self._route(functions)
         return lambda name: only
