@@ -26,8 +26,9 @@ class JobOutput(Protocol):
         """Append `text` to the job's log and report its progress."""
 
 
-Follower = tuple[Delivery, int, str]
-"""An event in a series, with its fencing token and its ordering key."""
+Follower = tuple[Delivery, int, bool]
+"""An event in a series, its fencing token, and whether it repeats a key: the earlier attempts must
+then be reported before it starts."""
 
 
 class Series(Protocol):
@@ -41,7 +42,7 @@ class Series(Protocol):
     def following(self) -> Sequence[Follower]:
         """The events after the current one."""
 
-    def advance(self, outcomes: Sequence[Outcome]) -> None:
+    def advance(self, outcomes: Sequence[Outcome | None]) -> None:
         """Report attempts from the current one on. The one after them has started."""
 
     def cut(self) -> "Attempt":

@@ -20,6 +20,7 @@ def request_of(attempt: Attempt) -> Request:
     else:
         route = None, PythonSettings.of(handler.settings).handler_id
         settings = None
+    following = () if attempt.series is None else attempt.series.following
     return Request(
         route=route,
         handler=handler.name,
@@ -32,5 +33,6 @@ def request_of(attempt: Attempt) -> Request:
         traceparent=attempt.traceparent,
         queue=handler.queue if attempt.is_job else None,
         settings=settings,
+        following=[(delivery.to_wire(), token, repeats) for delivery, token, repeats in following],
         is_batch=handler.batch_max > 1,
     )

@@ -34,18 +34,23 @@ class RunningSeries:
         self._elapsed_us = 0  # until the current attempt began
         # The node may refuse the effects of an attempt after the runner has continued. That event
         # is retried after the series, and the later attempts of its key do not count.
-        self._refused: dict[str, tuple[Item, Outcome]] = {}
+        self._refused: dict[str, tuple[Item, Outcome | None]] = {}
         self._overtakers: list[Item] = []
 
     @property
     def following(self) -> list[Follower]:
-        return [
-            (item.delivery, item.partition.token, item.key)
-            for item in self._waiting
-            if item.delivery is not None
-        ]
+        following = []
+        unreported = {self._current.key}
+        for item in self._waiting:
+            assert item.delivery is not None, "it is not finished"
+            repeats_key = item.key in unreported
+            if repeats_key:
+                unreported.clear()
+            unreported.add(item.key)
+            following.append((item.delivery, item.partition.token, repeats_key))
+        return following
 
-    def advance(self, outcomes: Sequence[Outcome]) -> None:
+    def advance(self, outcomes: Sequence[Outcome | None]) -> None:
         """Hot path."""
         outcomes = outcomes[: len(self._waiting)]
         self._work.begin_following(len(outcomes))

@@ -4,10 +4,10 @@ The node supervises them as a worker does (`tremula.runtime.supervisor`). Hooks,
 built-in handlers share one process. Jobs have others.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import trio
 
@@ -20,7 +20,7 @@ from hooks.limits import HookLimits
 from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
-from tremula.runtime.calls.outcomes import Outcome, Postponed
+from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, describe_status
 from tremula.runtime.supervisor.call import Call
@@ -57,6 +57,16 @@ class _HostCall(Call):
         super().report(text, percent)
         if self._attempt.job_output is not None:
             self._attempt.job_output(text, percent)
+
+    def on_advance(self, successes: Sequence[Any]) -> None:
+        assert self._attempt.series is not None, "its request came from one"
+        first, *others = successes
+        outcomes = outcome_from_wire(first, self.output), *map(outcome_from_wire, others)
+        self._attempt.series.advance(outcomes)
+
+    def on_cut(self) -> None:
+        if self._caller is not None and self._attempt.series is not None:
+            self._attempt.series.cut()
 
     def abandon(self) -> None:
         """Stop it without waiting. Another node may run it after the lease's margin."""

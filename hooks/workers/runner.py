@@ -5,9 +5,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from hooks.attempts.attempt import Attempt
+from hooks.attempts.attempt import Attempt, Series
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
+from hooks.execution.series import SERIES_EVENTS_MAX
 from hooks.limits import HookLimits
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.limits import within_limits
@@ -40,6 +41,7 @@ _REVEALING: Final = Failed(
 class _Call(NamedTuple):
     on_end: OnEnd
     allows_effects: bool
+    series: Series | None
 
 
 class WorkerRunner(Runner):
@@ -57,6 +59,12 @@ class WorkerRunner(Runner):
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
         """See `Runner`. Hot path."""
+        following = []
+        if attempt.series is not None:
+            following = [delivery for delivery, _, _ in attempt.series.following]
+            if any(self.redact(each) is not each for each in (attempt.delivery, *following)):
+                attempt = attempt.series.cut()
+                following = []
         shown = tuple(filter(None, map(self.redact, attempt.deliveries)))
         allows_effects = True
         if shown != attempt.deliveries:
@@ -65,8 +73,8 @@ class WorkerRunner(Runner):
             allows_effects = not _hides_trace(attempt.delivery, shown[-1])
             attempt = replace(attempt, deliveries=shown, traceparent=None)
         self._last_id = call_id = self._last_id + 1
-        self._calls[call_id] = _Call(on_end, allows_effects)
-        size_bytes = sum([each.event.size_bytes for each in shown])
+        self._calls[call_id] = _Call(on_end, allows_effects, attempt.series)
+        size_bytes = sum([each.event.size_bytes for each in (*shown, *following)])
         self._send((RUN, call_id, request_of(attempt)), size_bytes)
         return partial(self._stop, call_id)
 
@@ -78,14 +86,30 @@ class WorkerRunner(Runner):
         """End an attempt with the outcome that the worker has reported. Hot path."""
         if (call := self._calls.pop(call_id, None)) is None:
             return
-        try:
-            outcome = outcome_from_wire(wire, output[-self._limits.output_shown_bytes_max :])
-            outcome = outcome and within_limits(outcome, self._limits)
-        except (TypeError, ValueError, LookupError):
-            outcome = Failed("the worker has reported an invalid outcome")
+        outcome = self._checked(wire, output)
         if not call.allows_effects and isinstance(outcome, Succeeded) and outcome.effects:
             outcome = _REVEALING
         call.on_end(outcome)
+
+    def advance(self, call_id: int, wires: Sequence[Any], output: str) -> None:
+        """End attempts of a series that goes on. `output` belongs to the first. Hot path."""
+        call = self._calls.get(call_id)
+        if call is not None and call.series is not None and wires:
+            others = map(self._checked, wires[1:SERIES_EVENTS_MAX])
+            call.series.advance([self._checked(wires[0], output), *others])
+
+    def cut(self, call_id: int) -> None:
+        """Take back the events that a series has not started."""
+        call = self._calls.get(call_id)
+        if call is not None and call.series is not None:
+            call.series.cut()
+
+    def _checked(self, wire: Any, output: str = "") -> Outcome | None:
+        try:
+            outcome = outcome_from_wire(wire, output[-self._limits.output_shown_bytes_max :])
+            return outcome and within_limits(outcome, self._limits)
+        except (TypeError, ValueError, LookupError):
+            return Failed("the worker has reported an invalid outcome")
 
     def abandon_all(self) -> None:
         """End all attempts without an outcome, because the worker no longer runs them."""

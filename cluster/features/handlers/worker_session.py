@@ -89,11 +89,17 @@ class WorkerSession:
                     self._runner.finish(call_id, outcome, output)
                 case [protocol.DONE, int(call_id), outcome]:
                     self._runner.finish(call_id, outcome, "")
+                case [protocol.NEXT, int(call_id), [*outcomes], str(output), *_]:
+                    self._runner.advance(call_id, outcomes, output)
+                case [protocol.CUT, int(call_id), *_]:
+                    self._runner.cut(call_id)
                 case [messages.HEARTBEAT, int(stamp) | float(stamp), *_]:
                     self._stamp, self._heard_ms = stamp, lease_clock_ms()
                     self._has_output.set()
                 case [messages.DRAIN, *_]:
                     self.drain()
+                case [protocol.NEXT | protocol.CUT, *_]:
+                    raise Malformed("expected [14, id, outcomes, output] or [15, id]")
                 case [protocol.DONE | messages.HEARTBEAT, *_]:
                     raise Malformed("expected [7, id, outcome, output] or [heartbeat, stamp]")
 

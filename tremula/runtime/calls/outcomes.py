@@ -103,13 +103,14 @@ _SENT_FIELDS: Final[dict[str, Any]] = {
 """The fields of a failure on the wire. They go by name, because the two releases may differ."""
 
 
-def outcome_to_wire(outcome: Outcome | None) -> Sequence[object] | None:
+def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> Sequence[object] | None:
     """Return values for msgpack, without the output, which is sent as it is written. Hot path."""
-    if outcome is DONE:
+    if outcome is DONE and took_us is None:
         return ()
     if isinstance(outcome, Succeeded):
         effects = [each.to_wire() for each in outcome.effects]
-        return "succeeded", effects, outcome.result, outcome.exchange, outcome.took_us
+        took_us = outcome.took_us if took_us is None else took_us
+        return "succeeded", effects, outcome.result, outcome.exchange, took_us
     if isinstance(outcome, Failed):
         return "failed", outcome.kind.value, {name: getattr(outcome, name) for name in _SENT_FIELDS}
     return None if outcome is None else ("postponed", outcome.delay_ms)

@@ -23,6 +23,8 @@ From a runner:
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]
+    [NEXT, id, [outcome, ...]]      attempts of a series have succeeded, and the next one is current
+    [CUT, id]               no more attempts of the series will start
     [DONE, id, outcome or nil, traceparent, peak memory, whether it has left code running]
 """
 
@@ -48,11 +50,13 @@ REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # a batch of events for one attempt
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG = range(9, 14)
+SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT = range(9, 16)
 
 
 RouteKey = tuple[str | None, str | None]
 """A queue and the names of its jobs, or None and the id of a hook's function."""
+Follower = tuple[Sequence[Any], int, bool]
+"""The delivery and token of a further attempt, and whether NEXT must be sent before it starts."""
 
 
 class Request(NamedTuple):
@@ -69,6 +73,22 @@ class Request(NamedTuple):
     traceparent: str | None = None
     queue: str | None = None  # if it runs a job
     settings: Mapping[str, Any] | None = None  # of a node's built-in handler
+    following: Sequence[Follower] = ()  # a series: each runs if the one before it has succeeded
+
+    def for_follower(self, follower: Follower, following: Sequence[Follower] = ()) -> Request:
+        """Return the request for a later attempt of its series. Hot path."""
+        delivery, token, _ = follower
+        return Request(
+            route=self.route,
+            handler=self.handler,
+            deliveries=(delivery,),
+            attempt=1,
+            token=token,
+            cluster=self.cluster,
+            timeout_ms=self.timeout_ms,
+            following=following,
+        )
+
     is_batch: bool = False  # the handler takes batches, even if this one has a single event
 
 

@@ -35,6 +35,7 @@ from tremula.runtime.runner.functions import Functions
 from tremula.runtime.runner.leftovers import has_leftovers, track_asyncio_tasks
 from tremula.runtime.runner.protocol import Board, Request
 from tremula.runtime.runner.running import Running
+from tremula.runtime.runner.series import Series, SeriesWatch
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.threads import Threads
 from tremula.runtime.tasks.signal_handlers import replace_handler
@@ -62,6 +63,7 @@ class _Runner:
         self._channel = channel
         self._board = board
         self._threads = Threads()
+        self._watch = SeriesWatch()
         self._running: dict[int, Running] = {}
         self._variables = Context()  # as the start-up callbacks have left them
         self._exit: Sequence[Any] = ()  # the fields of EXIT
@@ -111,31 +113,52 @@ class _Runner:
                 loops.wait("trio", self._site.start_runs(handlers, self._channel.descriptor))
             elif kind == protocol.STOP:
                 self._board.stops_read += 1
-                if running := self._running.get(fields[0]):
-                    running.stop(fields[1])
+                self._stop(*fields)
             elif kind == protocol.CANCEL and (running := self._running.get(fields[0])):
                 running.cancel(fields[1])
+
+    def _stop(self, call_id: int, is_overdue: bool) -> None:
+        running = self._running.get(call_id)
+        if running is not None and running.series is not None:
+            running.series.cut()
+            running = self._running.get(call_id)  # it may have advanced until now
+        if running is not None:
+            running.stop(is_overdue)
 
     def _begin(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
         """Hot path."""
         request = Request(*fields)
-        running = Running(call_id, request, self._site, self._channel, self._board)
-        self._running[call_id] = running
+        series = None
+        if request.following:
+            series = Series(call_id, request, start_by, self._channel, self._site.outcome_bytes_max)
+            self._watch.add(series)
+        running = self._add(call_id, request, series)
         function = self._functions.find(request)
         if isinstance(function, Failed):
-            return self._end(running, function)
-        if time.monotonic() >= start_by:  # the supervisor was paused, and the lease may be over
-            return self._end(running, None)
-        call = partial(self._variables.copy().run, self._call, running, function)
-        if request.route in self._functions.async_routes or (
-            is_alone and not self._threads.is_used
-        ):
-            call()
+            self._end(running, function)
+        elif time.monotonic() >= start_by:  # the supervisor was paused, and the lease may be over
+            self._end(running, None)
         else:
-            self._threads.submit(call, is_alone=is_alone)
+            self._dispatch(running, function, is_alone=is_alone)
 
-    def _call(self, running: Running, function: Function) -> None:
-        """Hot path."""
+    def _add(self, call_id: int, request: Request, series: Series | None) -> Running:
+        running = Running(call_id, request, self._site, self._channel, self._board, series)
+        self._running[call_id] = running
+        return running
+
+    def _dispatch(self, running: Running, function: Function, *, is_alone: bool) -> None:
+        is_async = running.request.route in self._functions.async_routes
+        if is_async or (is_alone and not self._threads.is_used):
+            self._call_all(running, function)
+        else:
+            self._threads.submit(partial(self._call_all, running, function), is_alone=is_alone)
+
+    def _call_all(self, running: Running | None, function: Function) -> None:
+        while running is not None:
+            running = self._variables.copy().run(self._call, running, function)
+
+    def _call(self, running: Running, function: Function) -> Running | None:
+        """Return the next attempt of its series, if this one ends in this thread. Hot path."""
         route = running.request.route
         returned: Outcome | Awaitable[Outcome]
         with nullcontext() if running.span is None else running.span.as_current():
@@ -146,21 +169,52 @@ class _Runner:
             if isinstance(returned, Outcome):
                 return self._end(running, returned)
             loop = self._functions.loop_of(route)
-            task = partial(self._await, running, loop, returned, copy_context())
+            task = partial(self._await, running, function, loop, returned, copy_context())
         if loop == "asyncio" and running.request.queue:
             track_asyncio_tasks()
         (loops.TRIO if loop == "trio" else loops.ASYNCIO).start(task)
+        return None
 
     async def _await(
-        self, running: Running, loop: Loop, attempt: Awaitable[Outcome], variables: Context
+        self,
+        running: Running,
+        function: Function,
+        loop: Loop,
+        attempt: Awaitable[Outcome],
+        variables: Context,
     ) -> None:
         outcome = await running.await_on(loop, attempt, variables)
         if self._channel.is_in_fork:  # it has returned from the function
             os._exit(0)
-        self._end(running, outcome)
+        if follower := self._end(running, outcome):
+            self._dispatch(follower, function, is_alone=False)
 
-    def _end(self, running: Running, outcome: Outcome | None) -> None:
-        """Hot path."""
+    def _advance(self, running: Running, success: Succeeded, took_us: int) -> Running | None:
+        """Return the next attempt of a series, if there is one and it may start. Hot path."""
+        series = running.series
+        if series is None or self._site.finish(running.context, success) is not success:
+            return None
+        with series.lock:
+            follower = series.advance(success, took_us)
+            if follower is None:
+                return None
+            del running.context
+            return self._add(running.id, running.request.for_follower(follower), series)
+
+    def _end(self, running: Running, outcome: Outcome | None) -> Running | None:
+        """Report an outcome, and return the next attempt of its series, if any. Hot path."""
+        request = running.request
+        took_us = None
+        if isinstance(outcome, Succeeded) and request.queue is None and request.settings is None:
+            assert running.began is not None, "it has run"
+            took_us = int(1e6 * (time.monotonic() - running.began))
+            if follower := self._advance(running, outcome, took_us):
+                return follower
+        self._report(running, outcome, took_us)
+        return None
+
+    def _report(self, running: Running, outcome: Outcome | None, took_us: int | None) -> None:
+        """End a call with its last outcome. Hot path."""
         del self._running[running.id]
         context = running.context
         del running.context  # a cycle would keep the payload until the next collection
@@ -182,13 +236,15 @@ class _Runner:
             running.span.end("error" if name == "failed" else None, {"tremula.outcome": name})
         details = context.traceparent, peak_bytes, is_dirty
         try:
-            wire = outcome_to_wire(outcome and self._site.finish(context, outcome))
+            wire = outcome_to_wire(outcome and self._site.finish(context, outcome), took_us)
             frame = pack(protocol.DONE, running.id, wire, *details)
             if len(frame) > self._site.outcome_bytes_max:
                 raise ValueError(f"they have {len(frame)} bytes")
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             failed = Failed(error_text(f"the effects cannot be sent: {error}"))
             frame = pack(protocol.DONE, running.id, outcome_to_wire(failed), *details)
+        if running.series is not None:
+            frame = running.series.close() + frame
         if is_job:  # a crash of its neighbour must not repeat it
             self._channel.write(frame)
         else:

@@ -31,6 +31,7 @@ from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.loops import ASYNCIO, TRIO
 from tremula.runtime.runner.protocol import Board, Request
+from tremula.runtime.runner.series import Series
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.interruption import Interruption
 from tremula.values.encoding import keep_tail
@@ -41,6 +42,7 @@ class Running:
 
     was_stopped = False
     is_on_loop = False
+    began: float | None = None  # when its function was called
     _was_cancelled = False
     _is_overdue = False
     _must_cancel_task = False
@@ -48,11 +50,18 @@ class Running:
     _interruption: Interruption | None = None
 
     def __init__(
-        self, call_id: int, request: Request, site: Site, channel: Channel, board: Board
+        self,
+        call_id: int,
+        request: Request,
+        site: Site,
+        channel: Channel,
+        board: Board,
+        series: Series | None,
     ) -> None:
         """Hot path."""
         self.id = call_id
         self.request = request
+        self.series = series
         self._channel = channel
         self._board = board
         self._deadline = Deadline(request.timeout_ms or inf, time.monotonic)
@@ -78,6 +87,7 @@ class Running:
 
     def call_in_thread(self, function: Function) -> Outcome | Awaitable[Outcome]:
         """Hot path."""
+        self._note_begin()
         self._interruption = Interruption(Stopped)
         self.obey_signal()  # it may have come too early
         try:
@@ -110,6 +120,7 @@ class Running:
                 step, value = steps.throw, error
 
     def _cancellable(self, loop: Loop, attempt: Awaitable[Outcome]) -> Awaitable[Outcome]:
+        self._note_begin()
         self.is_on_loop = True
         if loop == "trio":
             scope = trio.CancelScope()
@@ -126,6 +137,12 @@ class Running:
         if self._must_cancel_task:
             self._cancel_task()
         return limited
+
+    def _note_begin(self) -> None:
+        if self.began is None:  # otherwise a sync function has returned an awaitable
+            self.began = time.monotonic()
+            if self.series is not None:
+                self.series.began = self.began
 
     # --- stopping ---
 
@@ -163,10 +180,15 @@ class Running:
     # --- reporting ---
 
     def report(self, text: str, percent: int | None) -> None:
-        self._channel.send(protocol.REPORT, self.id, keep_tail(text, JOB_LOG_BYTES_MAX), percent)
+        self._send(protocol.REPORT, keep_tail(text, JOB_LOG_BYTES_MAX), percent)
 
     def set_policy(self, policy: Policy) -> None:
         self._channel.send(protocol.SET_POLICY, self.id, policy)
+
+    def _send(self, kind: int, *fields: object) -> None:
+        if self.series is not None:
+            self.series.flush()  # the supervisor adds output to its current attempt
+        self._channel.send(kind, self.id, *fields)
 
     def _log(self, level: str, message: str, /, **fields: object) -> None:
         fields["handler"] = self.request.handler
@@ -174,7 +196,7 @@ class Running:
         text = keep_tail(str(message), protocol.READ_BYTES)
         if self._channel.is_in_fork:
             print(format_line(text, plain), end="")
-        self._channel.send(protocol.LOG, self.id, level, text, plain)
+        self._send(protocol.LOG, level, text, plain)
 
     debug = partialmethod(_log, "debug")
     info = partialmethod(_log, "info")

@@ -1,9 +1,9 @@
 """An attempt, as a pool of processes sees it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
@@ -41,6 +41,25 @@ class Call:
 
     def on_begin(self) -> None:
         """It is sent to a process that is ready."""
+
+    def advance(self, successes: Sequence[Any]) -> None:
+        """Attempts of its series have succeeded. It now stands for the one after them."""
+        following, count = self.request.following, len(successes)
+        self.request = self.request.for_follower(following[count - 1], following[count:])
+        self.on_advance(successes)
+        self.output = ""
+
+    def cut(self) -> None:
+        """Keep only the current attempt of its series, if it has one."""
+        if self.request.following:
+            self.request = self.request._replace(following=())
+            self.on_cut()
+
+    def on_advance(self, successes: Sequence[Any]) -> None:
+        """They have their wire form, and `output` belongs to the first."""
+
+    def on_cut(self) -> None:
+        """The events that followed will not start."""
 
     def report(self, text: str, percent: int | None) -> None:
         self.output = (self.output + text)[-self.output_max :]

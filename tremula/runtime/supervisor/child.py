@@ -25,6 +25,7 @@ from tremula.runtime.calls.outcomes import (
     Outcome,
     outcome_from_wire,
 )
+from tremula.runtime.calls.series import SERIES_AGE_MS_MAX
 from tremula.runtime.processes import process_tree
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.resources import memory_file, resident_bytes
@@ -139,6 +140,8 @@ class Child:
     def add(self, call: Call) -> None:
         """Run a call as soon as the process is ready. Hot path."""
         self.calls[call.id] = call
+        if not (self.is_ready and self.is_shared):
+            call.cut()
         if self.is_ready:
             self._begin(call)
         if call.job_id is not None:
@@ -232,6 +235,7 @@ class Child:
                 fate = Fate.EXPIRED
             else:
                 fate = Fate.INNOCENT if culprits else Fate.SUSPECTED
+            call.cut()
             self._on_end(self, call, outcome, fate)
 
     # --- calls ---
@@ -244,13 +248,30 @@ class Child:
         until = call.safe_until()
         if until < self.keeper.lease_until:
             self.keeper.set_lease(until)
+        self._set_deadline(call)
+        call.on_begin()
+        start_by = until + self.keeper.to_monotonic
+        self.send(protocol.RUN, call.id, call.request, not self.is_shared, start_by)
+
+    def _set_deadline(self, call: Call) -> None:
         if call.request.timeout_ms is not None:
             call.deadline = trio.current_time() + call.request.timeout_ms / 1000
             if self._is_async(call):  # its event loop cancels it first
                 call.deadline += self._limits.grace_s
-        call.on_begin()
-        start_by = until + self.keeper.to_monotonic
-        self.send(protocol.RUN, call.id, call.request, not self.is_shared, start_by)
+            if call.request.following:  # another attempt may start before we hear of it
+                call.deadline += SERIES_AGE_MS_MAX / 1000
+
+    def _on_next(self, call_id: int, successes: Sequence[Any]) -> None:
+        """Hot path."""
+        call = self.calls[call_id]
+        call.advance(successes)
+        call.is_overdue = False  # if it was stopped, that was for an earlier attempt
+        self._set_deadline(call)
+
+    def _on_cut(self, call_id: int) -> None:
+        call = self.calls[call_id]
+        call.cut()
+        self._set_deadline(call)
 
     def _on_ready(self, described: Sequence[object], errors: Mapping[str, str]) -> None:
         self.startup_errors = errors
@@ -292,6 +313,8 @@ class Child:
         self._on_end(self, call, outcome, Fate.RETURNED)
 
     def _is_at_fault(self, call: Call) -> bool:
+        if call.request.following and call.id not in self._held:
+            return False  # a later attempt of its series may have been running
         is_alone = len(self.calls) == 1
         if not call.is_stopped:
             was_our_doing = self.keeper.has_expired or (self.was_killed and self._fault is None)
@@ -352,6 +375,8 @@ class Child:
             for kind, *fields in self._reader.feed(data):
                 if kind == protocol.DONE:
                     self._on_done(*fields)
+                elif kind == protocol.NEXT:
+                    self._on_next(*fields)
                 else:
                     self._on_message(kind, *fields)
         except ConnectionError:
@@ -371,6 +396,8 @@ class Child:
             call_id, level, message, values = fields
             self._observer.on_log(level, message, values)
             self._on_message(protocol.REPORT, call_id, format_line(message, values), None)
+        elif kind == protocol.CUT:
+            self._on_cut(*fields)
         elif kind == protocol.SET_POLICY:
             self.calls[fields[0]].set_policy(Policy(*fields[1]))
         elif call := self.calls.get(fields[0]):

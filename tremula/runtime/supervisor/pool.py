@@ -80,6 +80,7 @@ class Pool(ABC):
     def start(self, call: Call) -> None:
         """Run a call. It never ends before this returns. Hot path."""
         if not self._place(call):
+            call.cut()
             self._waiting[call] = None
         self._has_work.set()
 

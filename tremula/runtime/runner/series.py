@@ -1,0 +1,124 @@
+"""Decide whether a series of attempts goes on, and report its successes in groups."""
+
+import threading
+import time
+from collections import deque
+from typing import Final
+
+import msgpack
+
+from tremula.events.event import array_header
+from tremula.runtime.calls.outcomes import Succeeded, outcome_to_wire
+from tremula.runtime.calls.series import SERIES_AGE_MS_MAX, SERIES_BYTES_MAX, SERIES_MS_MAX
+from tremula.runtime.processes.frames import pack
+from tremula.runtime.runner import protocol
+from tremula.runtime.runner.channel import Channel
+from tremula.runtime.runner.protocol import Follower, Request
+
+_CHECK_INTERVAL_S: Final = SERIES_MS_MAX / 2000
+
+
+class Series:
+    """The events that follow the current attempt of a call."""
+
+    def __init__(
+        self,
+        call_id: int,
+        request: Request,
+        start_by: float,
+        channel: Channel,
+        frame_bytes_max: int,
+    ) -> None:
+        self.lock = threading.RLock()  # hold it from `advance` until the next attempt can be found
+        self.began: float | None = None  # when the current attempt did
+        self.is_open = True
+        self._id = call_id
+        self._following = deque(request.following)
+        self._channel = channel
+        self._start_by = min(start_by, time.monotonic() + SERIES_AGE_MS_MAX / 1000)
+        self._left_s = SERIES_MS_MAX / 1000
+        self._left_bytes = min(SERIES_BYTES_MAX, frame_bytes_max // 2)
+        self._packer = msgpack.Packer()
+        self._unsent: list[bytes] = []
+
+    def advance(self, success: Succeeded, took_us: int) -> Follower | None:
+        """Record a success, and return the next event. Hot path.
+
+        Return None if the series must end with that success.
+        """
+        self.began = None
+        self._left_s -= took_us / 1e6
+        if not self._following or self._left_s <= 0 or time.monotonic() >= self._start_by:
+            return None
+        try:
+            packed = self._packer.pack(outcome_to_wire(success, took_us))
+        except (TypeError, ValueError, OverflowError, RecursionError):
+            return None  # as the last outcome, it is reported as a failure
+        self._left_bytes -= len(packed)
+        if self._left_bytes < 0:
+            return None
+        self._unsent.append(packed)
+        follower = self._following.popleft()
+        _, _, repeats_key = follower
+        if repeats_key:  # a crash must not take a key back to an earlier event
+            self.flush()
+        return follower
+
+    def flush(self) -> None:
+        """Send the successes, so that the supervisor knows which attempt is the current one."""
+        if not self._channel.is_in_fork:
+            with self.lock:
+                self._channel.write(self._take_unsent())
+
+    def cut(self) -> None:
+        """Give the following events back, while the current attempt goes on."""
+        with self.lock:
+            if self.is_open:
+                self._channel.write(self.close() + pack(protocol.CUT, self._id))
+
+    def cut_if_slow(self) -> None:
+        began = self.began
+        now = time.monotonic()
+        if now >= self._start_by or (began is not None and now - began >= self._left_s):
+            self.cut()
+
+    def close(self) -> bytes:
+        """Start no more attempts. Return the frame that must precede the last outcome."""
+        with self.lock:
+            self.is_open = False
+            self._following.clear()
+            return self._take_unsent()
+
+    def _take_unsent(self) -> bytes:
+        unsent, self._unsent = self._unsent, []
+        if not unsent:
+            return b""
+        head = array_header(3), self._packer.pack(protocol.NEXT), self._packer.pack(self._id)
+        return b"".join((*head, array_header(len(unsent)), *unsent))
+
+
+class SeriesWatch:
+    """Cuts slow series from a thread of its own, because theirs are busy."""
+
+    def __init__(self) -> None:
+        self._open: deque[Series] = deque()
+        self._has_series = threading.Event()
+        self._has_thread = False
+
+    def add(self, series: Series) -> None:
+        self._open.append(series)
+        self._has_series.set()
+        if not self._has_thread:
+            self._has_thread = True
+            threading.Thread(target=self._run, name="tremula-series", daemon=True).start()
+
+    def _run(self) -> None:
+        while self._has_series.wait():
+            self._has_series.clear()
+            while self._open:
+                time.sleep(_CHECK_INTERVAL_S)
+                for _ in range(len(self._open)):
+                    series = self._open.popleft()
+                    series.cut_if_slow()
+                    if series.is_open:
+                        self._open.append(series)
