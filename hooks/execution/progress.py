@@ -181,23 +181,26 @@ class Progress:
         items: list[Item] = []
         size, units, steps, executed, costly = 0, 0, 0, 0, 0
         for item in self.work.finished:
-            size += item.effects_bytes
+            if item.revision in unrecorded:
+                break
             if item.failures:
                 size += size_of(item.failures)
-            units += bool(item.effects)
-            steps += sum(effect.steps for effect in item.effects)
-            executed += item.took_ms is not None
-            costly += _is_costly(item)
-            full = (
-                size > self._limits.checkpoint_bytes_max
-                or units > CHECKPOINT_EFFECTS_MAX
-                or steps > CHECKPOINT_STEPS_MAX
-                or executed > EXECUTED_MAX
-                or costly > self._costly_max
-            )
-            # This never splits a batch, whose newest event goes first and carries its effects.
-            if (full and items and _is_costly(item)) or item.revision in unrecorded:
-                break
+            if _is_costly(item):
+                size += item.effects_bytes
+                units += bool(item.effects)
+                steps += sum([effect.steps for effect in item.effects])
+                executed += item.took_ms is not None
+                costly += 1
+                full = (
+                    size > self._limits.checkpoint_bytes_max
+                    or units > CHECKPOINT_EFFECTS_MAX
+                    or steps > CHECKPOINT_STEPS_MAX
+                    or executed > EXECUTED_MAX
+                    or costly > self._costly_max
+                )
+                # This never splits a batch, whose newest event goes first and carries its effects.
+                if full and items:
+                    break
             item.included = True
             items.append(item)
         return items

@@ -23,6 +23,8 @@ from pubsub.retention import compacted
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event
+from tremula.groups.assignment import partition_of
+from tremula.limits.events import PARTITIONS_MAX
 from tremula.runtime.api.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
 
 SKIPPED_MAX: Final = 32  # events that the write path examines itself
@@ -157,12 +159,19 @@ class EventReader:
             delivery = to_delivery(event)
             topic, triggered = delivery.topic, True
         route = self._route_of(topic, triggered)
-        if route:
-            if self._shared.followers:
-                self._wake(route, event)
-            delivery = delivery or Delivery(event, topic, False)
-            for work in route:
+        if not route:
+            return 0
+        if self._shared.followers:
+            self._wake(route, event)
+        # Most events belong to other nodes. One checksum shows that for all handlers.
+        number = partition_of(event.topic if event.key is None else event.key, PARTITIONS_MAX)
+        revision = event.revision
+        for work in route:
+            if number % work.partition_count in work.partitions:
+                delivery = delivery or Delivery(event, topic, False)
                 work.offer(delivery)
+            elif revision > work.matched_to:
+                work.matched_to = revision
         return len(route)
 
     def _route_redelivery(self, notice: Event) -> int:
