@@ -64,23 +64,25 @@ class RunningSeries:
                 self._elapsed_us += outcome.took_us or 0
             else:
                 self._refused[item.key] = item, outcome
+        if not self._waiting:  # no cut will follow, however long the last attempt takes
+            self._on_cut()
 
     def cut(self) -> Attempt:
-        self._return_waiting()
+        self._return_waiting(were_held=True)
         self._on_cut()
         return self._attempt_of(self._current)
 
     def end(self, outcome: Outcome | None) -> None:
         """End the current attempt, and the series with it."""
-        self._return_waiting()
+        self._return_waiting(were_held=not isinstance(outcome, Succeeded))
         if self._current.key in self._refused:
             outcome = None
         ended = [(self._current, outcome), *((item, None) for item in self._overtakers)]
         for item, result in (*ended, *self._refused.values()):
             self._record(item, self._attempt_of(item), result, self._elapsed_us // 1000)
 
-    def _return_waiting(self) -> None:
-        self._work.return_following(self._waiting)
+    def _return_waiting(self, *, were_held: bool) -> None:
+        self._work.return_following(self._waiting, were_held=were_held)
         self._waiting.clear()
 
     def _attempt_of(self, item: Item) -> Attempt:

@@ -14,20 +14,21 @@ from hooks.execution.partition import Item, State
 from tremula.runtime.calls.series import SERIES_BYTES_MAX, SERIES_MS_MAX
 
 SERIES_EVENTS_MAX: Final = 64
-_PLANNED_US: Final = 1000 * SERIES_MS_MAX // 4  # leaves time for other threads and processes
-_SLOW_US: Final = 1000 * SERIES_MS_MAX
-SAMPLES: Final = 16  # the number of attempts that the average mostly depends on
+_PLANNED_US: Final = 1000 * SERIES_MS_MAX // 3  # leaves time for other threads and processes
+SAMPLES: Final = 32  # the number of attempts that the average mostly depends on
 
 
 class Pace:
     """The moving average of a handler's durations. It is slow until it has proved to be quick."""
 
     def __init__(self) -> None:
-        self._mean_us = float(_SLOW_US)
+        self._mean_us = 2.0 * _PLANNED_US
 
     def record(self, took_us: int) -> None:
         """Add the duration of a successful attempt. Hot path."""
-        self._mean_us += (min(took_us, _SLOW_US) - self._mean_us) / SAMPLES
+        if took_us > _PLANNED_US:  # perhaps it has only waited for a processor
+            took_us = _PLANNED_US
+        self._mean_us += (took_us - self._mean_us) / SAMPLES
 
     @property
     def series_length(self) -> int:

@@ -80,7 +80,7 @@ class HandlerWork:
         self._bytes_max = bytes_max
         self._partition_bytes_max = max(1, bytes_max // 4)
         self._starts = StartQueue(definition, limits)
-        self._partition_count = definition.partitions
+        self.partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
         self._following = 0  # events that wait for their turn in a series
@@ -206,7 +206,7 @@ class HandlerWork:
         if revision <= self.position or not self._in_pass:
             return
         key = delivery.order_key
-        partition = self.partitions.get(partition_of(key, self._partition_count))
+        partition = self.partitions.get(partition_of(key, self.partition_count))
         if (
             partition is None
             or not partition.reading
@@ -303,12 +303,12 @@ class HandlerWork:
         self.running += count
         self.metrics.attempts += count
 
-    def return_following(self, items: Sequence[Item]) -> None:
-        """Put back the events that a series has not started."""
+    def return_following(self, items: Sequence[Item], *, were_held: bool) -> None:
+        """Put back the events that a series has not started, perhaps for a slow or failed one."""
         self._following -= len(items)
         for item in items:
             item.stop = None
-            item.was_returned = True
+            item.was_returned |= were_held
         self._put_back(items)
 
     def end(
@@ -418,7 +418,7 @@ class HandlerWork:
         An event is done if it was handled, failed permanently or does not match, and its effects
         are applied.
         """
-        number = partition_of(delivery.order_key, self._partition_count)
+        number = partition_of(delivery.order_key, self.partition_count)
         partition = self.partitions.get(number)
         if partition is None:
             return None

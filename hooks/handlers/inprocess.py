@@ -6,10 +6,13 @@ same calls in another process, because a sync handler blocks the loop that calls
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Generator
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import Final
+from types import coroutine
+from typing import Any, Final
 
 import trio
 
@@ -117,7 +120,7 @@ class InlineRunner(Runner):
             if attempt.job_output is None
             else _InlineJobChannel(attempt.job_output, attempt.cancel_signal),
         )
-        outcome = await _call(function, context, attempt)
+        outcome = await _in_own_context(_call(function, context, attempt))
         if isinstance(outcome, Failed) and isinstance(outcome.cause, KeyboardInterrupt):
             raise outcome.cause  # this is the user's own process
         return within_limits(outcome, self._limits, is_job=isinstance(context, JobContext))
@@ -133,13 +136,35 @@ async def _call(function: Function, context: HookContext, attempt: Attempt) -> O
     if isinstance(begun, Outcome):
         await trio.lowlevel.cancel_shielded_checkpoint()  # finished work must be reported
         return begun
-    scope = trio.CancelScope()
+    scope = deadline.trio_scope()
     attach(context, scope=scope)
     # The handler may move the deadline of its own scope, but not of this one.
-    with trio.move_on_at(trio.current_time() + deadline.left_s):
+    with trio.move_on_at(scope.deadline):
         async with forward_cancellation(attempt, scope.cancel):
             return await deadline.under_trio(begun, context, INLINE_ADVICE)
     return deadline.failure()
+
+
+@coroutine
+def _in_own_context(attempt: Awaitable[Outcome]) -> Generator[Any, Any, Outcome]:
+    """Await a handler in a copy of the current `contextvars` context. Hot path.
+
+    The next attempt may run in the same task and must not see this handler's variables.
+    """
+    handler = attempt.__await__()
+    run = copy_context().run
+    step: Callable[[Any], Any] = handler.send
+    value: Any = None
+    while True:
+        try:
+            trap = run(step, value)
+        except StopIteration as end:
+            returned: Outcome = end.value
+            return returned
+        try:
+            step, value = handler.send, (yield trap)
+        except BaseException as error:
+            step, value = handler.throw, error
 
 
 class _InlineJobChannel:

@@ -23,7 +23,6 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
 from tremula.events.event import Event
-from tremula.groups.assignment import partition_of
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
@@ -78,9 +77,7 @@ class Series(ClientsWorkload):
             return False
         connection, group = node.machine.connection, group_name(NAME)
         return all(
-            groups.is_completed(
-                connection, group, partition_of(e.key or "", PARTITIONS), e.revision
-            )
+            groups.is_completed(connection, group, e.key or "", e.revision)
             for e in reversed(self.world.archive.events)
             if e.topic == TOPIC
         )

@@ -20,7 +20,7 @@ from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome
 from tremula.runtime.calls.series import SERIES_MS_MAX
 
-WARM_UP = 100
+WARM_UP = 150
 
 
 async def quick(context: HookContext) -> None:

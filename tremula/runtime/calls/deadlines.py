@@ -1,10 +1,7 @@
 """Enforce the timeout of an async attempt in the process that runs it."""
 
-from collections.abc import Awaitable, Callable, Generator
-from contextvars import copy_context
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from types import coroutine
-from typing import Any
 
 import trio
 
@@ -36,16 +33,19 @@ class Deadline:
             f"cancelled at its timeout of {self._timeout_ms} ms", kind=FailureKind.TIMEOUT
         )
 
+    def trio_scope(self) -> trio.CancelScope:
+        """Return the cancel scope for the context of `under_trio`."""
+        return trio.CancelScope(deadline=trio.current_time() + self.left_s)
+
     async def under_trio(
         self, attempt: Awaitable[Outcome], context: HookContext, advice: str = LOOP_ADVICE["trio"]
     ) -> Outcome:
         """Await an attempt in the cancel scope of its context. Hot path."""
         outcome: Outcome | None = None
         scope = context.cancel_scope
-        scope.deadline = trio.current_time() + self.left_s
         with scope:
             try:
-                outcome = await _in_own_context(attempt)
+                outcome = await attempt
             except trio.Cancelled:
                 raise
             except BaseException as error:
@@ -75,25 +75,3 @@ class Deadline:
         if timeout.expired():
             return self.failure()
         return with_loop_advice(outcome, LOOP_ADVICE["asyncio"])
-
-
-@coroutine
-def _in_own_context(attempt: Awaitable[Outcome]) -> Generator[Any, Any, Outcome]:
-    """Await a handler in a copy of the current `contextvars` context. Hot path.
-
-    The next attempt may run in the same task and must not see this handler's variables.
-    """
-    handler = attempt.__await__()
-    run = copy_context().run
-    step: Callable[[Any], Any] = handler.send
-    value: Any = None
-    while True:
-        try:
-            trap = run(step, value)
-        except StopIteration as end:
-            returned: Outcome = end.value
-            return returned
-        try:
-            step, value = handler.send, (yield trap)
-        except BaseException as error:
-            step, value = handler.throw, error

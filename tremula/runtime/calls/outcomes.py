@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Final
@@ -103,10 +102,10 @@ _SENT_FIELDS: Final[dict[str, Any]] = {
 """The fields of a failure on the wire. They go by name, because the two releases may differ."""
 
 
-def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> Sequence[object] | None:
+def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> object:
     """Return values for msgpack, without the output, which is sent as it is written. Hot path."""
-    if outcome is DONE and took_us is None:
-        return ()
+    if outcome is DONE:
+        return () if took_us is None else took_us
     if isinstance(outcome, Succeeded):
         effects = [each.to_wire() for each in outcome.effects]
         took_us = outcome.took_us if took_us is None else took_us
@@ -118,6 +117,8 @@ def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> Sequ
 
 def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
     """Reverse `outcome_to_wire`. Raises TypeError or ValueError. Hot path."""
+    if type(wire) is int and 0 <= wire < _TOOK_US_MAX:
+        return Succeeded(output=output, took_us=wire)
     match wire:
         case []:
             return Succeeded(output=output) if output else DONE

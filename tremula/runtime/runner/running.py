@@ -12,8 +12,6 @@ from math import inf
 from types import coroutine
 from typing import Any
 
-import trio
-
 from tremula.events.ancestry import ClusterId
 from tremula.jobs.definition import Policy
 from tremula.limits.events import JOB_LOG_BYTES_MAX
@@ -123,7 +121,7 @@ class Running:
         self._note_begin()
         self.is_on_loop = True
         if loop == "trio":
-            scope = trio.CancelScope()
+            scope = self._deadline.trio_scope()
             attach(self.context, scope=scope)
             self._cancel_task = partial(TRIO.call_soon, scope.cancel)
             limited = self._deadline.under_trio(attempt, self.context)

@@ -57,6 +57,7 @@ class Call:
 
     def on_advance(self, successes: Sequence[Any]) -> None:
         """They have their wire form, and `output` belongs to the first."""
+        raise NotImplementedError("a source of series must pass these on")
 
     def on_cut(self) -> None:
         """The events that followed will not start."""

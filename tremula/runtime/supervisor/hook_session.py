@@ -33,9 +33,31 @@ class _HookCall(Call):
     def __init__(self, session: HookSession, attempt_id: int, request: Request) -> None:
         super().__init__(request, partial(session.end_attempt, attempt_id))
         self._session = session
+        self._attempt_id = attempt_id
+        self._successes: list[object] = []  # of its series, and not yet sent
+        self._first_output = ""
 
     def safe_until(self) -> float:
         return self._session.lease_until
+
+    def on_advance(self, successes: Sequence[Any]) -> None:
+        """Collect them for one message, because the series soon ends or is cut."""
+        if self.output:
+            self.send_successes()
+            self._first_output = self.output
+        self._successes += successes
+        if not self.request.following:
+            self.send_successes()
+
+    def on_cut(self) -> None:
+        self.send_successes()
+        self._session.send(protocol.CUT, self._attempt_id)
+
+    def send_successes(self) -> None:
+        if self._successes:
+            self._session.send(protocol.NEXT, self._attempt_id, self._successes, self._first_output)
+            self._successes = []
+            self._first_output = ""
 
 
 class HookSession:
@@ -60,7 +82,7 @@ class HookSession:
         self._stream_id = 0
         self._opened_at = -inf
         self._heartbeat_s = inf
-        self._calls: dict[int, Call] = {}  # by the node's id of the attempt
+        self._calls: dict[int, _HookCall] = {}  # by the node's id of the attempt
         self._outbox: list[Message] = []
         self._changed = trio.Event()
 
@@ -85,7 +107,7 @@ class HookSession:
     def drain(self) -> None:
         """Let the node end the session when it has committed the running attempts."""
         if self.attached.is_set():
-            self._send(worker_session.DRAIN)
+            self.send(worker_session.DRAIN)
         else:
             self.end()
 
@@ -155,9 +177,10 @@ class HookSession:
     def end_attempt(self, attempt_id: int, outcome: Outcome | None) -> None:
         """Hot path."""
         call = self._calls.pop(attempt_id)
+        call.send_successes()
         if isinstance(outcome, Failed) and outcome.kind is not FailureKind.ERROR:
             log.error('the hook "%s" failed: %s', call.request.handler, outcome.error)
-        self._send(protocol.DONE, attempt_id, outcome_to_wire(outcome), call.output)
+        self.send(protocol.DONE, attempt_id, outcome_to_wire(outcome), call.output)
         if outcome is None:  # perhaps the keeper has killed it
             self._check_lease()
 
@@ -170,10 +193,10 @@ class HookSession:
     async def _send_heartbeats(self) -> None:
         await self.attached.wait()
         while True:
-            self._send(worker_session.HEARTBEAT, trio.current_time())
+            self.send(worker_session.HEARTBEAT, trio.current_time())
             await trio.sleep(self._heartbeat_s)
 
-    def _send(self, *message: object) -> None:
+    def send(self, *message: object) -> None:
         self._outbox.append(message)
         self._changed.set()
 
@@ -192,10 +215,14 @@ class HookSession:
         try:
             self.link.send_to_stream(self._stream_id, "hooks.report", messages)
         except LimitExceeded as error:
-            if len(messages) > 1:
-                for message in messages:
-                    self._report([message])
-            else:
-                _, attempt_id, *_ = messages[0]
-                failed = Failed(f"the effects cannot be sent: {error}")
-                self._report([(protocol.DONE, attempt_id, outcome_to_wire(failed))])
+            for message in messages if len(messages) > 1 else _smaller(messages[0], error):
+                self._report([message])
+
+
+def _smaller(message: Message, error: LimitExceeded) -> list[Message]:
+    """Split a report that is too large for the node, or else fail its attempt."""
+    kind, attempt_id, outcomes, output = message
+    if kind == protocol.NEXT and len(outcomes) > 1:
+        return [(kind, attempt_id, outcomes[:1], output), (kind, attempt_id, outcomes[1:], "")]
+    failed = outcome_to_wire(Failed(f"the effects cannot be sent: {error}"))
+    return [(kind, attempt_id, [failed] if kind == protocol.NEXT else failed, "")]
