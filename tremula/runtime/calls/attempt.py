@@ -70,7 +70,7 @@ async def call_async(
 
 
 def log_failure(context: HookContext, outcome: Outcome) -> None:
-    """Write the full traceback of a failed attempt to a worker's log, unless it is there already."""
+    """Write the full traceback of a failed attempt to a worker's log, if it is not there yet."""
     if not isinstance(outcome, Failed) or outcome.cause is None or outcome.is_logged:
         return
     error = outcome.cause

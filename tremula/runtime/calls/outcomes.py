@@ -60,7 +60,9 @@ class Failed:
     def log_fields(self) -> dict[str, str]:
         """Return the fields that describe it in a node's log."""
         fields = {"kind": self.kind.value, "error": self.error}
-        return fields | {"traceback": self.traceback} if self.traceback else fields
+        if self.traceback:  # in a node's log, Python's heading marks a fault of the node itself
+            fields["traceback"] = self.traceback.replace("Traceback (most", "(most")
+        return fields
 
     def under(self, policy: Policy, job: Event, attempt: int) -> Failed:
         """Apply the function's retry policy, except where the job has its own."""
