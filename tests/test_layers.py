@@ -72,10 +72,11 @@ IO_MODULES = {
     "tremula/jobs": "arguments definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
-    "tremula/testing": "fake_cluster fake_jobs fake_server fake_state fake_worker local_cluster"
+    "tremula/testing": "fake_attempt fake_cluster fake_jobs fake_server fake_state local_cluster"
     " redirection",
     "tremula/workflows": "attempt decorator failures fingerprints",
-    "tremula/workflows/runtimes": "asyncio_timers base blocking on_asyncio on_trio trio_task_order",
+    "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
+    " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "alarms context deadlines logs tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result signal_handlers",

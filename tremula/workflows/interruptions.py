@@ -9,13 +9,13 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX
+from tremula.workflows.attempt import log
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import INTERRUPTED_ERROR
 from tremula.workflows.journal import Journal
 
 GRACE_S: Final = 10.0  # how long a run waits for a step that it has left behind
 INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
-_THREAD_POLL_S: Final = 0.02
 TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
     " replay waits for it again. Pass timeout= to the step or wait, or use run.sleep"
@@ -48,16 +48,14 @@ class Interruptions:
         self.pending = [each for each in self.pending if each.call.running is not None]
 
     async def record(self) -> None:
-        """Record them all, and wait for the threads of sync steps, which cannot be cancelled."""
+        """Record them all, and wait for the threads of sync steps."""
         recorded = []
         while self.pending:
             await self._record(self.pending[0])
             recorded.append(self.pending.pop(0))
         runtime = self._attempt.runtime
         for call, _, at in recorded:
-            thread = None if call.running is None else call.running.thread
-            while thread is not None and not thread.done() and runtime.now() < at + GRACE_S:
-                await runtime.sleep(_THREAD_POLL_S)
+            await end_thread(call, at + GRACE_S - runtime.now())
 
     async def _record(self, interruption: _Interruption) -> None:
         call, position, at = interruption
@@ -74,3 +72,19 @@ class Interruptions:
         else:
             return
         entry.error = INTERRUPTED_ERROR
+
+
+async def end_thread(call: Call, grace_s: float) -> None:
+    """Wait for a sync step, so that it runs neither beside its retry nor after its compensation."""
+    thread = None if call.running is None else call.running.thread
+    if thread is None:
+        return
+    await call.attempt.runtime.join(thread, grace_s)
+    if not thread.ended.done():
+        thread.stop()
+        log.error(
+            'run %d continues although step "%s" has not ended: it is stopped when its current call'
+            " returns, but that call may still take effect. Give the call a timeout of its own",
+            call.attempt.job_id,
+            call.name,
+        )

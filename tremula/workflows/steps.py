@@ -20,6 +20,7 @@ from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, FAILED, Entry
+from tremula.workflows.interruptions import GRACE_S, end_thread
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
 from tremula.workflows.types import Step, StepFailed, StepOptions
@@ -129,6 +130,7 @@ class StepCall(Call):
         self.started_at = self.attempt.runtime.now()
 
         def should_stop() -> bool:
+            running.is_cooperative = True
             if not running.should_stop:
                 self._check_cancellation(self)
             return running.should_stop
@@ -138,7 +140,14 @@ class StepCall(Call):
         token = CURRENT_STEP.set(Step(self.name, number, key, should_stop))
         try:
             return await self.attempt.runtime.run_step(running)
+        except (TimeoutError, StepStopped):
+            if running.thread is not None and not running.is_cooperative:
+                running.thread.stop()
+            await end_thread(self, GRACE_S)
+            raise
         finally:
+            if running.thread is not None and self.attempt.runtime.is_worker_stopping():
+                running.thread.stop()
             CURRENT_STEP.reset(token)
 
     async def record_cancellation(self) -> None:

@@ -1,21 +1,19 @@
-"""The interface of a runtime, and the threads of sync steps."""
+"""The interface of a runtime."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
-from contextvars import copy_context
 from enum import Enum, auto
-from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-import outcome
-
-from tremula.lazy_imports import trio
+from tremula.workflows.runtimes.step_thread import StepThread
 
 T = TypeVar("T")
 Request = Callable[[str, list[Any]], Any]
+
+_THREAD_POLL_S: Final = 0.02
 
 
 class StepStopped(Exception):
@@ -33,7 +31,8 @@ class RunningStep:
         self.timeout_s = None if timeout_ms is None else timeout_ms / 1000
         self.should_stop = False
         self.cancel: Callable[[], object] | None = None  # while an async function runs
-        self.thread: Future[Any] | None = None
+        self.thread: StepThread | None = None
+        self.is_cooperative = False  # it checks `current_step().cancelled`
 
     def stop(self) -> None:
         """Cancel an async function. A sync one can only notice `should_stop`."""
@@ -42,8 +41,8 @@ class RunningStep:
         self.should_stop = True
 
     def start_in_thread(self) -> Future[Any]:
-        self.thread = start_thread(self.function)
-        return self.thread
+        self.thread = StepThread(self.function)
+        return self.thread.ended
 
     def error_for_early_end(self) -> Exception:
         """Return the error of an attempt that was stopped or has timed out."""
@@ -75,6 +74,12 @@ class Runtime(ABC):
     @abstractmethod
     async def run_step(self, step: RunningStep) -> Any:
         """Call a step's function, and return its result."""
+
+    async def join(self, thread: StepThread, timeout_s: float) -> None:
+        """Wait for the end of a sync step, or return at the timeout."""
+        deadline = self.now() + timeout_s
+        while not thread.ended.done() and self.now() < deadline:
+            await self.sleep(_THREAD_POLL_S)
 
     async def request(self, name: str, args: list[Any]) -> Any:
         return await self._request(name, args)
@@ -222,21 +227,3 @@ class LoopRuntime(Runtime):
 
     def discard_result(self, task: Any) -> None:
         """Keep the loop from reporting the exception with which a task is about to unwind."""
-
-
-def start_thread(function: Callable[[], T]) -> Future[T]:
-    """Start a function in a daemon thread, which is abandoned if the caller stops waiting."""
-    future: Future[T] = Future()
-    future.set_running_or_notify_cancel()
-
-    def deliver(result: outcome.Outcome[T]) -> None:
-        try:
-            future.set_result(result.unwrap())
-        except StopIteration as error:  # an asyncio future refuses it, and would never complete
-            replacement = RuntimeError("the step raised StopIteration")
-            future.set_exception(replacement.with_traceback(error.__traceback__))
-        except BaseException as error:
-            future.set_exception(error)
-
-    trio.lowlevel.start_thread_soon(partial(copy_context().run, function), deliver)
-    return future

@@ -10,17 +10,20 @@ from concurrent.futures import wait
 from contextvars import ContextVar
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import outcome
 
 from tremula.lazy_imports import trio
+from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.tasks.callables import NotRun, call_blocking
 from tremula.workflows.pending import finish
-from tremula.workflows.runtimes.base import Request, RunningStep, Runtime, start_thread
+from tremula.workflows.runtimes.base import Request, RunningStep, Runtime
+from tremula.workflows.runtimes.step_thread import StepThread, start_thread
 
 T = TypeVar("T")
 
+_STOP_POLL_S: Final = 0.05
 CALL_IN_LOOP: ContextVar[Callable[[Callable[[], Awaitable[Any]]], Any]] = ContextVar("call_in_loop")
 """Set in the thread of `take_turns`, where the simulator's external calls need it too."""
 
@@ -40,13 +43,25 @@ class BlockingRuntime(Runtime):
     async def request(self, name: str, args: list[Any]) -> Any:
         return self._request(name, args)
 
+    async def join(self, thread: StepThread, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        try:
+            while not thread.ended.done() and time.monotonic() < deadline:
+                # A thread gets `Stopped` only between waits.
+                wait([thread.ended], min(_STOP_POLL_S, deadline - time.monotonic()))
+        except Stopped:  # the job keeps its lease until its step has ended too
+            thread.stop()
+            wait([thread.ended])
+            raise
+
     async def run_step(self, step: RunningStep) -> Any:
         function = step.function
         if step.timeout_s is not None:
-            thread = step.start_in_thread()
-            if not wait([thread], step.timeout_s).done:
+            step.thread = StepThread(function)
+            await self.join(step.thread, step.timeout_s)
+            if not step.thread.ended.done():
                 raise step.error_for_early_end()
-            function = thread.result
+            function = step.thread.ended.result
         result = call_blocking(lambda _: function(), None)
         if inspect.iscoroutine(result):
             result.close()
