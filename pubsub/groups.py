@@ -21,6 +21,7 @@ from pubsub.group_state import (
     deadlines,
     group_settings,
     inheritance,
+    job_definitions,
     job_tables,
     leasing_groups,
     rates,
@@ -55,6 +56,7 @@ SCHEMA: Final = (
     + backoff.SCHEMA
     + deadlines.SCHEMA
     + rates.SCHEMA
+    + job_definitions.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
     *tables.TABLES_BY_GROUP,
@@ -66,6 +68,7 @@ _TABLES_BY_GROUP: Final = (
     *losses.TABLES_BY_GROUP,
     *inheritance.TABLES_BY_GROUP,
     *job_tables.TABLES_BY_GROUP,
+    *job_definitions.TABLES_BY_GROUP,
 )
 
 

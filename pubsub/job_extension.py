@@ -29,6 +29,10 @@ class JobExtension:
         """Ask a job to end itself, and return whether that is new. None: cancel it as usual."""
         return None
 
+    def has_begun(self, job_id: int) -> bool:
+        """Check whether a job has done work in attempts that did not count."""
+        return False
+
     def keeps_unique_key(self, job_id: int) -> bool:
         """Check whether an ended job holds its unique key beyond its window."""
         return False

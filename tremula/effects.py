@@ -12,7 +12,7 @@ is applied and the event becomes a dead letter with the reason.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -22,6 +22,7 @@ from typing import (
     SupportsIndex,
     TypeVar,
     Unpack,
+    cast,
     overload,
 )
 
@@ -188,10 +189,38 @@ def submit(*args: Any, **kwargs: Any) -> Effect:
         if hasattr(definition.function, WORKFLOW) and (args[1:] or kwargs):
             raise TypeError(f"submit: {definition.name} is a workflow: use start_workflow")
         payload = definition.called_through(args[0]).arguments.encode(args[1:], kwargs)
-        return _submit_by_name(definition.queue, definition.name, payload, **definition.options)
+        effect = _submit_by_name(definition.queue, definition.name, payload, **definition.options)
+        return without_defaults(effect, definition.overridden)
     if args and callable(args[0]):
         raise TypeError(f"submit: {args[0]!r} needs the decorator @job(QUEUE)")
     return _submit_by_name(*args, **kwargs)
+
+
+def without_defaults(submission: Effect, defaults: str | None) -> Effect:
+    """Keep the cluster from restoring those of `Policy.defaults` that a submission has removed."""
+    if defaults is None or defaults == "{}":
+        return submission
+    from tremula.jobs.defaults import turned_off
+
+    queue, name, payload, content_type, headers, options = cast(Any, submission.arguments)
+    nulls = turned_off(options or {}, defaults, name, payload)
+    if not nulls:
+        return submission
+    arguments = (queue, name, payload, content_type, headers, (options or {}) | nulls)
+    return _WithoutDefaults(submission.name, arguments, plain=submission)
+
+
+@dataclass(frozen=True, eq=False)
+class _WithoutDefaults(Effect):
+    """It equals the submission without nulls, with which users' tests compare it."""
+
+    plain: Effect = field(repr=False)
+
+    def __eq__(self, other: object) -> bool:
+        return self.plain == other
+
+    def __hash__(self) -> int:
+        return hash(self.plain)
 
 
 def _submit_by_name(

@@ -24,6 +24,7 @@ from hooks.configuration.tables import resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import closest
+from tremula.jobs.definition import Policy
 from tremula.runtime.loading.registry import RegisteredFunction
 from tremula.runtime.loading.sources import ENTRY_POINT
 
@@ -194,8 +195,18 @@ def assemble(
         # The missing part may be in a source that failed to load, so report those as fatal too.
         unread = [replace(problem, required=True) for problem in found[: len(problems)]]
         found = [*unread, *found[len(problems) :]]
-    handlers = tuple(candidate.handler for candidate in candidates)
+    policies = {each.handler_id: Policy(*each.policy) for each in functions}
+    handlers = tuple(_with_job_defaults(each.handler, policies) for each in candidates)
     return Assembly(handlers, tuple(found), schedules)
+
+
+def _with_job_defaults(
+    handler: HandlerDefinition, policies: Mapping[str, Policy]
+) -> HandlerDefinition:
+    function = _function_of(handler)
+    if function is None or handler.gets_events:
+        return handler
+    return replace(handler, job_defaults=policies[function].defaults)
 
 
 def _schedules(

@@ -215,6 +215,7 @@ class HandlerDefinition:
     required: bool = setting(boolean, False, "Do not start the node if the handler cannot load.")
     settings: TypeSettings | None = None  # None if this node may lack the handler's code
     key_prefixes: tuple[str, ...] = ()  # if any, its worker may read only these keys
+    job_defaults: str = "{}"  # `Policy.defaults` of its function
     defined_in: str | None = field(default=None, compare=False)  # its module or file
     has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
 

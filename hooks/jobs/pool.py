@@ -18,6 +18,8 @@ from pubsub.group_state import job_tables as tables
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.handle import Job
 from tremula.errors import TremulaError
+from tremula.jobs.definition import Policy
+from tremula.jobs.routes import Routes
 
 RETRY_S: Final = 5.0
 """The retry interval for a queue that was removed, or that an older release does not know."""
@@ -28,6 +30,8 @@ LEASE_MARGIN_S: Final = 0.1
 
 The shortest lease is 0.5 s, and a lease is extended when half of it has passed.
 """
+PREFETCHED_FROM: Final = 64
+"""From this `concurrency`, Python's default, throughput matters more than keeping slots free."""
 
 
 class Pool:
@@ -51,6 +55,7 @@ class Pool:
         self._attempts = attempts
         self._slots = min(sum(handler.concurrency for handler in handlers), slots_max)
         self._limiters = {each.name: limiters[each.name] for each in handlers}
+        self._routes = _routes_of(handlers, port)
         self._claim_scope = trio.CancelScope()
         self._retired = trio.Event()
         self._changed = trio.Event()
@@ -83,7 +88,9 @@ class Pool:
         """Work on the queue. Return the error that ended the work, or None if retired."""
         problem = None
         self._claim_scope = trio.CancelScope()
-        jobs = await self._port.jobs(self.queue, self._slots).__aenter__()
+        jobs = self._port.jobs(self.queue, self._slots)
+        jobs.define({name: _policy_of(each) for name, each in self._routes.by_name.items()})
+        await jobs.__aenter__()
         # Unlike `async with jobs`, this counts the attempts that a cancellation interrupts.
         async with aclosing(jobs), trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_leases)
@@ -104,9 +111,7 @@ class Pool:
             nursery.start_soon(self._run_job, job)
 
     async def _run_job(self, job: Job) -> None:
-        handler = next(
-            (each for each in self.handlers if each.job and each.job.matches(job.name)), None
-        )
+        handler = self._routes.find(job.name)
         try:
             await self._attempts.run(job, handler, self._limiters, self.in_flight[job])
         finally:
@@ -131,3 +136,22 @@ class Pool:
                     job.cancelling.set()
                 if not is_running or job.until <= trio.current_time() + LEASE_MARGIN_S:
                     scope.cancel()
+
+
+def _routes_of(
+    handlers: Sequence[HandlerDefinition], port: ClusterPort
+) -> Routes[HandlerDefinition]:
+    by_name: dict[str, HandlerDefinition] = {}
+    for handler in handlers:
+        assert handler.job is not None, "a handler with a queue has job names"
+        first = by_name.setdefault(handler.job.text, handler)
+        if first is not handler:
+            port.log.warning(
+                "another handler gets its jobs", handler=handler.name, other=first.name
+            )
+    return Routes(by_name.items())
+
+
+def _policy_of(handler: HandlerDefinition) -> Policy:
+    concurrency = handler.concurrency if handler.concurrency < PREFETCHED_FROM else None
+    return Policy(concurrency=concurrency, defaults=handler.job_defaults)

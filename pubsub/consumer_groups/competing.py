@@ -48,12 +48,13 @@ class FetchState(NamedTuple):
     pattern: str
     paused: bool
     cursor: int  # every event up to here was read
-    may_lease: bool  # fewer events than max_in_flight are leased
+    may_lease: bool  # fewer events than max_in_flight are leased, and no backfill is pending
     may_read: bool  # the limits on waiting and held events allow reading past the cursor
     redelivery_due_ms: int | None  # elapsed clock: when the first redelivery is due
     lease_due_ms: int | None  # elapsed clock: when the first lease of the group ends
     jobs: int | None  # ready now or at `redelivery_due_ms`; None if the group is not a queue
     is_drained: bool  # every event up to the cursor is completed
+    group_id: int
 
 
 def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
@@ -64,13 +65,14 @@ def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
     """
     row = connection.execute(
         f"SELECT pattern, {is_stopped_sql('g.id')}, cursor,"
-        " in_flight < max_in_flight, waiting + dying < ? AND held < ?,"
+        " in_flight < max_in_flight AND g.id NOT IN (SELECT group_id FROM job_backfills),"
+        " waiting + dying < ? AND held < ?,"
         " (SELECT min(due_ms) FROM competing_waiting AS w"
         "  WHERE w.group_id = g.id AND due_ms IS NOT NULL),"
         " (SELECT min(deadline_ms) FROM competing_leases AS l WHERE l.group_id = g.id),"
         " CASE mode WHEN ? THEN (SELECT count(*) FROM (SELECT 1 FROM jobs AS j"
         "  WHERE j.group_id = g.id AND state = ? LIMIT ?)) END,"
-        " in_flight + waiting + dying + held = 0, rate_jobs, rate_ms, full_us"
+        " in_flight + waiting + dying + held = 0, g.id, rate_jobs, rate_ms, full_us"
         " FROM consumer_groups AS g JOIN competing_groups AS c ON c.group_id = g.id"
         " JOIN group_settings AS s ON s.group_id = g.id"
         " LEFT JOIN job_queues AS q ON q.group_id = g.id WHERE name = ?",
@@ -79,12 +81,12 @@ def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
     if row is None:
         return None
     pattern, paused, cursor, may_lease, may_read, redelivery_ms, lease_ms, jobs, *rest = row
-    is_drained, *rate = rest
+    is_drained, group_id, *rate = rest
     if jobs is not None:
         redelivery_ms = next_start_ms(*rate)
     return FetchState(
         pattern, bool(paused), cursor, bool(may_lease), bool(may_read), redelivery_ms, lease_ms,
-        jobs, bool(is_drained),
+        jobs, bool(is_drained), group_id,
     )  # fmt: skip
 
 
@@ -105,7 +107,7 @@ def fetch(
     row = leasing_groups.load(apply, group)
     if row is None:
         return tables.reject_not_competing(apply.connection, group)
-    if not _is_member(apply, row.id, member):
+    if not is_member(apply, row.id, member):
         shown = member if isinstance(member, str) else "?"
         return Rejection(
             "unknown_member", f'member "{shown}" has no session in group "{row.name}"; it must join'
@@ -113,7 +115,7 @@ def fetch(
     if row.paused:
         return [0, 0, []]
     if isinstance(row, Queue):
-        events = row.claim(events_max, bytes_max)
+        events = row.claim(member, events_max, bytes_max)
     else:
         fetch = _Fetch(apply, row, events_max, bytes_max)
         fetch.redeliver()
@@ -281,7 +283,7 @@ class _Fetch:
         return batch[revision - first_revision] is not None
 
 
-def _is_member(apply: Apply, group_id: int, member: Any) -> bool:
+def is_member(apply: Apply, group_id: int, member: Any) -> bool:
     """Check whether `member` has joined the group and its session has not expired."""
     if not isinstance(member, str):
         return False

@@ -20,7 +20,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases, sleeping
-from pubsub.group_state import group_settings
+from pubsub.group_state import group_settings, job_definitions
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_tables import Group, unknown_group
 from tremula.events.topics import validate_name
@@ -293,6 +293,7 @@ def _remove(apply: Apply, member: str, row: Group, *, left: bool) -> None:
             f"DELETE FROM {table} WHERE member = ? AND group_id = ?", (member, row.id)
         )
     competing_leases.end_leases(apply, row.id, member, left=left)
+    job_definitions.remove_worker(apply, row.id, member)
     if apply.version >= tables.CHANGES_NAMED_SINCE:  # its stream may be idle
         tables.record_change(apply, row.name)
 
@@ -316,6 +317,7 @@ def _fence_previous_run(apply: Apply, row: Group, member: str) -> Group:
     """Fence a member's previous run: its partitions get new tokens, or finish a pending move."""
     connection = apply.connection
     competing_leases.end_leases(apply, row.id, member, left=False)
+    job_definitions.remove_worker(apply, row.id, member)
     token = row.token
     changed: list[Partition] = []
     for partition in tables.load_partitions(connection, row.id):

@@ -11,6 +11,7 @@ from typing import Final
 import apsw
 
 from pubsub.apply import Apply
+from pubsub.group_state.worker_limits import first_turns
 from tremula.jobs.states import READY
 
 KEY_ORDER_SINCE: Final = 12
@@ -54,6 +55,9 @@ def _take_turn(connection: apsw.Connection, group_id: int, priority: int, tenant
         " ORDER BY turn, id LIMIT 1",
         (group_id, READY, priority),
     ).get
+    # Jobs that wait for a worker's capacity still take turns.
+    turns = [current, *first_turns(connection, group_id, priority)]
+    current = min((turn for turn in turns if turn is not None), default=None)
     if current is None:  # no job is ready, so earlier turns no longer matter
         connection.execute(
             "DELETE FROM job_turns WHERE group_id = ? AND priority = ?", (group_id, priority)

@@ -181,7 +181,7 @@ class Job(NamedTuple):
     order_key: str | None
     limit_key: str | None
     limit_jobs: int
-    held_by: str | None  # =ORDER_KEY, #LIMIT_KEY, ~BUCKET of a rate, >JOB_ID, or "expired"
+    held_by: str | None  # =ORDER_KEY, #LIMIT_KEY, ~BUCKET of a rate, >JOB_ID, @NAME, or "expired"
     unique_key: str | None
     submitted_ms: int
     started_ms: int | None
@@ -368,14 +368,19 @@ def edit(
         return False
     content = content_of(connection, job_id)
     edited = content._replace(payload=payload, content_type=content_type, headers=headers)
-    size_bytes = store_content(connection, job_id, edited)
-    connection.execute("DELETE FROM job_summaries WHERE id = ?", (job_id,))
-    connection.execute("UPDATE jobs SET size_bytes = ? WHERE id = ?", (size_bytes, job_id))
+    replace_content(connection, group_id, job, edited)
+    return True
+
+
+def replace_content(connection: apsw.Connection, group_id: int, job: Job, content: Content) -> None:
+    """Store other content for a job, which then has no summary."""
+    size_bytes = store_content(connection, job.id, content)
+    connection.execute("DELETE FROM job_summaries WHERE id = ?", (job.id,))
+    connection.execute("UPDATE jobs SET size_bytes = ? WHERE id = ?", (size_bytes, job.id))
     connection.execute(
         "UPDATE job_queues SET bytes = bytes + ? WHERE group_id = ?",
         (size_bytes - job.size_bytes, group_id),
     )
-    return True
 
 
 def is_queue(connection: apsw.Connection, group: str) -> bool:

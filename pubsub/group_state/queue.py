@@ -12,12 +12,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import backoff, deadlines, debounce_order, fairness, group_tables, rates
+from pubsub.group_state import (
+    backoff,
+    deadlines,
+    debounce_order,
+    fairness,
+    group_tables,
+    job_definitions,
+    rates,
+)
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_tables import Job
+from pubsub.group_state.worker_limits import MARK, WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
 from tremula.jobs.backoff import own_backoff
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
@@ -70,12 +79,16 @@ class Queue(CompetingGroup):
 
     # --- dispatch ---
 
-    def claim(self, jobs_max: int, bytes_max: int) -> list[PendingFields]:
+    def claim(self, member: str, jobs_max: int, bytes_max: int) -> list[PendingFields]:
         """Claim jobs for a lease. The first job may exceed `bytes_max`."""
+        if job_definitions.is_backfilling(self._apply.connection, self.id):
+            return []
         jobs_left = min(
             jobs_max, self.settings.max_in_flight - self.in_flight, self._rate_allowance()
         )
-        claims = _Claims(jobs_left, bytes_max)
+        worker = WorkerLimits(self._apply.connection, self.id, member)
+        worker.wake(jobs_left)
+        claims = _Claims(jobs_left, bytes_max, worker)
         if jobs_left > 0 and self._apply.version >= INTERLEAVED_SINCE:
             self._claim_interleaved(claims)
             while claims.is_outdated:
@@ -172,6 +185,10 @@ class Queue(CompetingGroup):
                     self._hold(claims, job_id, blocking_key, limit_key)
                     continue
                 keyed = _KEYED
+            if claims.worker.free and (function := claims.worker.blocking_key(name)):
+                self._hold(claims, job_id, function, limit_key)
+                rates.withdraw(self._apply, job_id)  # another function may share its rate
+                continue
             if check == "rate" and not rates.charge_or_hold(self._apply, job_id):
                 self._pass_on_keys(claims, None, limit_key)
                 self._examined += _HOLD_COST
@@ -181,6 +198,8 @@ class Queue(CompetingGroup):
             else:
                 self._start([(now_ms, job_id)])
             claims.add((job_id, attempt + 1, size_bytes, keyed))
+            if claims.worker.free:
+                claims.worker.take(name)
             self._apply.job_statistics.record_start(queue, name, ready_ms, now_ms)
         self._start(plain)
 
@@ -219,16 +238,16 @@ class Queue(CompetingGroup):
             query = (
                 "SELECT count(*) FROM jobs INDEXED BY jobs_started WHERE group_id = ?"
                 " AND limit_key = ? AND started_ms NOT NULL AND ended_ms IS NULL"
-                f" AND state != {HELD}"
+                f" AND (state != {HELD} OR held_by GLOB '{MARK}*')"
             )
         return int(execute(query, (self.id, limit_key)).get)
 
     def _hold(self, claims: _Claims, job_id: int, key: str, limit_key: str | None) -> None:
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
-            (HELD, key, key[0] == "#", job_id),
+            (HELD, key, key[0] != "=", job_id),
         )
-        if limit_key is not None and key[0] == "=":
+        if limit_key is not None and key[0] != "#":
             self._pass_on_keys(claims, None, limit_key)
 
     def _hold_expired(self, job_id: int) -> None:
@@ -290,7 +309,7 @@ class Queue(CompetingGroup):
 
     def record_failure(self, event: PendingEvent, error: str, delay_ms: int | None = None) -> None:
         """Record a failed attempt, then schedule a retry or dead-letter the job."""
-        job = self._job(event.revision)
+        job = self.job(event.revision)
         policy = tables.summary_of(self._apply.connection, job.id).policy
         self.store_job_failure(job, error)
         if job.is_cancelling:
@@ -309,7 +328,7 @@ class Queue(CompetingGroup):
 
     def record_loss(self, event: PendingEvent, error: str) -> None:
         """Record an attempt that ended without an outcome: the job may have crashed its worker."""
-        job = self._job(event.revision)
+        job = self.job(event.revision)
         self._apply.connection.execute(
             "UPDATE jobs SET losses = losses + 1 WHERE id = ?", (job.id,)
         )
@@ -328,7 +347,7 @@ class Queue(CompetingGroup):
 
     def postpone(self, event: PendingEvent, delay_ms: int) -> None:
         """Postpone a job without counting the attempt."""
-        job = self._job(event.revision)
+        job = self.job(event.revision)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
@@ -343,7 +362,7 @@ class Queue(CompetingGroup):
 
     def dead_letter(self, event: PendingEvent, error: str) -> None:
         """Dead-letter a job that its worker has failed permanently."""
-        job = self._job(event.revision)
+        job = self.job(event.revision)
         self.store_job_failure(job, error)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
@@ -352,7 +371,7 @@ class Queue(CompetingGroup):
 
     def is_cancelling(self, revision: int) -> bool:
         """Check whether the job's worker has been asked to stop."""
-        return bool(self._job(revision).is_cancelling)
+        return bool(self.job(revision).is_cancelling)
 
     def requeue_dead(self, job_ids: Iterable[int]) -> list[list[int]]:
         """Requeue dead jobs, and return `[[id, id], ...]` for those that were dead."""
@@ -510,9 +529,9 @@ class Queue(CompetingGroup):
                 (unique_ms + apply.steady_ms - apply.wall_ms, job_id),
             )
 
-    def _job(self, job_id: int) -> Job:
+    def job(self, job_id: int) -> Job:
         job = tables.find(self._apply.connection, self.id, job_id)
-        assert job is not None, "a job that is leased is there"
+        assert job is not None, "the caller has leased or read it"
         return job
 
     def store_job_failure(self, job: Job, error: str) -> None:
@@ -557,9 +576,10 @@ def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:
 class _Claims:
     """The jobs that one fetch has claimed, and its remaining budget."""
 
-    __slots__ = ("bytes_left", "events", "is_outdated", "jobs_left", "rows_max")
+    __slots__ = ("bytes_left", "events", "is_outdated", "jobs_left", "rows_max", "worker")
 
-    def __init__(self, jobs_left: int, bytes_max: int) -> None:
+    def __init__(self, jobs_left: int, bytes_max: int, worker: WorkerLimits) -> None:
+        self.worker = worker
         self.events: list[PendingFields] = []
         self.jobs_left = jobs_left
         self.bytes_left = bytes_max

@@ -155,8 +155,11 @@ class _Bucket:
         )
 
 
-def set_rate(apply: Apply, job_id: int, key: str, rate_jobs: int, rate_ms: int) -> None:
-    """Give a rate to a new job, before it becomes ready."""
+def set_rate(apply: Apply, job_id: int, name: str, options: dict[str, Any]) -> None:
+    """Give a job the rate of its options. It joins the line when it is made ready or claimed."""
+    key = options.get("rate_key") or options.get("tenant") or name
+    rate_jobs = options["rate_jobs"]
+    rate_ms = options["rate_ms"]
     apply.connection.execute(
         "INSERT INTO job_rates(id, bucket, rate_jobs, rate_ms) VALUES(?, ?, ?, ?)",
         (job_id, f"{key} {rate_jobs}/{rate_ms}ms", rate_jobs, rate_ms),

@@ -11,6 +11,7 @@ from pubsub.group_state import deadlines, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
+from pubsub.jobs import backfill
 from pubsub.jobs.queues import unknown_queue
 from tremula.events.event import JOB_CANCELLING, expand_meta
 from tremula.events.topics import did_you_mean
@@ -43,6 +44,7 @@ def process_due(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
         _cancel_overdue(apply, steady_ms)
         + _start_or_delete(apply, steady_ms)
         + rates.admit_due(apply, steady_ms, JOBS_DUE_MAX)
+        + backfill.advance(apply)
     )
 
 
@@ -88,7 +90,12 @@ def _start_or_delete(apply: Apply, steady_ms: int) -> int:
 def next_due(connection: apsw.Connection) -> int | None:
     """Return when the next job is due, on the steady clock."""
     job_ms = connection.execute("SELECT min(due_ms) FROM jobs WHERE due_ms IS NOT NULL").get
-    times = (job_ms, deadlines.next_due(connection), rates.next_due(connection))
+    times = (
+        job_ms,
+        deadlines.next_due(connection),
+        rates.next_due(connection),
+        backfill.next_due(connection),
+    )
     return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
 

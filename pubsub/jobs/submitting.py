@@ -3,14 +3,16 @@
 from typing import Any, Final
 
 from pubsub.apply import Apply
-from pubsub.group_state import deadlines, fairness, leasing_groups, rates
+from pubsub.group_state import deadlines, fairness, job_definitions, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Content, Job
 from pubsub.group_state.queue import Queue
+from pubsub.jobs.backfill import record_overrides
 from pubsub.jobs.changes import cancel_one, load_job
 from pubsub.jobs.queues import is_full, open_queue
 from tremula.events.event import JOB_SUBMITTED, expand_meta
 from tremula.jobs import unique_keys
+from tremula.jobs.defaults import with_defaults
 from tremula.jobs.states import HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import (
     CANCEL,
@@ -57,6 +59,8 @@ def submit(
     group_id = open_queue(apply, queue)
     if isinstance(group_id, Rejection):
         return group_id
+    if defaults := job_definitions.defaults_of(apply.connection, group_id, name):
+        options = with_defaults(options, defaults, name, payload)
     if not options:
         content = Content(payload, content_type, headers, {}, apply.meta)
         return _insert(apply, group_id, (queue, name), 0, options, content)
@@ -136,6 +140,8 @@ def _insert(
     )
     if options:
         _set_limits(apply, job_id, name, delay_ms, options)
+        if apply.version >= job_definitions.SINCE:
+            record_overrides(apply, job_id, options)
     if content.headers:
         apply.jobs.on_submitted(job_id, content.headers)
     return [job_id, True]
@@ -150,8 +156,7 @@ def _set_limits(
     if options.get("expires_ms") is not None:
         deadlines.set_expiry(apply, job_id, delay_ms, options["expires_ms"])
     if options.get("rate_ms") is not None:
-        key = options.get("rate_key") or options.get("tenant") or name
-        rates.set_rate(apply, job_id, key, options["rate_jobs"], options["rate_ms"])
+        rates.set_rate(apply, job_id, name, options)
         if not delay_ms:
             found = load_job(apply, job_id)
             assert found is not None, "just written"

@@ -170,6 +170,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "job.retry": ["mail", [Id.WAITING]],
     "job.change": ["mail", [Id.WAITING], {"priority": "low", "delay_ms": HOUR_MS}],
     "job.move": ["mail", [Id.WAITING], "other"],
+    "job.define": ["mail", "m", [{"name": "defined.*", "options": {"key": "k"}, "concurrency": 1}]],
     "job.note": ["mail", "m", Id.JOB, Id.JOB_LEASE, 50, "text"],
     "job.show": ["mail", Id.JOB],
     "job.list": ["mail", JOBS, 0, 10],
@@ -195,6 +196,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "workflow.note": [*RUN, [["step", 1]], [["step", "a warning"]], "1", HOUR_MS],
     "queue.remove": ["other"],
     "queue.show": ["mail"],
+    "queue.definitions": ["mail"],
+    "queue.prune": ["mail"],
     "queue.history": ["mail"],
     "queue.list": ["a"],
     "schedule.add": [

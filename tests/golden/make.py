@@ -119,6 +119,7 @@ async def make(target: Path) -> None:
                 await make_job_options(client)
                 await make_job_versions(client)
                 await make_worker_hook(client)
+                await make_job_definitions(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -259,6 +260,17 @@ async def make_job_options(client: Client) -> None:
     for _ in range(2):
         await client.submit("timed", "call", tenant="acme", rate="1/1d", expires_ms=DECADE_MS)
     await client.submit("timed", "index", debounce="300d", deadline_ms=DECADE_MS)
+
+
+async def make_job_definitions(client: Client) -> None:
+    """Format 13: register a function, and hold a job for its concurrency."""
+    await client.queue("defined").define(lease="1h")
+    await client.request("group.join", ["job.defined", "w", 3_600_000])
+    function = {"name": "post.*", "options": {"max_attempts": 8}, "concurrency": 1}
+    await client.request("job.define", ["defined", "w", [function]])
+    for _ in range(2):
+        await client.submit("defined", "post.a", priority="normal")
+    await client.request("group.fetch", ["job.defined", "w", 5, 10_000, 0])
 
 
 async def make_job_versions(client: Client) -> None:

@@ -7,6 +7,7 @@ key of its own, except in the outbox. There KEY is `UNIQUE_KEY-RANDOM`, and is a
 
 import re
 import secrets
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -23,13 +24,14 @@ from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.environment import ConnectionSettings, resolve_settings
 from tremula.client.options import ClientOptions
 from tremula.django import results
-from tremula.django.framework import BaseTaskBackend, exceptions, signals, task_backends
+from tremula.django.framework import TASK_TYPES, BaseTaskBackend, exceptions, signals, task_backends
 from tremula.django.loading import load_task, missing_task
 from tremula.django.options import options_of
 from tremula.django.overrides import sign_override
-from tremula.effects import submit
+from tremula.effects import submit, without_defaults
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.events.topics import validate_name
+from tremula.jobs.definition import encode_defaults
 from tremula.jobs.options import as_json, merge_job_options, parse_job_options
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED
@@ -127,6 +129,10 @@ class TremulaBackend(BaseTaskBackend):
         if "max_attempts" in options_of(task):  # the worker decides whether to retry an exception
             payload["max_attempts"] = options.get("max_attempts")
         effect = submit(self.job_queue(task.queue_name), task.module_path, payload, **options)
+        module, _, name = task.module_path.rpartition(".")
+        declared = getattr(sys.modules.get(module), name, None)
+        if declared is not task and isinstance(declared, TASK_TYPES):
+            effect = without_defaults(effect, encode_defaults(self.defaults_of(declared)))
         if uses_outbox:
             outbox.add(connections[alias], effect)
             results.set_id(result, payload["id"])
@@ -140,6 +146,14 @@ class TremulaBackend(BaseTaskBackend):
         """Combine the job options of the backend and the task."""
         return merge_job_options(self._job_options(), options_of(task))
 
+    def defaults_of(self, task: Any) -> dict[str, Any]:
+        """Return the options for a task's jobs that are submitted by name."""
+        options = self.job_options_of(task)
+        options["priority"] = int(task.priority) or None
+        if options.get("unique_key") is not None:
+            options["unique_key"] = _own_key(task, options["unique_key"])
+        return options
+
     def _submit_options(self, task: Any, payload: dict[str, Any]) -> dict[str, Any]:
         """Return the options of one call. Only arguments make tasks duplicates."""
         given = self.job_options_of(task)
@@ -150,9 +164,8 @@ class TremulaBackend(BaseTaskBackend):
             return given
         arguments = as_json([payload["args"], payload["kwargs"]]).encode()
         options = parse_job_options(given, task.module_path, arguments) or {}
-        if "unique_key" in options:  # it must fit into a result's id, which belongs to one task
-            key = f"{task.module_path}/{options['unique_key']}"
-            options["unique_key"] = sha256(key.encode()).hexdigest()[:16]
+        if "unique_key" in options:
+            options["unique_key"] = _own_key(task, options["unique_key"])
         return options
 
     def get_result(self, result_id: str) -> Any:
@@ -273,6 +286,11 @@ class TremulaBackend(BaseTaskBackend):
             self.connection_settings()
         except (TypeError, ValueError, TremulaError) as error:
             yield f"OPTIONS: {error}"
+
+
+def _own_key(task: Any, unique_key: str) -> str:
+    """A unique key must fit into a result's id, which belongs to one task."""
+    return sha256(f"{task.module_path}/{unique_key}".encode()).hexdigest()[:16]
 
 
 def tremula_backends() -> dict[str, TremulaBackend]:

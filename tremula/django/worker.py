@@ -25,6 +25,7 @@ from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
 from tremula.django.connections import check_connections_in_threads, checked_connections
+from tremula.django.definitions import task_policies
 from tremula.django.framework import signals
 from tremula.django.loading import import_task_modules, is_allowed, load_task
 from tremula.django.middleware import close_old_connections
@@ -52,6 +53,7 @@ from tremula.runtime.tasks.callables import errors_in
 
 HAND_OVER_S: Final = 2
 NO_SIGNAL_NOTE: Final = "task_finished is not sent, even if this attempt was the last"
+_IMPORT_ADVICE: Final = "import its module in an app's tasks.py, so that its options are registered"
 _movers: Final = ThreadPoolExecutor(thread_name_prefix="tremula-mover")
 
 
@@ -67,10 +69,16 @@ class Worker:
         self.connection_settings = backend.connection_settings
         self._backend = backend
         self._allowed = allowed
+        self._policies: dict[str | None, Policy] = {}
 
     def start_adopting(self, *, unprefixed: bool) -> None:
         adopt = partial(adopt_tasks, self._backend, self.queue, unprefixed=unprefixed)
         Thread(target=adopt, daemon=True).start()  # a long search must not delay the work
+
+    def policies(self) -> dict[str | None, Policy]:
+        """Return the policies of the imported tasks, and under None that of all others."""
+        self._policies = {**task_policies(self._backend, self.queue, self._allowed), None: Policy()}
+        return self._policies
 
     def run_task(self, _job: object) -> object:
         """The job function of this queue."""
@@ -87,6 +95,8 @@ class Worker:
         if not is_enqueued:  # a schedule or another program does not know the task's options
             policy = parse_policy(self._backend.job_options_of(task))
             cast(WorkerChannel, job.job).set_policy(policy)
+            if self._policies and job.name not in self._policies and options_of(task):
+                log.warning("%s gets only its time limit and retries: %s", job.name, _IMPORT_ADVICE)
         result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
             results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())
@@ -217,7 +227,9 @@ def program_of(
         if hooks and not selects_tasks:
             return handlers
         return handlers + [
-            Handler(each.job_queue, None, each.run_task, Policy()) for each in workers
+            Handler(each.job_queue, name, each.run_task, policy)
+            for each in workers
+            for name, policy in each.policies().items()
         ]
 
     by_queue = {None: workers[0], **{each.job_queue: each for each in workers}}
@@ -232,7 +244,9 @@ async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
     async def run(worker: Worker) -> None:
         endpoints, tls, options = worker.connection_settings()
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
-            await work(client, worker.job_queue, worker.run_task, stop, how)
+            await work(
+                client, worker.job_queue, worker.run_task, stop, how, policies=worker.policies()
+            )
 
     with on_stop_signal(lambda: token.run_sync_soon(stop.set)):
         async with trio.open_nursery() as nursery:

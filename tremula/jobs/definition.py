@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -12,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.backoff import own_backoff
 from tremula.jobs.functions import DEFINITION
-from tremula.jobs.options import merge_job_options, parse_job_options
+from tremula.jobs.options import check_default_options, merge_job_options, parse_job_options
 from tremula.jobs.parameters import is_decorated
 from tremula.lazy_imports import cached_property
 
@@ -20,12 +21,32 @@ _POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
 
 
 class Policy(NamedTuple):
-    """The options that a worker applies itself, so that they cover jobs submitted by name."""
+    """A function's options, as its worker needs them.
+
+    It registers `defaults`, and applies the retries itself to a job that has not got them, as on a
+    cluster of an earlier release.
+    """
 
     timeout_ms: int | None = None
     concurrency: int | None = None  # concurrent attempts in one worker
     max_attempts: int | None = None
     backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
+    defaults: str = "{}"  # JSON, so that a policy can be hashed; see `encode_defaults`
+
+
+def encode_defaults(options: Mapping[str, Any]) -> str:
+    """Return the options that the cluster gives to a function's jobs.
+
+    The time limit is not among them: it belongs to the code that runs the attempt.
+    """
+    try:
+        defaults = check_default_options(options)
+    except (TypeError, ValueError):
+        return "{}"  # The decorator has reported it.
+    defaults.pop("timeout_ms", None)
+    if "tags" in defaults:
+        defaults["tags"].sort()  # a set has another order in each process
+    return json.dumps(defaults, sort_keys=True)
 
 
 def parse_policy(options: Mapping[str, Any]) -> Policy:
@@ -50,6 +71,7 @@ class JobDefinition:
     options: Mapping[str, Any]  # `JobOptions` and `headers`
     concurrency: int | None
     retry_on: tuple[type[BaseException], ...] | None  # None means all
+    overridden: str | None = None  # the decorator's `defaults`, after `using`
 
     @property
     def __tremula_job__(self) -> JobDefinition:
@@ -61,7 +83,12 @@ class JobDefinition:
         for name in _policy_names(self.options) - _policy_names(merged):
             if name in options or f"{name}_ms" in options:
                 _warn_of_kept_option(self.name, name)
-        return replace(self, queue=queue or self.queue, options=merged)
+        overridden = self.overridden or self._defaults
+        return replace(self, queue=queue or self.queue, options=merged, overridden=overridden)
+
+    @cached_property
+    def _defaults(self) -> str:
+        return encode_defaults(self.options)
 
     def called_through(self, outer: Any) -> JobDefinition:
         """Return the definition for a bound method, or for a decorator above `@job`. Hot path."""
@@ -86,7 +113,8 @@ class JobDefinition:
             isinstance(self.concurrency, int) and self.concurrency > 0
         ):
             raise ValueError(f"concurrency: expected a positive integer, got {self.concurrency!r}")
-        return parse_policy(self.options)._replace(concurrency=self.concurrency)
+        policy = parse_policy(self.options)
+        return policy._replace(concurrency=self.concurrency, defaults=self._defaults)
 
 
 def _policy_names(options: Mapping[str, Any]) -> set[str]:

@@ -117,20 +117,32 @@ _COMPANIONS: Final = {
 }
 
 
-def check_default_options(defaults: Mapping[str, Any]) -> None:
-    """Validate the options of a definition, which a call may complete. Raises ValueError."""
+def check_default_options(defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate and convert the options of a definition, which a call may complete.
+
+    The result has the form of tremula/jobs/defaults.py. Raises ValueError.
+    """
     in_use = _names_in_use({**defaults, "unique_ms": None})  # that derives no key
     complete = {}
+    parsed = {}
     for name, value in defaults.items():
         needed = _NEEDS_ONE_OF.get(name.removesuffix("_ms"), set())
         if name == "unique_ms":
             needed = {"unique_key"}
         if needed and not needed & in_use:
             companion = max(needed)  # `unique_key` suits every `if_exists`
-            parse_job_options({name: value, companion: _COMPANIONS[companion]}, "", b"")
+            both = (
+                parse_job_options({name: value, companion: _COMPANIONS[companion]}, "", b"") or {}
+            )
+            parsed.update({each: both[each] for each in (name, f"{name}_ms") if each in both})
         elif not isinstance(value, Iterator):  # the check would use it up
             complete[name] = value
-    parse_job_options(complete, "", b"")
+    parsed.update(parse_job_options(complete, "", b"") or {})
+    for name in {"unique_key", "if_exists"} - in_use:  # they are derived for each job
+        parsed.pop(name, None)
+    if "unique" in in_use:
+        parsed["unique"] = True
+    return parsed
 
 
 def merge_job_options(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

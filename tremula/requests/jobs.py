@@ -53,7 +53,22 @@ def job_submit(
     derive `unique_key` from the name, a colon and the first 32 hex digits of the payload's SHA-256.
     A JSON object or array is hashed as UTF-8 without whitespace or optional escapes, with names
     sorted by code point, and numbers without exponents or trailing fractional zeros. A key from the
-    exact bytes also matches."""
+    exact bytes also matches. The job gets the other options of its definition, except those that
+    are null or would conflict with the given ones."""
+
+
+@Request(
+    "job.define",
+    MUTATION,
+    "cluster.features.jobs.definitions:define",
+    "jobs.work queue",
+    GROWS,
+    since=13,
+    wakes_fetches=True,
+)
+def job_define(queue: str, member: str, functions: list[t.JobFunction]) -> dict[str, str]:
+    """Register all functions of a member of the queue's group, until it leaves. Return the names
+    that another owner has defined differently, each with that owner."""
 
 
 @Request(
@@ -230,6 +245,29 @@ def queue_remove(queue: str) -> int:
 @Request("queue.show", READ, "cluster.features.jobs.queries:queue", "jobs.read queue", BOUNDED)
 def queue_show(queue: str) -> t.Queue:
     """Describe a queue."""
+
+
+@Request(
+    "queue.definitions",
+    PAGE,
+    "cluster.features.jobs.queries:definitions",
+    "jobs.read queue",
+    BOUNDED,
+)
+def queue_definitions(queue: str) -> list[t.JobDefinition]:
+    """List the definitions that a queue's workers have registered."""
+
+
+@Request(
+    "queue.prune",
+    MUTATION,
+    "cluster.features.jobs.definitions:prune",
+    "jobs.manage queue",
+    BOUNDED,
+    since=13,
+)
+def queue_prune(queue: str) -> int:
+    """Delete the definitions whose owner has no running worker, and return their number."""
 
 
 @Request("queue.history", PAGE, "cluster.features.jobs.queries:history", "jobs.read queue", BOUNDED)

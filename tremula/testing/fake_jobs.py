@@ -9,6 +9,8 @@ from typing import Any, Final
 from tremula.errors import Rejected
 from tremula.events.publisher import job_content
 from tremula.groups.failures import Failure
+from tremula.jobs.defaults import DERIVES_KEY, UNIQUENESS, with_defaults
+from tremula.jobs.routes import Routes
 from tremula.jobs.states import dropped_result_note, priority_of, rank_of
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
@@ -16,6 +18,7 @@ from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
 NOT_SUPPORTED: Final = "not_supported"
 _DEFAULT_ATTEMPTS: Final = 5  # of a queue
 _WAITING: Final = ("scheduled", "ready")
+_ONLY_AT_SUBMISSION: Final = (DERIVES_KEY, *UNIQUENESS, "delay_ms", "at_ms")
 _FILTERS: Final = ("state", "name", "tenant", "unique_key")
 
 
@@ -62,6 +65,21 @@ class FakeJobs:
 
     def __init__(self) -> None:
         self.by_id: dict[int, SubmittedJob] = {}
+        self._defaults: dict[str, dict[str, dict[str, Any]]] = {}  # by queue, and name or pattern
+        self._given: dict[int, dict[str, Any]] = {}  # the options as submitted, with their nulls
+
+    def define(self, queue: str, defaults: dict[str, dict[str, Any]]) -> None:
+        """Register functions by name or pattern. Unfinished jobs get their options too."""
+        self._defaults.setdefault(queue, {}).update(defaults)
+        for job in list(self.by_id.values()):
+            if job.queue == queue and job.ended_ms is None:
+                found = self._defaults_of(queue, job.name)
+                late = {name: found[name] for name in found.keys() - _ONLY_AT_SUBMISSION}
+                options = with_defaults(self._given[job.id] | job.options, late, job.name, b"")
+                self.update(job.id, options=_without_nulls(options))
+
+    def _defaults_of(self, queue: str, name: str) -> dict[str, Any]:
+        return Routes(self._defaults.get(queue, {}).items()).find(name) or {}
 
     def update(self, job_id: int, **changes: Any) -> SubmittedJob:
         self.by_id[job_id] = replace(self.by_id[job_id], **changes)
@@ -77,7 +95,10 @@ class FakeJobs:
         headers: dict[str, str] | None = None,
         options: dict[str, Any] | None = None,
     ) -> list[Any]:
-        options = options or {}
+        given = self._given[job_id] = options or {}
+        options = _without_nulls(
+            with_defaults(given, self._defaults_of(queue, name), name, payload)
+        )
         is_delayed = options.get("delay_ms") or options.get("debounce_ms")
         is_delayed = is_delayed or (options.get("at_ms") or 0) > now_ms()
         job = SubmittedJob(
@@ -186,6 +207,10 @@ class FakeJobs:
             if job.id == job_id:
                 return job
         raise Rejected("unknown_job", f'queue "{queue}" has no job {job_id}')
+
+
+def _without_nulls(options: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def rank(job: SubmittedJob) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from typing import Any, Final
@@ -9,11 +10,12 @@ from unittest.mock import patch
 
 from tremula.client.blocking import BlockingClient
 from tremula.jobs.functions import WORKFLOW
+from tremula.jobs.routes import Routes
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Outcome
-from tremula.runtime.loading.routes import Routes, policy_of
+from tremula.runtime.loading.routes import policy_of
 from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_jobs import (
     SubmittedJob,
@@ -86,7 +88,7 @@ def claim_jobs(
     state: FakeState, targets: Sequence[Any], queue: str | None, scheduled: bool
 ) -> Iterator[tuple[SubmittedJob, Any]]:
     """Start each ready job that one of the targets handles, and yield it with that target."""
-    find = _router(targets, queue)
+    find = _register(state, targets, queue)
     jobs = state.jobs
     states = ("ready", "scheduled") if scheduled else ("ready",)
     for _ in range(CHAIN_JOBS_MAX):
@@ -108,14 +110,22 @@ def claim_jobs(
     raise RuntimeError(f"{CHAIN_JOBS_MAX} jobs in a row have each submitted another: add a delay")
 
 
-def _router(targets: Sequence[Any], queue: str | None) -> Callable[[SubmittedJob], Any]:
+def _register(
+    state: FakeState, targets: Sequence[Any], queue: str | None
+) -> Callable[[SubmittedJob], Any]:
+    """Define the targets' jobs, and return a function that finds the target of a job."""
     if not targets:
         raise TypeError("expected the functions to run, as in run_jobs(send_receipt)")
     by_queue: dict[str, list[tuple[str, Any]]] = {}
+    defaults: dict[str, dict[str, Any]] = {}
     for target in targets:
         if hasattr(target, WORKFLOW):
             raise unsupported("running a workflow")
         runnable = as_runnable(target, queue)
         by_queue.setdefault(runnable.queue, []).append((runnable.name, target))
+        defaults.setdefault(runnable.queue, {})[runnable.name] = json.loads(runnable.defaults)
     routes = {name: Routes(each) for name, each in by_queue.items()}
+    with state.lock:
+        for name, each in defaults.items():
+            state.jobs.define(name, each)
     return lambda job: routes[job.queue].find(job.name) if job.queue in routes else None

@@ -7,7 +7,7 @@ from inspect import Parameter
 from types import CodeType
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, Unpack, overload
 
-from tremula.effects import Effect, submit
+from tremula.effects import Effect, submit, without_defaults
 from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW, Submittable
 from tremula.jobs.options import JobOptions, split_target
@@ -145,7 +145,9 @@ def _submission(
             'there is no option "queue": pass function.using(queue=...) or "QUEUE/NAME"'
         )
     job = definition_of(target)
-    merged: Any = dict(options if job is None else job.using(**options).options)
+    if job is not None:
+        job = job.using(**options)
+    merged: Any = dict(options if job is None else job.options)
     if id is not None:
         merged["unique_key"] = unique_key_of(target, id)
         if "unique_ms" not in merged:
@@ -159,7 +161,8 @@ def _submission(
         definition = None if job is None else getattr(job.function, WORKFLOW, None)
         payload = encode_input(definition, inputs[0] if inputs else None)
     queue, name = address_of(target)
-    return submit(queue, name, payload, **merged)
+    effect = submit(queue, name, payload, **merged)
+    return effect if job is None else without_defaults(effect, job.overridden)
 
 
 def encode_input(definition: Definition | None, input: object) -> object:

@@ -90,6 +90,28 @@ async def _set(
     cli.out.show(found, lambda: cli.out.print_fields(format_options(found["options"]).items()))
 
 
+async def _definitions(
+    cli: Cli,
+    queue: QueueArgument,
+    prune: Annotated[
+        bool, typer.Option("--prune", help="First delete those that no running worker has.")
+    ] = False,
+    wide: Wide = False,
+) -> None:
+    """List the job functions that a queue's workers have registered, with their options."""
+    async with cli.client() as client:
+        if prune:
+            await client.request("queue.prune", [queue])
+        found = await client.request("queue.definitions", [queue])
+    columns = ("name", "owner", "running", "options")
+    rows = []
+    for each in found:
+        options = format_options(each["options"]).items()
+        text = " ".join(f"{name}={value}" for name, value in options)
+        rows.append(cells_of({**each, "running": each["is_running"], "options": text}, columns))
+    cli.out.show_table({"definitions": found}, columns, rows, wide=wide)
+
+
 async def _pause(cli: Cli, queue: QueueArgument) -> None:
     """Pause a queue. Running jobs continue, but no new ones start."""
     async with cli.client() as client:
@@ -123,6 +145,7 @@ async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
 COMMANDS = {
     "queue list": _list,
     "queue set": _set,
+    "queue definitions": _definitions,
     "queue pause": _pause,
     "queue resume": _resume,
     "queue remove": _remove,

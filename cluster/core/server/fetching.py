@@ -32,6 +32,7 @@ from pubsub.consumer_groups import competing, packing
 from pubsub.consumer_groups.competing import FetchState
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.job_tables import event_of, is_queue
+from pubsub.group_state.worker_limits import WorkerLimits, held_functions
 from pubsub.jobs.revived import mark_revived, revived_versions
 from pubsub.jobs.suspects import mark_suspect
 from pubsub.log import read_one
@@ -83,6 +84,7 @@ class _Fetch:
 
     caller: FetchCaller
     request_id: int
+    member: str
     operation: bytes
     events_max: int
     deadline: float
@@ -144,7 +146,9 @@ class Fetches:
         operation = pack_operation(*identity, FETCH, arguments, caller.principal, meta)
         until = trio.current_time() + wait_ms * 0.001
         events_max = max(1, events_max)
-        fetch = _Fetch(caller, request_id, operation, events_max, until, reports_lease, packed)
+        fetch = _Fetch(
+            caller, request_id, member, operation, events_max, until, reports_lease, packed
+        )
         group = self._groups.get(name)
         if group is None:
             group = self._groups[name] = _Group(name, self._on_woken)
@@ -286,6 +290,7 @@ class Fetches:
             if self._estimate_available(group, state) <= group.events_in_flight:
                 if not group.events_in_flight:
                     self._try_idle(group, state)
+                self._propose_for_held_jobs(group, state)
                 return
             if trio.current_time() < group.retry_at:
                 return
@@ -293,6 +298,20 @@ class Fetches:
             del group.parked[fetch]
             if fetch.caller.is_pending(fetch.request_id):
                 fetch.is_early = expects_job
+                self._propose(group, fetch)
+
+    def _propose_for_held_jobs(self, group: _Group, state: FetchState | None) -> None:
+        """Propose the fetches of workers with capacity for a function whose jobs are held."""
+        if state is None or state.jobs is None or trio.current_time() < group.retry_at:
+            return
+        connection = self._node.machine.connection
+        functions = list(held_functions(connection, state.group_id))
+        if not functions or not self._estimate_available(group, state._replace(jobs=1)):
+            return
+        for fetch in list(group.parked):
+            worker = WorkerLimits(connection, state.group_id, fetch.member)
+            if fetch.caller.is_pending(fetch.request_id) and worker.can_run_any(functions):
+                del group.parked[fetch]
                 self._propose(group, fetch)
 
     def _estimate_available(self, group: _Group, group_state: FetchState | None) -> int:

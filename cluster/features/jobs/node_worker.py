@@ -17,6 +17,7 @@ from cluster.core.node.replica import Replica
 from cluster.core.server import consumption
 from cluster.core.server.fetching import Fetches
 from hooks.ports import Unavailable
+from pubsub.group_state import job_definitions
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.requesting import Requesting
 from tremula.errors import Rejected, Timeout, TremulaError
@@ -61,6 +62,8 @@ class LocalRequests(Requesting):
             return consumption.describe_group(
                 self._replica.machine.connection, self._replica.open_index, *args
             )
+        if name == "job.define" and self._replica.machine.entry_version < job_definitions.SINCE:
+            raise Rejected("unknown_operation", "the upgrade is not confirmed")
         try:
             if name == "session.open":
                 return await self._client.open_session()

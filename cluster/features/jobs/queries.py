@@ -6,16 +6,18 @@ from dataclasses import asdict
 from typing import Any, Final
 
 import apsw
+import msgpack
 
 from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
 from cluster.features.jobs.permissions import JobAccess
 from hooks.attempts.job_submission import EVENT_TYPE
-from pubsub.group_state import job_tables
+from pubsub.group_state import group_tables, job_definitions, job_tables
 from pubsub.job_statistics import INTERVAL_MS
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
 
 PREVIEW_CHARACTERS_MAX: Final = 200
@@ -33,6 +35,24 @@ def queues(
 def queue(context: ReadContext, name: str) -> object:
     """`queue.show` -> a map, as `queue.list` has it."""
     return job_queues.show(context.machine.connection, name)
+
+
+def definitions(context: ReadContext, queue: str) -> object:
+    """`queue.definitions` -> maps, by name."""
+    connection = context.machine.connection
+    group = group_tables.load_group(connection, QUEUE_PREFIX + queue)
+    if group is None:
+        return job_queues.unknown_queue(connection, queue)
+    running = job_definitions.running_owners(connection, group.id)
+    return [
+        {
+            "name": each.name,
+            "owner": each.owner,
+            "is_running": each.owner in running,
+            "options": msgpack.unpackb(each.options),
+        }
+        for each in job_definitions.of_queue(connection, group.id).values()
+    ]
 
 
 def history(context: ReadContext, queue: str) -> object:

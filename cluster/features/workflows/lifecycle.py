@@ -69,8 +69,11 @@ class Runs(JobExtension):
         table.add_task(connection, Task.INTERRUPT, job_id)
         return True
 
-    def keeps_unique_key(self, job_id: int) -> bool:
+    def has_begun(self, job_id: int) -> bool:
         return table.find_run(self._apply.connection, job_id) is not None
+
+    def keeps_unique_key(self, job_id: int) -> bool:
+        return self.has_begun(job_id)
 
     def keeps_slot(self, job_id: int, limit_key: str) -> bool:
         """The `concurrency` of a `run.map` counts each child from its start to its end."""

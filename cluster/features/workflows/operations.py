@@ -15,12 +15,13 @@ from cluster.features.workflows import deadlocks, details, journal, origins, ret
 from cluster.features.workflows.origin_table import NO_ORIGIN
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
-from pubsub.group_state import deadlines, job_tables, rates
+from pubsub.group_state import deadlines, job_definitions, job_tables, rates
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
+from pubsub.group_state.group_tables import load_group
 from pubsub.group_state.queue import Queue
 from pubsub.jobs.changes import load_job
 from tremula.jobs.options import PARENT_HEADER
-from tremula.jobs.validation import REFUSE
+from tremula.jobs.validation import QUEUE_PREFIX, REFUSE
 from tremula.limits.events import DELAY_MS_MAX
 from tremula.limits.workflows import (
     CHILDREN_MAX,
@@ -147,7 +148,7 @@ def spawn(
         table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, run, entry, CANCELLED, call)
     if apply.version >= deadlocks.SINCE and deadlocks.would_deadlock(
-        apply.connection, run.id, _keys_of(jobs)
+        apply.connection, run.id, _keys_of(apply, jobs)
     ):
         if entry.started:
             return malformed(deadlocks.ERROR)
@@ -236,11 +237,17 @@ def note(
     return True
 
 
-def _keys_of(jobs: list[Any]) -> Iterator[tuple[str, str]]:
+def _keys_of(apply: ApplyContext, jobs: list[Any]) -> Iterator[tuple[str, str]]:
     """Yield the queue and the key of submissions that have one. They are not validated yet."""
-    for queue, *_, options in jobs:
-        key = options.get("key") if isinstance(options, dict) else None
-        if isinstance(queue, str) and isinstance(key, str):
+    for queue, name, *_, options in jobs:
+        if not (
+            isinstance(queue, str) and isinstance(name, str) and isinstance(options, dict | None)
+        ):
+            continue
+        group = load_group(apply.connection, QUEUE_PREFIX + queue)
+        defaults = job_definitions.defaults_of(apply.connection, group.id, name) if group else {}
+        key = (options or {}).get("key", defaults.get("key"))
+        if isinstance(key, str):
             yield queue, key
 
 
@@ -286,4 +293,6 @@ def _submissions(apply: ApplyContext, run_id: int, units: Any) -> list[Any] | Re
             # Otherwise a run could adopt, and then cancel, a job that it did not submit.
             if options.setdefault("if_exists", REFUSE) != REFUSE:
                 return malformed("a child needs an unused id, so it takes no if_exists")
+        elif isinstance(options, dict | None) and apply.version >= job_definitions.SINCE:
+            args[_OPTIONS] = {**(options or {}), "unique_key": None}  # nor its definition's key
     return [args for _, args in operations]

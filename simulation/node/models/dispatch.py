@@ -79,6 +79,9 @@ class Queue:
         self.jobs: dict[int, Job] = {}
         self.is_paused = False
         self.started = 0
+        self.worker_limits: dict[str, dict[str, int | None]] = {}  # by member and job name
+        self._fetching: str | None = None  # the member, during its fetch
+        self._members: dict[int, str] = {}  # that have last leased each job
         self.steady_ms = 0
         self._starts: dict[tuple[str, int, int], list[int]] = {}  # their times, by bucket
         self._spent = Fraction(0)  # tokens used from the rate limit's bucket
@@ -128,8 +131,11 @@ class Queue:
             limits["rate"] = int(self.options["rate_jobs"] - self._spent)
         return limits
 
-    def fetch(self, jobs: Sequence[Job], jobs_max: int, bytes_max: int, elapsed_ms: int) -> None:
+    def fetch(
+        self, member: str, jobs: Sequence[Job], jobs_max: int, bytes_max: int, elapsed_ms: int
+    ) -> None:
         """Start the jobs that a fetch delivered, and check that it chose the right ones."""
+        self._fetching = member
         limits = self.limits(elapsed_ms) | {"batch size": jobs_max}
         if bytes_max == 1:  # only the first job may be larger than that
             limits["byte limit"] = 1
@@ -142,12 +148,14 @@ class Queue:
             self._check_order(job, is_tenth=(self.started + position) % 10 == 9)
             job.state, job.owns_key, job.attempt = "running", True, job.attempt + 1
             job.has_started = True
+            self._members[job.id] = member
             if job.bucket:
                 self._starts.setdefault(job.bucket, []).append(self.steady_ms)
         self.started += len(jobs)
         self._spent += len(jobs)
         if len(jobs) < min(limits.values()) and (startable := self.first_startable()):
             raise Violation(f"job {startable.id} could start, and a fetch left it waiting")
+        self._fetching = None
 
     def first_startable(self, candidates: Sequence[Job] | None = None) -> Job | None:
         """Return the first ready job, or the first of the candidates, that no key blocks.
@@ -183,6 +191,13 @@ class Queue:
                 return other
         return None
 
+    def _is_worker_busy(self, job: Job) -> bool:
+        limit = self.worker_limits.get(self._fetching or "", {}).get(job.name)
+        if limit is None:
+            return False
+        members = [self._members[j.id] for j in self.jobs_in_state("running") if j.name == job.name]
+        return members.count(self._fetching or "") >= limit
+
     def _blocker(self, job: Job) -> str | None:
         """Return why a job may not start."""
         if job.state != "ready":
@@ -197,6 +212,8 @@ class Queue:
             ]
             if len(running) >= job.options.get("concurrency", 1):
                 return f"jobs {running} of its concurrency key are running"
+        if self._is_worker_busy(job):
+            return "its function is at its concurrency in that worker"
         if ahead := self.version_ahead(job):
             return f"job {ahead.id} is another version of it"
         if "key" not in job.options or job.owns_key:

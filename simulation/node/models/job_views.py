@@ -125,7 +125,12 @@ def _check_queue(connection: apsw.Connection, queue: Queue, elapsed_ms: int) -> 
     cancel_ms = min((min(job.expiry_ms, job.deadline_ms) for job in waiting), default=inf)
     expect_timer(connection, "job.due", None if cancel_ms == inf else int(cancel_ms))
     _check_admissions(connection, queue)
-    if min(queue.limits(elapsed_ms).values()) and queue.first_startable():
+    # Whether one of these wakes a worker depends on that worker's capacity.
+    held = {
+        job_id for (job_id,) in connection.execute("SELECT id FROM jobs WHERE held_by LIKE '@%'")
+    }
+    ready = [job for job in queue.jobs_in_state("ready") if job.id not in held]
+    if min(queue.limits(elapsed_ms).values()) and queue.first_startable(ready):
         view = competing.fetch_state(connection, f"job.{queue.name}")
         assert view is not None, "it has a job"
         if not (view.jobs and view.may_lease and (view.redelivery_due_ms or 0) <= elapsed_ms):

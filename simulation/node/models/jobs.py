@@ -35,11 +35,11 @@ class JobsModel:
         self._by_queue: dict[str, Callable[[Queue, Step], None]] = {
             "job.submit": self._submit, "job.cancel": self._cancel_all, "job.retry": self._retry,
             "job.change": self._change, "job.move": self._move, "job.note": self._report_progress,
-            "queue.define": self._define,
+            "queue.define": self._define, "job.define": self._register,
         }  # fmt: skip
         self._by_group: dict[str, Callable[[Queue, Step], None]] = {
             "group.fetch": self._fetch, "group.settle": self._settle,
-            "group.pause": self._pause, "group.resume": self._pause,
+            "group.pause": self._pause, "group.resume": self._pause, "group.join": self._join,
         }  # fmt: skip
 
     def apply(self, step: Step, connection: apsw.Connection) -> None:
@@ -130,12 +130,22 @@ class JobsModel:
 
     # --- workers ---
 
+    def _register(self, queue: Queue, step: Step) -> None:
+        """The workloads' functions have limits, but no patterns or default options."""
+        _, member, functions = step.args
+        if step.code is None:
+            limits = {each["name"]: each.get("concurrency") for each in functions}
+            queue.worker_limits[member] = limits
+
+    def _join(self, queue: Queue, step: Step) -> None:
+        queue.worker_limits.pop(step.args[1], None)
+
     def _fetch(self, queue: Queue, step: Step) -> None:
         attempts = dict(step.result[2])
         if unknown := attempts.keys() - queue.jobs.keys():
             raise Violation(f"queue {queue.name} delivered jobs that are not in it: {unknown}")
         jobs = [queue.jobs[job_id] for job_id, _ in step.result[2]]
-        queue.fetch(jobs, step.args[2], step.args[3], step.elapsed_ms)
+        queue.fetch(step.args[1], jobs, step.args[2], step.args[3], step.elapsed_ms)
         expect("the attempts of a fetch", attempts, {job.id: job.attempt for job in jobs})
         self.leases.grant(step, queue.options["lease_ms"])
         self._changed |= {job.id: job for job in jobs}

@@ -94,7 +94,7 @@ TASKS = {
     " dlq list mail --by-error; dlq show mail {dead}",
     "jobs.manage:other": "queue set other --lease 1m; queue pause other; queue resume other;"
     " job cancel other --all --yes; job retry other --all --yes; dlq redrive other --all;"
-    " dlq purge other --all; queue remove other",
+    " dlq purge other --all; queue definitions other --prune; queue remove other",
     "schedules.read:yearly": "schedule show yearly; schedule next yearly",
     "schedules.write:s keys.write:app/": "schedule add s 1h --put app/s; schedule run s;"
     " schedule pause s; schedule resume s; schedule remove s",

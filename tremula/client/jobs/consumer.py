@@ -12,9 +12,10 @@ jobs, and releases those that it does not start soon.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
 from types import TracebackType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tremula.client.call import RETRY_WINDOW_REASONS
 from tremula.client.competing import FETCH_BYTES_MAX, CompetingIntake
@@ -24,6 +25,7 @@ from tremula.client.intake import Intake
 from tremula.client.jobs.handle import Job, log
 from tremula.client.jobs.large_results import LargeResults
 from tremula.client.jobs.lease_keeper import JobLeaseKeeper
+from tremula.client.jobs.registration import Registration
 from tremula.client.requesting import Requesting
 from tremula.client.subscription import Subscription
 from tremula.errors import (
@@ -44,6 +46,9 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
 from tremula.runtime.calls.logs import warn_of_lost_output
+
+if TYPE_CHECKING:
+    from tremula.jobs.definition import Policy
 
 CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"
@@ -133,6 +138,13 @@ class _JobIntake(CompetingIntake):
                 self._jobs.on_extended(token, sent_at)
 
     # --- other methods ---
+
+    async def _fetch(self) -> Any:
+        """Register first, so that the jobs have the options of their functions."""
+        if self._worker.registration.is_due:
+            await self._worker.registration.send_if_due()
+            return None
+        return await super()._fetch()
 
     async def _send(
         self, batch: list[QueuedVerdict[Waiter]], sent_at: float, *, is_certain: bool
@@ -252,6 +264,7 @@ class _Worker(Consumer):
         self.isolates_suspects = isolates_suspects
         self.cluster_id = ""
         self.large_results = LargeResults(requesting, self)
+        self.registration = Registration(requesting, queue, self.member)
         self._cut_short: dict[Delivery, float] = {}  # the deadlines of cancelled jobs
 
     # --- JobHolder ---
@@ -277,6 +290,8 @@ class _Worker(Consumer):
         if job.traceparent is not None:
             verdict = (verdict or Verdict())._replace(traceparent=job.traceparent)
         intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
+        if self.registration.has_limits:  # the function's next job may be held until the commit
+            intake.expedite()
         job.verdict_name = verdict_name
         if argument and verdict and verdict.size_bytes > OLDER_RESULT_BYTES_MAX:
             self.large_results.unchecked[job.id, job.delivery.token] = job
@@ -415,7 +430,9 @@ class _Worker(Consumer):
         if self._requesting.open_another is not None and isinstance(self._intake, _JobIntake):
             lease_ms = round(self._intake.lease_s * 1000)
             self._set_ttl(min(max(lease_ms, MEMBER_TTL_MS), SESSION_TTL_MS_MAX))
-        return await super()._join()
+        error = await super()._join()
+        self.registration.on_joined()
+        return error
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
         lease_s = int(settings["settings"]["lease_ms"]) * 0.001
@@ -504,6 +521,13 @@ class Jobs:
             log.warning("%r: %s", job, warning, extra={"job_id": job.id})
             job.output.add(f"{warning}\n")
         return job
+
+    def define(self, policies: Mapping[str | None, Policy]) -> None:
+        """Register the worker's functions by job name or pattern, instead of any earlier ones."""
+        registration = self._worker.registration
+        registration.set_functions(policies, self.concurrency)
+        if self.is_connected:  # its next fetch may be seconds away
+            self._nursery.start_soon(registration.send_if_due)
 
     def resize(self, concurrency: int) -> None:
         """Change the concurrency."""

@@ -63,6 +63,34 @@ class JobOptions(UntaggedJobOptions, total=False):
 
 
 @closed
+class JobDefaults(UntaggedJobOptions, total=False):
+    """The options that a job gets from its definition."""
+
+    tags: list[str]
+    unique: Annotated[bool, Doc("Derive `unique_key` from the name and the payload.")]
+
+
+@closed
+class JobFunction(TypedDict):
+    """A function that a worker runs."""
+
+    name: Annotated[
+        str, Doc("A job name or a pattern. A name precedes the first matching pattern.")
+    ]
+    options: JobDefaults
+    concurrency: NotRequired[Annotated[Count, Doc("How many of its jobs this worker may lease.")]]
+
+
+class JobDefinition(TypedDict):
+    """The registered options for the jobs with a name."""
+
+    name: Annotated[str, Doc("A job name or a pattern.")]
+    owner: Annotated[str, Doc("The principal that registered it, or `hooks@` for the nodes.")]
+    is_running: Annotated[bool, Doc("Whether a worker has it at the moment.")]
+    options: JobDefaults
+
+
+@closed
 class JobFilter(TypedDict, total=False):
     """Conditions that a job must all meet, and the order of the results."""
 
@@ -100,7 +128,7 @@ class Job(TypedDict):
     order_key: Annotated[str | None, Doc("The option `key`.")]
     limit_key: Annotated[str | None, Doc("The option `concurrency_key`.")]
     limit_jobs: Annotated[int | None, Doc("The option `concurrency`.")]
-    held_by: Annotated[str | None, Doc("The key or rate that keeps it from starting.")]
+    held_by: Annotated[str | None, Doc("The key, rate or function that keeps it from starting.")]
     unique_key: str | None
     submitted_ms: Time
     started_ms: Time | None

@@ -1,38 +1,14 @@
-"""Find the function for a job by its name."""
+"""Check a job function before a worker routes jobs to it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable
+from typing import Any
 
-from tremula.events.topics import compiled, did_you_mean
+from tremula.events.topics import did_you_mean
 from tremula.jobs.definition import JobDefinition, Policy, definition_of, is_job
 from tremula.runtime.api.decorators import MARK, JobSettings, validate_function
 from tremula.runtime.loading.declarations import declares_job, unstacked
-
-T = TypeVar("T")
-
-
-class Routes(Generic[T]):
-    """Values by a job's name, by a pattern of names, or by None for all other names."""
-
-    def __init__(self, routes: Iterable[tuple[str | None, T]]) -> None:
-        """Raises ValueError if a name occurs twice."""
-        self._by_name: dict[str | None, T] = {}
-        for name, value in routes:
-            if name in self._by_name:
-                raise ValueError(f'two functions handle the job "{name}": give one another `name`')
-            self._by_name[name] = value
-        self._patterns = [(compiled(name), value) for name, value in self._by_name.items() if name]
-
-    def find(self, name: str) -> T | None:
-        """Hot path."""
-        if name in self._by_name:
-            return self._by_name[name]
-        for pattern, value in self._patterns:
-            if pattern.matches(name):
-                return value
-        return self._by_name.get(None)
 
 
 def checked_definition(function: Callable[..., Any]) -> JobDefinition:

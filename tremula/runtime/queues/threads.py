@@ -18,8 +18,9 @@ from tremula.client.jobs.handle import Job
 from tremula.client.jobs.options import Function, Functions
 from tremula.client.requesting import Requesting
 from tremula.errors import Malformed
-from tremula.events.topics import did_you_mean
-from tremula.jobs.definition import Policy
+from tremula.events.topics import did_you_mean, validate_pattern
+from tremula.jobs.definition import Policy, definition_of
+from tremula.jobs.routes import Routes
 from tremula.runtime.api.decorators import Loop
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.attempt import call_async, call_sync, log_failure
@@ -28,7 +29,7 @@ from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
-from tremula.runtime.loading.routes import Routes, policy_of, stacked_jobs
+from tremula.runtime.loading.routes import policy_of, stacked_jobs
 from tremula.runtime.queues.attempt import TIMEOUT, Attempt
 from tremula.runtime.queues.clients import WorkerClients
 from tremula.runtime.queues.job_thread import JobInThread, JobThread
@@ -65,7 +66,7 @@ class ThreadExecutor:
     ) -> None:
         self.functions: list[Function] = []
         try:
-            self._find = self._route_all(functions)
+            self._routes = self._route_all(functions)
         except (TypeError, ValueError) as error:
             raise Malformed(f"work: {error}") from None
         project_loop()  # an invalid value must fail the worker, not its jobs
@@ -74,19 +75,23 @@ class ThreadExecutor:
         self._scopes: dict[Attempt, trio.CancelScope] = {}
         self._idle: list[JobThread] = []
 
-    def _route_all(self, functions: Functions) -> Callable[[str], _Route | None]:
+    @property
+    def policies(self) -> dict[str | None, Policy]:
+        """The policies of the functions with `@job`, by the names that they get."""
+        found: dict[str | None, Policy] = {}
+        for name, route in self._routes.by_name.items():
+            if definition := definition_of(route.function):
+                found[name or definition.name] = route.policy
+        return found
+
+    def _route_all(self, functions: Functions) -> Routes[_Route]:
+        named: list[tuple[str | None, object]] = [(None, functions)]
         if isinstance(functions, Mapping) and functions:
-            by_name = {name: self._route(each) for name, each in functions.items()}
-            unknown = self._route(partial(_fail_unknown, list(by_name)))
-            return lambda name: by_name.get(name, unknown)
-        if isinstance(functions, list | tuple) and functions:
-            return Routes(
-                (name, self._route(each))
-                for function in functions
-                for name, each in stacked_jobs(function).items()
-            ).find
-        only = self._route(functions)
-        return lambda name: only
+            named = [(name, each) for name, each in functions.items() if not validate_pattern(name)]
+            named.append((None, partial(_fail_unknown, list(functions))))
+        elif isinstance(functions, list | tuple) and functions:
+            named = [each for function in functions for each in stacked_jobs(function).items()]
+        return Routes((name, self._route(each)) for name, each in named)
 
     def _route(self, function: Any) -> _Route:
         if not callable(function):
@@ -101,7 +106,7 @@ class ThreadExecutor:
         return _Route(function, is_async(function), policy_of(function), loop)
 
     def policy_of(self, job: Job) -> Policy | None:
-        route = self._find(job.name)
+        route = self._routes.find(job.name)
         return None if route is None else route.policy
 
     def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
@@ -128,7 +133,7 @@ class ThreadExecutor:
             span.end("error" if outcome == "failed" else None, {"tremula.outcome": outcome})
 
     async def _run(self, attempt: Attempt) -> None:
-        route = self._find(attempt.job.name)
+        route = self._routes.find(attempt.job.name)
         assert route is not None, "it has a policy"
         context = self._context(attempt)
         call = _Call()

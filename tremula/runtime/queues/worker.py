@@ -9,7 +9,7 @@ executor reports that its code has ended.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, nullcontext
 from contextvars import copy_context
 from functools import lru_cache, partial
@@ -24,6 +24,7 @@ from tremula.client.jobs.options import Functions, Working
 from tremula.client.requesting import Requesting, in_ms
 from tremula.client.stop_signals import on_stop_signal
 from tremula.errors import TremulaError, unwrap_single
+from tremula.jobs.definition import Policy
 from tremula.jobs.states import STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
@@ -67,6 +68,10 @@ class Work:
     def is_claiming(self) -> bool:
         """Whether the worker is a member of its queue and is not shutting down."""
         return self._jobs.is_connected and self._stopped_at == inf
+
+    def define(self, policies: Mapping[str | None, Policy]) -> None:
+        """See `Jobs`."""
+        self._jobs.define(policies)
 
     async def run(
         self, stop: trio.Event, tasks: Iterable[Callable[[], Awaitable[None]]] = ()
@@ -257,14 +262,16 @@ async def work(
     stop: trio.Event,
     how: Working,
     asyncio_access: AsyncioAccess | None = None,
+    policies: Mapping[str | None, Policy] | None = None,
 ) -> None:
-    """See `tremula.client.Client.work`."""
+    """See `tremula.client.Client.work`. A function that runs others has their `policies`."""
     grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
     concurrency = how.get("concurrency", 1)
     with closing(ThreadExecutor(client, functions, asyncio_access)) as executor:
         jobs = Jobs(
             client, queue, how.get("worker"), concurrency=concurrency, isolates_suspects=True
         )
+        jobs.define(policies or executor.policies)
         tasks = [
             partial(start_runs, client, queue, each) for each in starters_of(executor.functions)
         ]

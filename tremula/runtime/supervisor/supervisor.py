@@ -18,6 +18,7 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.jobs.consumer import Jobs
 from tremula.errors import TremulaError
+from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.program import Program, WorkerError
 from tremula.runtime.processes.resources import resident_bytes
@@ -31,7 +32,7 @@ from tremula.runtime.supervisor.hook_versions import HookVersions
 from tremula.runtime.supervisor.log_thread import log_in_thread
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
-from tremula.runtime.supervisor.template import linked_working_directory, start_template
+from tremula.runtime.supervisor.template import Template, linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -77,6 +78,11 @@ def _with_subpackages(folders: Iterable[bytes]) -> set[Path]:
             with suppress(OSError):  # it is being removed
                 pending += [each.parent for each in folder.glob("*/__init__.py")]
     return found
+
+
+def _policies(template: Template, queue: str) -> dict[str | None, Policy]:
+    routes = template.routes[queue].by_name if queue in template.routes else {}
+    return {name: route.policy for name, route in routes.items()}
 
 
 class _Supervisor:
@@ -220,18 +226,23 @@ class _Supervisor:
         finally:
             warning.cancel()
         self._sources = self._source_times() | self._sources
+        for queue, worker in self._workers.items():
+            worker.define(_policies(template, queue))
         for queue in template.routes.keys() - self._workers.keys():
-            await working.start(self._work, queue)
+            await working.start(self._work, queue, template)
         if queues := ", ".join(template.routes):
             log.info("running up to %d jobs in each of: %s", self._settings.concurrency, queues)
 
-    async def _work(self, queue: str, task_status: trio.TaskStatus[None]) -> None:
+    async def _work(
+        self, queue: str, template: Template, task_status: trio.TaskStatus[None]
+    ) -> None:
         settings = self._settings
         endpoints, tls, options = self._program.connection_of(queue)
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
             jobs = Jobs(client, queue, concurrency=settings.concurrency)
             executor = ProcessExecutor(self._pool, settings)
             worker = Work(jobs, executor, grace_s=settings.grace_s, drain_s=settings.drain_s)
+            worker.define(_policies(template, queue))
             self._workers[queue] = worker
             task_status.started()
             try:

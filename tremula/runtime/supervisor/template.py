@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from tremula.jobs.definition import Policy
+from tremula.jobs.routes import Routes
 from tremula.runtime.loading.program import WorkerError
-from tremula.runtime.loading.routes import Routes
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.runner import FILES_VARIABLE, protocol
 from tremula.runtime.runner.protocol import RouteKey

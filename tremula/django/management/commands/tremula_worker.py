@@ -14,6 +14,7 @@ from django.utils.autoreload import get_child_arguments
 from tremula.client.jobs.options import Working
 from tremula.client.requesting import in_ms
 from tremula.django.backend import tremula_backends
+from tremula.django.loading import import_task_modules
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.project_hooks import imported_hooks
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
@@ -126,6 +127,7 @@ def _needing_processes(options: dict[str, Any]) -> list[str]:
 
 
 def _work_in_threads(workers: list[Worker], options: dict[str, Any]) -> None:
+    import_task_modules(_as_set(options["task"]))  # to register their options
     how = Working(concurrency=options["concurrency"], grace=options["grace"])
     if hooks := ", ".join(imported_hooks()):
         log.error("this worker does not run the hooks %s: they need one without --threads", hooks)
