@@ -151,9 +151,7 @@ class HandlerHost:
         """Return the block whose end is recorded as the attempt's outcome."""
         if context.clients is not None:  # in place, because the job runtime refers to the context
             object.__setattr__(context, "clients", HandlerClients(context.clients, self.loop))
-        attempt = ExitStack()
-        attempt.enter_context(self._attempts.recording(context, self._machine))
-        return attempt
+        return self._attempts.recording(context, self._machine)
 
     async def _await(self, function: Function, call: Callable[[], object]) -> object:
         """Await `call()` on the loop of the user's function."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from importlib.util import module_from_spec
 from types import ModuleType
@@ -194,8 +194,7 @@ class AttemptRecorder:
         self._crashed_jobs: set[int] = set()
         self._record = note
 
-    @contextmanager
-    def recording(self, context: HookContext, machine: Machine) -> Iterator[None]:
+    def recording(self, context: HookContext, machine: Machine) -> ExitStack:
         """Record the attempt that runs in this block. None starts on a dead node."""
         if not machine.is_connected:
             raise ProcessKilled
@@ -209,16 +208,20 @@ class AttemptRecorder:
         )
         self.all.append(attempt)
         self._record(machine.name, f"{attempt.revision}: {attempt.handler}")
-        try:
-            yield
+
+        def end(kind: object, problem: BaseException | None, traceback: object) -> None:
             is_new_job = context.delivery.is_job and context.revision not in self._crashed_jobs
-            if self.crashes_jobs and is_new_job:
+            if problem is None and self.crashes_jobs and is_new_job:
                 self._crashed_jobs.add(context.revision)
-                raise Crashed("before its result was recorded")
-        except BaseException as problem:
-            self._end(attempt, machine, _describe_outcome(problem))
-            raise
-        self._end(attempt, machine, "returned")
+                crash = Crashed("before its result was recorded")
+                self._end(attempt, machine, _describe_outcome(crash))
+                raise crash
+            outcome = "returned" if problem is None else _describe_outcome(problem)
+            self._end(attempt, machine, outcome)
+
+        block = ExitStack()  # `contextmanager` would replace an exception that has frozen fields
+        block.push(end)
+        return block
 
     def _end(self, attempt: Attempt, machine: Machine, outcome: str) -> None:
         attempt.ended_s = self._now()

@@ -46,7 +46,9 @@ def test_a_failed_start_says_why(arguments: dict[str, object]) -> None:
 def test_a_valid_handler_that_is_not_loaded_fails_the_start() -> None:
     """Its jobs would wait forever."""
     with pytest.raises(RuntimeError, match="too many handlers"):
-        LocalCluster(hooks=["tests.worker.typed_jobs"], config="[limits.hooks]\nhandlers_max = 1")
+        LocalCluster(
+            hooks=["tests.conformance.typed_jobs"], config="[limits.hooks]\nhandlers_max = 1"
+        )
 
 
 @tremula.job("dates")

@@ -1,4 +1,4 @@
-"""`Retry` in the Celery guide, in hooks and in loops. test_typed_jobs.py covers the workers."""
+"""`Retry` in the Celery guide, in hooks and in loops. tests/conformance/ covers the workers."""
 
 import importlib.util
 import re

@@ -1,4 +1,7 @@
-"""One job function has the same arguments, context, limits and log wherever it runs."""
+"""A function behaves alike on a node, in `tremula-worker` and in `client.work`.
+
+All tests are in one file, so that they share the processes of each place.
+"""
 
 import subprocess
 import sys
@@ -13,40 +16,112 @@ from uuid import UUID
 import pytest
 
 from tests.cluster.cli_node import running_node
+from tests.conformance import functions
+from tests.conformance import typed_jobs as jobs
+from tests.conformance.cases import CASES, Case
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
-from tests.worker import typed_jobs as jobs
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
-from tremula import Client, JobFailed, Rejected, job, submit
+from tremula import Client, JobFailed, Rejected, job, open_client, submit
 
 ORDER = jobs.Order(UUID(int=7), Decimal("1.10"))
 LONG = "90s"
+APP = "tests.conformance.app"
 
 
 @pytest.fixture(
     scope="module", params=[pytest.param("supervised", marks=pytest.mark.slow), "threads", "node"]
 )
-def address(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def place(request: Any) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def address(place: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A node whose queue `typed` is served in one of the three ways."""
     folder = tmp_path_factory.mktemp("node")
-    if request.param == "node":
-        with running_node(folder, f'[hooks]\nmodules = ["{jobs.__name__}"]\n') as found:
+    if place == "node":
+        with running_node(folder, f'[hooks]\nmodules = ["{APP}"]\n') as found:
             yield found
         return
-    command = SUPERVISED if request.param == "supervised" else ["-m"]
+    command = [*SUPERVISED, "--concurrency=4"] if place == "supervised" else ["-m"]
     with (
         running_node(folder) as found,
-        WorkerProcess(found, folder, *command, jobs.__name__) as worker,
+        WorkerProcess(found, folder, *command, APP) as worker,
     ):
         yield found
         assert worker.stop() == 0
+
+
+@pytest.fixture(scope="module")
+def client(address: str) -> Iterator[Client]:
+    with open_client(address) as opened:
+        opened.submit("typed", "traced").wait(timeout=LONG)  # the functions are then registered
+        yield opened
+
+
+def run_case(client: Client, place: str, case: Case, trace: Path) -> object:
+    """Wait for the end of a case, and return its dead letter, if any."""
+    if case.is_hook and place == "threads":
+        pytest.skip("client.work runs no hooks")
+    result = client.request(*case.start(trace))
+    if not case.is_hook:
+        try:
+            return client.job("typed", result[0]).wait(timeout=LONG)
+        except JobFailed as error:
+            return error
+
+    def has_ended() -> object:
+        with suppress(Rejected):  # the hook is not registered yet
+            return client.hooks.wait(case.name, result, timeout=LONG)
+
+    until_sync(has_ended)
+    return client.group(f"hook.{case.name}").dead_letters(result - 1)
 
 
 def failure_of(handle: Any) -> dict[str, Any]:
     with pytest.raises(JobFailed) as raised:
         handle.wait(timeout=LONG)
     return {**handle.info(), "text": str(raised.value)}
+
+
+@pytest.mark.parametrize("case", CASES, ids=str)
+def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
+    """The function and the middleware leave the expected trace."""
+    trace = tmp_path / "trace"
+    for _ in range(20):
+        dead_letter = run_case(client, place, case, trace)
+        if not case.timed_out_early(trace):
+            break
+    case.check(trace, dead_letter)
+
+
+def test_every_submission_gets_the_decorators_options(client: Client) -> None:
+    """The definition is that of the function that would run it. `using` can still remove one."""
+    effects = [
+        submit("typed", "send.sms", delay="1h"),
+        submit("typed", "send.fax", delay="1h"),
+        submit("typed", "send.sms", delay="1h", tags=["own"]),
+        submit(functions.send_sms.using(delay="1h", tags=None)),
+    ]
+    tags = [each.info()["tags"] for each in client.submit_many(effects)]
+    assert tags == [["sms"], ["any"], ["own"], []]
+    client.schedules.add("post", "@yearly", submit("typed", "post", delay="1h"))
+    client.schedules.run("post")
+    assert client.queue("typed").find(key="ledger", state="scheduled")
+
+
+def test_waiting_jobs_of_a_limited_function_take_no_slots(client: Client, tmp_path: Path) -> None:
+    """They stay in the cluster, and later run in order."""
+    gate = tmp_path / "gate"
+    gated = functions.gated.using(headers={"trace": str(tmp_path / "trace")})
+    handles = client.submit_many([submit(gated, str(gate))] * 20)
+    client.submit(jobs.traced).wait(timeout=LONG)
+    assert [each.info()["state"] for each in handles] == ["running", *["held"] * 19]
+    gate.touch()
+    handles[-1].wait(timeout=LONG)
+    assert {each.info()["state"] for each in handles} == {"completed"}
 
 
 def test_arguments_results_and_logs(client: Client) -> None:
@@ -134,7 +209,7 @@ async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> No
     ):
         calls = [(70_000, False), (1, False), (70_000, True)]
         handles = await client.submit_many([submit(jobs.repeats, *each) for each in calls])
-        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", jobs.__name__):
+        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", APP):
             assert [await each.wait(timeout=LONG) for each in handles] == [None, "x", None]
             for handle in handles[::2]:
                 assert "the result is not kept" in (await handle.info())["log"]
@@ -258,7 +333,7 @@ async def test_the_worker_needs_no_new_node(tmp_path: Path) -> None:
         RealCluster(tmp_path, "a", environment=release) as cluster,
         cluster.client() as client,
     ):
-        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, *SUPERVISED, jobs.__name__):
+        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, *SUPERVISED, APP):
             run = await client.start_workflow(jobs.fulfil, ORDER)
             assert (await run.wait(timeout=LONG)).order == ORDER
 
@@ -296,7 +371,7 @@ def test_defining_and_submitting_imports_no_trio() -> None:
 def test_mypy_checks_arguments_and_results(tmp_path: Path) -> None:
     """With --strict, an ignore comment on a line without that error is an error itself."""
     examples = tmp_path / "examples.py"
-    examples.write_text(Path(__file__).with_name("typing_examples.py").read_text())
+    examples.write_text((ROOT / "tests/worker/typing_examples.py").read_text())
     command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", ROOT / ".mypy_cache/users"]
     done = subprocess.run([*command, examples], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -20,7 +20,6 @@ from tremula import (
     Run,
     WithEffects,
     job,
-    open_client,
     put,
     workflow,
 )
@@ -236,9 +235,3 @@ async def divides(run: Run) -> float:
 @workflow("typed")
 def does_not_await(run: BlockingRun) -> Any:
     return asyncio.sleep(0)
-
-
-if __name__ == "__main__":
-    functions = [each for each in list(globals().values()) if hasattr(each, "using")]
-    with open_client() as client:
-        client.work("typed", functions, concurrency=4)

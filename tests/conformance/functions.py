@@ -1,0 +1,218 @@
+"""The functions of the cases in cases.py. Each appends what it does to a file, its trace."""
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+from uuid import UUID
+
+import trio
+
+from tremula import (
+    BlockingRun,
+    HookContext,
+    JobContext,
+    Run,
+    Snooze,
+    StepFailed,
+    hook,
+    job,
+    workflow,
+)
+
+STARTED: list[str] = []
+
+
+def note(context: Any, line: str) -> None:
+    with Path(context.event.headers["trace"]).open("a") as trace:
+        trace.write(f"{line}\n")
+
+
+def middleware(context: Any) -> Iterator[None]:
+    """app.py registers this, because an import must not change the tests' process."""
+    try:
+        yield
+    except Exception as error:
+        if "trace" in context.event.headers:
+            note(context, f"saw {type(error).__name__}")
+        raise
+
+
+def hang() -> NoReturn:
+    while True:
+        time.sleep(0.02)  # sleep: code that overruns
+
+
+# --- jobs ---
+
+
+@job("typed", "send.*", tags=["any"])
+def send_any(job: JobContext) -> None:
+    note(job, "any")
+
+
+@job("typed", "send.sms", tags=["sms"])
+def send_sms(job: JobContext) -> None:
+    note(job, "sms")
+
+
+@job("typed", key="ledger", max_attempts=8, backoff="0s")
+def post(job: JobContext) -> None:
+    if job.attempt < 8:
+        raise Busy(503)
+    note(job, str(job.key))
+
+
+@dataclass(frozen=True)
+class Busy(Exception):
+    """`contextlib.contextmanager` would replace this with FrozenInstanceError."""
+
+    code: int
+
+
+@job("typed", retry_on=[Busy], backoff="0s")
+def frozen_error(job: JobContext) -> None:
+    if job.attempt == 1:
+        raise Busy(503)
+
+
+@job("typed")
+def after_startup(job: JobContext) -> None:
+    note(job, " ".join(STARTED))
+
+
+def overrun(context: Any) -> None:
+    try:
+        note(context, "began")
+        hang()
+    finally:
+        note(context, "finally")
+
+
+async def overrun_async(context: Any, event: Any) -> None:
+    try:
+        note(context, "began")
+        await event.wait()
+    finally:
+        note(context, "finally")
+
+
+@job("typed", timeout="200ms", max_attempts=1)
+def overruns(job: JobContext) -> None:
+    overrun(job)
+
+
+@job("typed", timeout="200ms", max_attempts=1, loop="trio")
+async def overruns_on_trio(job: JobContext) -> None:
+    await overrun_async(job, trio.Event())
+
+
+@job("typed", timeout="200ms", max_attempts=1, loop="asyncio")
+async def overruns_on_asyncio(job: JobContext) -> None:
+    await overrun_async(job, asyncio.Event())
+
+
+@job("typed", concurrency=1, max_attempts=1)
+def gated(job: JobContext, gate: str) -> None:
+    note(job, "began")
+    while not Path(gate).exists():
+        time.sleep(0.02)  # sleep: polls for the test's signal
+
+
+# --- workflows ---
+
+
+class Bank:
+    """The outside world of a run whose charge overruns."""
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+
+    def charge(self) -> None:
+        self._check_alone()
+        with _CHARGING:
+            hang()
+
+    def refund(self) -> None:
+        self._check_alone()
+        note(self._context, "refund")
+
+    def _check_alone(self) -> None:
+        if _CHARGING.locked():
+            note(self._context, "beside a charge")
+
+
+_CHARGING = threading.Lock()
+_CHARGE: Any = {"timeout": "100ms", "max_attempts": 2, "backoff": "0s"}
+
+
+@workflow("typed")
+def pays(run: BlockingRun) -> None:
+    bank = Bank(run.context)
+    try:
+        run.step("charge", bank.charge, **_CHARGE)
+    except StepFailed:
+        run.step("refund", bank.refund)
+
+
+async def pay(run: Run) -> None:
+    bank = Bank(run.context)
+    try:
+        await run.step("charge", bank.charge, **_CHARGE)
+    except StepFailed:
+        await run.step("refund", bank.refund)
+
+
+pays_on_trio = workflow("typed", name="pays_on_trio", loop="trio")(pay)
+pays_on_asyncio = workflow("typed", name="pays_on_asyncio", loop="asyncio")(pay)
+
+
+@workflow("typed")
+def has_a_fatal_step(run: BlockingRun) -> None:
+    run.step("divide", lambda: 1 / 0, max_attempts=1)
+
+
+# --- hooks ---
+
+
+@dataclass
+class Deposit:
+    id: UUID
+    cents: int
+
+
+@hook("case.credit", start="earliest")
+def credit(context: HookContext, deposit: Deposit) -> None:
+    note(context, f"{deposit.id.int} {context.events[0].content()['cents']}")
+
+
+@hook("case.snoozes", start="earliest", max_attempts=1)
+def snoozes(context: HookContext) -> None:
+    is_first = not Path(context.event.headers["trace"]).read_text()
+    note(context, f"attempt {context.attempt}")
+    if is_first:
+        raise Snooze("1ms")
+
+
+@hook("case.raises", start="earliest", max_attempts=1)
+def raises(context: HookContext) -> None:
+    logging.getLogger("shop").warning("the ledger is %s", "closed")
+    _open_ledger()
+
+
+def _open_ledger() -> None:
+    raise KeyError("ledger")
+
+
+@hook("case.hook_overruns", start="earliest", max_attempts=1, timeout="200ms")
+def hook_overruns(context: HookContext) -> None:
+    overrun(context)
+
+
+@hook("case.hook_is_stuck", start="earliest", max_attempts=1, timeout="200ms")
+def hook_is_stuck(context: HookContext) -> None:
+    threading.Event().wait()
