@@ -12,7 +12,7 @@ import pytest
 
 import tremula
 from tests.cluster.cli_node import running_node
-from tremula.runtime.api.decorators import MARK
+from tremula.runtime.api.marks import MARK
 from tremula.values.units import format_timedeltas, in_ms
 
 ROOT = Path(__file__).parents[1]

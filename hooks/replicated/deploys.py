@@ -30,7 +30,8 @@ CREATE TABLE IF NOT EXISTS hook_former_jobs(
     name TEXT PRIMARY KEY,           -- a handler that finishes these jobs before it reads events
     queue TEXT NOT NULL,
     job TEXT NOT NULL,
-    order_by TEXT NOT NULL
+    order_by TEXT NOT NULL,
+    priority TEXT NOT NULL
 ) STRICT, WITHOUT ROWID;
 """
 
@@ -43,6 +44,7 @@ class JobRoute(NamedTuple):
     queue: str
     job: str
     order_by: str
+    priority: str
 
 
 def renamed_to(connection: apsw.Connection, name: str) -> str | None:
@@ -54,7 +56,7 @@ def renamed_to(connection: apsw.Connection, name: str) -> str | None:
 
 def former_jobs(connection: apsw.Connection, name: str) -> JobRoute | None:
     """Return the route of an earlier policy whose jobs the handler must still finish."""
-    query = "SELECT queue, job, order_by FROM hook_former_jobs WHERE name = ?"
+    query = "SELECT queue, job, order_by, priority FROM hook_former_jobs WHERE name = ?"
     row = connection.execute(query, (name,)).get
     return None if row is None else JobRoute(*row)
 
@@ -127,14 +129,19 @@ def _pass_jobs(apply: Apply, old: Policy, new: Policy) -> None:
     route = former_jobs(apply.connection, old["name"]) or _route_of(old)
     end_former_jobs(apply, old["name"])
     if route is not None and route != _route_of(new):
-        query = "REPLACE INTO hook_former_jobs VALUES(?, ?, ?, ?)"
+        query = "REPLACE INTO hook_former_jobs VALUES(?, ?, ?, ?, ?)"
         apply.connection.execute(query, (new["name"], *route))
 
 
 def _route_of(policy: Policy) -> JobRoute | None:
     if policy.get("execution_mode") != ExecutionMode.JOB:
         return None
-    return JobRoute(str(policy.get("queue")), policy["name"], str(policy.get("order_by")))
+    return JobRoute(
+        queue=str(policy.get("queue")),
+        job=policy["name"],
+        order_by=str(policy.get("order_by")),
+        priority=str(policy.get("job_priority")),
+    )
 
 
 def _pass_groups(apply: Apply, old: Policy, new: Policy) -> None:

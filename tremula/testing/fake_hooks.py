@@ -11,9 +11,10 @@ from tremula.events.decoded import Event
 from tremula.events.topics import Pattern, did_you_mean
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.api.decorators import MARK, Mark, validate_function
+from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.runtime.api.hook_options import HookKeywords
+from tremula.runtime.api.marks import MARK, Mark
 from tremula.runtime.calls.attempt import log_failure
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded

@@ -23,7 +23,7 @@ from typing import Any, Final, Self
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.drivers.engine import now
 from tremula.errors import Closed
-from tremula.runtime.api.decorators import MARK
+from tremula.runtime.api.marks import MARK
 from tremula.runtime.loading.references import OWN_PACKAGES
 from tremula.runtime.queues.starters import starters_of
 from tremula.shadowing import require_full_distribution

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Self
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.api.decorators import MARK
 from tremula.runtime.api.exceptions import (
     GiveUp,
     Refused,
@@ -20,6 +19,7 @@ from tremula.runtime.api.exceptions import (
     Snooze,
     Stopped,
 )
+from tremula.runtime.api.marks import MARK
 from tremula.runtime.calls.alarms import cancel_alarm, watch_alarms
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of

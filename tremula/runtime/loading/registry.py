@@ -7,7 +7,8 @@ from types import ModuleType
 from typing import Any, Protocol
 
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.api.decorators import MARK, Mark, validate_function
+from tremula.runtime.api.decorators import validate_function
+from tremula.runtime.api.marks import MARK, Mark
 from tremula.runtime.calls.payloads import validate_hook
 from tremula.runtime.loading.declarations import marked
 from tremula.runtime.loading.routes import policy_of

@@ -7,7 +7,8 @@ from typing import Any
 
 from tremula.events.topics import did_you_mean
 from tremula.jobs.definition import JobDefinition, Policy, definition_of, is_job
-from tremula.runtime.api.decorators import MARK, JobSettings, validate_function
+from tremula.runtime.api.decorators import JobSettings, validate_function
+from tremula.runtime.api.marks import MARK
 from tremula.runtime.loading.declarations import declares_job, unstacked
 
 

@@ -11,7 +11,7 @@ from tremula.client.group import Group
 from tremula.client.jobs.handle import error_text, log
 from tremula.client.requesting import Requesting
 from tremula.errors import Fenced, TremulaError
-from tremula.runtime.api.decorators import MARK
+from tremula.runtime.api.marks import MARK
 from tremula.workflows.attempt import is_temporary
 
 
