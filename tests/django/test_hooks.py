@@ -41,7 +41,8 @@ async def test_a_dropped_connection_costs_no_attempt(
     ):
 
         async def run(hook: str, sql: str) -> str:
-            return (await client.hooks.wait(hook, await client.publish(f"sql.{hook}", sql))).state
+            revision = await client.publish(f"sql.{hook}", sql)
+            return (await client.hooks.wait(hook, revision, timeout="90s")).state
 
         async def are_deployed() -> bool:
             return len(await client.hooks.list()) == 2

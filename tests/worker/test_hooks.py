@@ -221,3 +221,58 @@ async def test_a_worker_moves_to_another_node(tmp_path: Path, team: Team, fault:
             await until(lambda: len(team.calls) > 1)
             await trio.Path(tmp_path / "wait").touch()
             assert (await client.hooks.wait(team.name, revision, timeout=LONG)).is_done
+
+
+LIMITS = """
+import os, logging
+from tremula import hook, put
+kept = []
+@hook("limits.in", timeout="30s", max_attempts=1, loop="asyncio")
+async def limits(context, what: str):
+    logging.info("got %s", what)
+    await context.client.put(f"pids/{os.getpid()}", what)
+    if what == "leak":
+        kept.append(b"x" * 150_000_000)
+    return [put("big", bytes(1_000_000))] * 7 if what == "big" else None
+"""
+
+
+@pytest.mark.full
+def test_the_limits_of_a_worker_without_jobs(tmp_path: Path, team: Team) -> None:
+    """Huge effects fail alone, a leak replaces the process, and a revoked token ends the worker."""
+    (tmp_path / "app.py").write_text(LIMITS)
+    with running_node(tmp_path) as address:
+        with open_client(address) as anonymous:
+            admin = anonymous.tokens.create("admin", ["admin"])["token"]
+        with open_client(address, options=ClientOptions(token=admin)) as client:
+            grants = ["handlers.manage:limits", "topics.read:limits.in", "keys.write:"]
+            token = client.tokens.create("team", grants)["token"]
+            worker = team.start(address, "--max-memory=150MiB", TREMULA_TOKEN=token)
+            worker.wait_for(HOOKS_READY)
+            team.name = "limits"
+            assert team.handle(client, "big") == "dead_letter"
+            assert team.handle(client, "leak") == "done"
+            worker.wait_for("exceeds --max-memory")
+            assert team.handle(client, "last") == "done"
+            assert "got last" in str(client.hooks.history("limits"))
+            client.tokens.revoke("team")
+            assert worker.process.wait(TIMEOUT_S) == 1
+
+
+@pytest.mark.full
+async def test_a_node_that_stops_repeats_nothing(tmp_path: Path, team: Team) -> None:
+    """It waits for the running call, and the worker continues through another node."""
+    async with RealCluster(tmp_path) as cluster:
+        worker = team.start(cluster.cli_environment()["TREMULA_ENDPOINTS"])
+        await until(lambda: HOOKS_READY in worker.log)
+        node = worker.log.rpartition("through the node ")[2][0]
+        async with cluster.client(*cluster.nodes.keys() - {node}) as client:
+            await client.publish(f"{team.name}.in", "wait", key="k")
+            await until(lambda: team.calls)
+            cluster.nodes[node].send_signal(signal.SIGTERM)
+            await cluster.until_logged(node, "stopping")
+            last = await client.publish(f"{team.name}.in", "last", key="k")
+            await trio.Path(tmp_path / "wait").touch()
+            assert await cluster.nodes[node].wait_for_exit() == 0
+            assert (await client.hooks.wait(team.name, last, timeout=LONG)).is_done
+            assert team.calls == ["wait:1", "last:1"]
