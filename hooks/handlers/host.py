@@ -26,7 +26,7 @@ from tremula.runtime.processes.process_tree import GRACE_S, describe_status
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
-from tremula.runtime.supervisor.job_pool import JobPool
+from tremula.runtime.supervisor.node_job_pool import NodeJobPool
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.tasks.callback_result import CallbackResult
@@ -89,7 +89,7 @@ class Host(Runner, Observer):
     """Runs Python handlers. Start `run` first."""
 
     hooks: HookPool
-    _jobs: JobPool
+    _jobs: NodeJobPool
 
     def __init__(self, code: HostCode, log: Log) -> None:
         self.code = code
@@ -150,7 +150,6 @@ class Host(Runner, Observer):
         limits = self._limits
         for_hooks = ProcessLimits(
             grace_s=limits.host_grace_ms / 1000,
-            shared_max=1,
             alone_max=limits.job_processes_max - 1,
             start_s_min=(limits.host_start_ms_max + limits.host_callbacks_ms_max) / 1000,
             restart_s_first=limits.host_restart_ms_first / 1000,
@@ -160,7 +159,7 @@ class Host(Runner, Observer):
             frame_bytes_max=limits.host_frame_bytes_max,
         )
         self.hooks = HookPool(for_hooks, nursery, self)
-        self._jobs = JobPool(replace(for_hooks, grace_s=GRACE_S), nursery, self)
+        self._jobs = NodeJobPool(replace(for_hooks, grace_s=GRACE_S), nursery, self)
         self._pools = [self.hooks, self._jobs]
 
     async def _keep_loaded(self, starting: trio.TaskStatus[None] | None) -> None:
@@ -223,6 +222,7 @@ class Host(Runner, Observer):
         self._is_wanted.set()
         pool = self._jobs if attempt.is_job and self._limits.job_processes_max else self.hooks
         call = _HostCall(attempt, on_end, pool, self._limits)
+        call.may_share = call.request.route[1] in self.code.sync_workflows
         pool.start(call)
         return call.abandon
 

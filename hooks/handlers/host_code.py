@@ -40,6 +40,7 @@ class HostCode:
     functions: Sequence[RegisteredFunction] = ()
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
+    sync_workflows: Sequence[str] = ()  # their ids; they mostly wait for the cluster
 
     @asynccontextmanager
     async def loaded(self, output: OutputForwarder | None = None) -> AsyncIterator[Template]:
@@ -89,7 +90,7 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files = template.details
+        problems, files, self.sync_workflows = template.details
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]
         self.problems = [

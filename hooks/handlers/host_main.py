@@ -9,6 +9,7 @@ from typing import Any
 
 from hooks.limits import HookLimits
 from tremula.jobs.definition import Policy
+from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext
 from tremula.runtime.api.decorators import LOOP
 from tremula.runtime.calls.context import JobContext
@@ -77,8 +78,13 @@ class _NodeSite(Site):
         sys.path += self._settings["paths"]
         share_with_folders(self._settings["paths"])
         code = load_code(CodeSources(*self._settings["sources"]), on_load=self._role.announce)
-        self.details = code.problems, code.files
         functions = code.registry.functions
+        sync_workflows = [
+            name
+            for name, each in functions.items()
+            if hasattr(each, WORKFLOW) and not is_async(each)
+        ]
+        self.details = code.problems, code.files, sync_workflows
         self._needs_trio_in_main_thread = any(map(_is_bound_to_main_thread, functions.values()))
         return [
             Handler(None, each.handler_id, functions[each.handler_id], Policy(), each.to_wire())

@@ -160,3 +160,20 @@ def test_changes_are_detected_by_stamp_and_confirmed_by_contents(tmp_path: Path)
     assert file_watch.content_digests([str(first)]) == {str(first): None}
     gone = file_watch.stamps([str(first)], None)
     assert gone[str(first)] == file_watch.Stamp()
+
+
+async def test_a_failing_start_up_blocks_no_other_deploy(tmp_path: Path) -> None:
+    """Refusing the reload would not help the module whose callback is failing already."""
+    cluster = FakeCluster()
+    write_module(tmp_path, "first")
+    (tmp_path / "other_team.py").write_text("import tremula\ntremula.on_startup(lambda: 1 / 0)")
+    modules = config({"modules": ["other_team", "reloaded_handlers"]})
+    hooks = runtime(cluster, modules, tmp_path)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(hooks.run)
+        await hooks.serve()
+        write_module(tmp_path, "second")
+        await hooks.reload(modules)
+        order(cluster, "k")
+        await until(lambda: cluster.value("seen/k") == b"second")
+        await hooks.stop()

@@ -30,6 +30,16 @@ def once(job):
     (folder / "begun").touch(exist_ok=False)
     while not (folder / "go").exists(): time.sleep(0.01)  # sleep: polls for the test's file
 """
+MOSTLY_QUICK = """
+import os
+from tremula import job
+record = open(f"{__file__}.begun", "a", buffering=1)
+@job("q")
+def quick(job):
+    record.write(f"{job.id}\\n")
+    if job.id == 20: os._exit(1)
+    if job.id == 40: sum(range(10**15))
+"""
 EXCLUSIVE = """
 import fcntl, os, sqlite3
 from tremula import hook, job, on_startup
@@ -44,9 +54,9 @@ def pid(job): return os.getpid()
 """
 
 
-async def run_job(host: Host, name: str) -> Outcome:
+async def run_job(host: Host, name: str, revision: int = 1) -> Outcome:
     handler = definition(name=name, execution_mode="job", timeout_ms=600_000)
-    delivery = Delivery(write_event(), name, False, is_job=True)
+    delivery = Delivery(write_event(revision), name, False, is_job=True)
     return await host.execute(attempt(handler, deliveries=(delivery,), job_output=lambda *_: None))
 
 
@@ -74,3 +84,24 @@ async def test_code_that_needs_one_process_and_its_main_thread(tmp_path: Path) -
         assert await run_job(host, "pid") == Succeeded(result=str(host.pid))
     assert "BlockingIOError" in str(log.lines)
     assert "jobs share a process" in str(log.lines)
+
+
+async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path) -> None:
+    """They queue in one process, and each runs once even behind a crash or a held GIL."""
+    outcomes: dict[int, Outcome] = {}
+
+    async def note(job_id: int) -> None:
+        outcomes[job_id] = await run_job(host, "quick", job_id)
+
+    files = write(tmp_path, app=MOSTLY_QUICK)
+    async with running(files=files) as host, trio.open_nursery() as nursery:
+        for job_id in range(1, 44):
+            if job_id < 18 or 22 < job_id < 37:
+                await note(job_id)
+            else:
+                nursery.start_soon(note, job_id)
+        await until(lambda: len(outcomes) == 42)
+        nursery.cancel_scope.cancel()
+    assert [job_id for job_id, each in outcomes.items() if each != Succeeded()] == [20]
+    begun = (tmp_path / "app.py.begun").read_text().split()
+    assert len(begun) == len(set(begun))

@@ -44,7 +44,10 @@ def _children(pid: int) -> Iterator[tuple[str, int]]:
         with suppress(FileNotFoundError, ProcessLookupError):
             if int(file.read_text().rpartition(")")[2].split()[1]) == pid:
                 words = (file.parent / "cmdline").read_text(errors="replace").split("\0")
-                yield from ((ROLES[each], int(file.parent.name)) for each in words if each in ROLES)
+                child = int(file.parent.name)
+                for role in (ROLES[each] for each in words if each in ROLES):
+                    # Handlers run below a template and a keeper. The hooks' process is the oldest.
+                    yield min(_children(child), default=(role, child))
 
 
 def _sample(pid: int) -> Sample:

@@ -47,6 +47,7 @@ SUPERVISORS_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The other processes ignore these, which service managers and `pkill` send to all of them."""
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects that a cluster takes
 REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # a batch of events for one attempt
+QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
@@ -73,6 +74,7 @@ class Request(NamedTuple):
     traceparent: str | None = None
     queue: str | None = None  # if it runs a job
     settings: Mapping[str, Any] | None = None  # of a node's built-in handler
+    is_batch: bool = False  # the handler takes batches, even if this one has a single event
     following: Sequence[Follower] = ()  # a series: each runs if the one before it has succeeded
 
     def for_follower(self, follower: Follower, following: Sequence[Follower] = ()) -> Request:
@@ -89,8 +91,6 @@ class Request(NamedTuple):
             following=following,
         )
 
-    is_batch: bool = False  # the handler takes batches, even if this one has a single event
-
 
 class Board(ctypes.Structure):
     """Numbers in shared memory, for what cannot wait until a busy runner uses its socket."""
@@ -100,6 +100,8 @@ class Board(ctypes.Structure):
         ("stopped", ctypes.c_int64),  # that of the last STOP_SIGNAL
         ("overdue", ctypes.c_int64),  # the same, if it was for a timeout
         ("on_loop", ctypes.c_int64),  # the attempt that occupies its event loop now, or 0
+        ("begun", ctypes.c_int64),  # the last attempt that was about to begin
+        ("was_quick", ctypes.c_int64),  # whether the last job was sync, and ended within QUICK_S
         ("stops_read", ctypes.c_int64),  # how many STOP messages the runner has read
     )
 

@@ -107,7 +107,7 @@ class _Runner:
                 return
         for kind, *fields in messages:
             if kind == protocol.RUN:
-                self._begin(*fields)
+                self._accept(*fields)
             elif kind == protocol.START_RUNS:
                 handlers = self._functions.handlers
                 loops.wait("trio", self._site.start_runs(handlers, self._channel.descriptor))
@@ -125,8 +125,15 @@ class _Runner:
         if running is not None:
             running.stop(is_overdue)
 
+    def _accept(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
+        if is_alone and self._threads.is_used:
+            self._threads.submit_to_main(partial(self._begin, call_id, fields, is_alone, start_by))
+        else:
+            self._begin(call_id, fields, is_alone, start_by)
+
     def _begin(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
         """Hot path."""
+        self._board.begun = call_id  # before `start_by` is checked; see `QueueingChild`
         request = Request(*fields)
         series = None
         if request.following:
@@ -148,10 +155,10 @@ class _Runner:
 
     def _dispatch(self, running: Running, function: Function, *, is_alone: bool) -> None:
         is_async = running.request.route in self._functions.async_routes
-        if is_async or (is_alone and not self._threads.is_used):
+        if is_async or is_alone:
             self._call_all(running, function)
         else:
-            self._threads.submit(partial(self._call_all, running, function), is_alone=is_alone)
+            self._threads.submit(partial(self._call_all, running, function))
 
     def _call_all(self, running: Running | None, function: Function) -> None:
         while running is not None:
@@ -221,6 +228,9 @@ class _Runner:
         is_job = running.request.queue is not None
         peak_bytes = 0
         if is_job:
+            if running.began is not None:
+                took_s = time.monotonic() - running.began
+                self._board.was_quick = took_s < protocol.QUICK_S and not running.is_on_loop
             self._cleanup.after_job(context.revision, is_idle=not self._running)
             peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES
         is_dirty = False

@@ -25,14 +25,14 @@ class Threads:
         self._others_idle = 0
         self._is_waking = False
 
-    def submit(self, work: Work, *, is_alone: bool) -> None:
+    def submit(self, work: Work) -> None:
         """Hot path."""
         self.is_used = True
-        if is_alone:
-            self._for_main.put(work)
-        else:
-            self._waiting.append(work)
-            self._wake_one()
+        self._waiting.append(work)
+        self._wake_one()
+
+    def submit_to_main(self, work: Work) -> None:
+        self._for_main.put(work)
 
     def serve_as_main(self) -> None:
         """Lend this thread until `release_main`."""

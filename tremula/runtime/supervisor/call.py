@@ -1,15 +1,12 @@
 """An attempt, as a pool of processes sees it."""
 
 from collections.abc import Callable, Sequence
-from itertools import count
 from math import inf
-from typing import Any, Final
+from typing import Any
 
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import Request
-
-_IDS: Final = count(1)
 
 
 class Call:
@@ -17,8 +14,10 @@ class Call:
 
     job_id: int | None = None
     cancels_task = False  # whether a cancelled job's async function is cancelled at once
+    may_share = False  # it needs no process of its own, even if it is a sync job
     output_max = 4096  # characters that `report` keeps
     # The pool sets these:
+    id = 0  # new and higher in each process
     output = ""
     deadline = inf  # when it is stopped for the request's timeout
     is_stopped = False
@@ -28,7 +27,6 @@ class Call:
 
     def __init__(self, request: Request, on_end: Callable[[Outcome | None], None]) -> None:
         """`on_end` is called once, when the code no longer runs. None means that it was stopped."""
-        self.id = next(_IDS)
         self.request = request
         self.on_end = on_end
 

@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from itertools import count
 from math import inf
 from typing import Any, Final
 
@@ -37,6 +38,7 @@ from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 from tremula.values.units import format_size
 
+_CALL_IDS: Final = count(1)
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
 
@@ -49,7 +51,8 @@ class Fate(Enum):
     SUSPECTED = auto()  # because of it, or of another
     INNOCENT = auto()
     EXPIRED = auto()  # because a lease has ended
-    NOT_STARTED = auto()
+    NOT_STARTED = auto()  # the process has not
+    TAKEN_BACK = auto()  # before it began
 
 
 class Observer:
@@ -137,8 +140,13 @@ class Child:
 
     # --- requests of the pool ---
 
+    def can_queue(self, call: Call) -> bool:
+        """Return whether a call that must run alone may wait for the current one."""
+        return False
+
     def add(self, call: Call) -> None:
         """Run a call as soon as the process is ready. Hot path."""
+        call.id = next(_CALL_IDS)
         self.calls[call.id] = call
         if not (self.is_ready and self.is_shared):
             call.cut()
@@ -250,8 +258,11 @@ class Child:
             self.keeper.set_lease(until)
         self._set_deadline(call)
         call.on_begin()
-        start_by = until + self.keeper.to_monotonic
+        start_by = min(until, self._start_by(call)) + self.keeper.to_monotonic
         self.send(protocol.RUN, call.id, call.request, not self.is_shared, start_by)
+
+    def _start_by(self, call: Call) -> float:
+        return inf
 
     def _set_deadline(self, call: Call) -> None:
         if call.request.timeout_ms is not None:
@@ -304,13 +315,13 @@ class Child:
         else:
             self._end(call, outcome)
 
-    def _end(self, call: Call, outcome: Outcome | None) -> None:
+    def _end(self, call: Call, outcome: Outcome | None, fate: Fate = Fate.RETURNED) -> None:
         del self.calls[call.id]
         self._stopping.pop(call.id, None)
         self._cancelled.discard(call.id)
         if self._is_retired:
             self.retire()
-        self._on_end(self, call, outcome, Fate.RETURNED)
+        self._on_end(self, call, outcome, fate)
 
     def _is_at_fault(self, call: Call) -> bool:
         if call.request.following and call.id not in self._held:
@@ -337,9 +348,9 @@ class Child:
     # --- the runner's socket ---
 
     def send(self, *message: object) -> None:
-        """Send a message without blocking. A shared process gets them in groups. Hot path."""
+        """Send a message without blocking. Several calls get theirs in groups. Hot path."""
         self._output += pack(*message)
-        if not self.is_shared:
+        if not self.is_shared and len(self.calls) <= 1:
             self._flush()
         if self._output:
             self._has_output.set()

@@ -30,6 +30,7 @@ class Pool(ABC):
     """Cancelling the nursery kills its processes."""
 
     isolated_max: int
+    child_class = Child
 
     def __init__(
         self, limits: ProcessLimits, nursery: trio.Nursery, observer: Observer | None = None
@@ -168,13 +169,15 @@ class Pool(ABC):
                 child.retire()
         if fate is Fate.RETURNED or fate is Fate.AT_FAULT:
             call.on_end(outcome)
+        elif fate is Fate.TAKEN_BACK:
+            self.start(call)
         else:
             self._repeat(call, fate)
 
     # --- processes ---
 
     def _fork(self, template: Template) -> Child:
-        child = Child(template, self._limits, self._observer, self._on_end)
+        child = self.child_class(template, self._limits, self._observer, self._on_end)
         self.children.append(child)
         self._nursery.start_soon(self._serve, child, template)
         self._has_work.set()

@@ -83,7 +83,7 @@ async def start_template(
             pass_fds=[theirs.fileno(), *files],
             start_new_session=True,
         )
-        return Template(process, socket.socket(fileno=ours.detach()), settings)
+        return Template(process, ours.dup(), settings)
 
 
 class Template(trio.abc.AsyncResource):
