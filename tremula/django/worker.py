@@ -232,7 +232,8 @@ def program_of(
             for name, policy in each.policies().items()
         ]
 
-    by_queue = {None: workers[0], **{each.job_queue: each for each in workers}}
+    by_queue: dict[str | None, Worker] = {each.job_queue: each for each in workers}
+    by_queue[None] = workers[0]  # for the hooks
     return Program(command, load, lambda queue: by_queue[queue].connection_settings())
 
 

@@ -80,7 +80,8 @@ class HookVersions:
         try:
             await worker.run(self._program.connection_of(None))
         except WorkerError as error:
-            self._on_error(error)
+            if worker is self._current:
+                self._on_error(error)
 
     async def _replace(self, old: HookWorker, new: HookWorker) -> None:
         for name in sorted(old.accepted - new.template.hooks.keys()):

@@ -15,7 +15,14 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.dispatcher import Dispatcher
 from tremula.client.environment import ConnectionSettings
-from tremula.errors import Forbidden, LimitExceeded, Malformed, Unauthorized, UnknownRequest
+from tremula.errors import (
+    ConnectionLost,
+    Forbidden,
+    LimitExceeded,
+    Malformed,
+    Unauthorized,
+    UnknownRequest,
+)
 from tremula.groups.worker_session import Refusal
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.program import WorkerError
@@ -119,7 +126,8 @@ class HookWorker:
         elif isinstance(error, _REFUSING_ERRORS) and not session.attached.is_set():
             self._decide(Refusal(name, "invalid", str(error)) for name in names)
         elif error is not None:
-            log.warning("the hooks have lost their node: %s", error)
+            reason = error.detail if isinstance(error, ConnectionLost) else error
+            log.warning("the hooks have lost their node: %s", reason)
         if error is not None and session.link is not None:
             session.link.session.close(f"trying another endpoint: {error}")
         return session
