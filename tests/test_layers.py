@@ -20,6 +20,7 @@ LAYERS = {
     "cluster": "cli bench gateway features core",
     "cluster.core": "node server access members storage machine raft security config api"
     " metrics net system",
+    "tremula.runtime": "supervisor runner queues loading calls api tasks processes",
 }
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
@@ -57,9 +58,8 @@ IO_MODULES = {
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
     " runtime service session",
-    "hooks/handlers": "cancellation file_runner file_updater host host_main host_process"
-    " inprocess managed_file orphans output_capture shell threads"
-    " asyncio_attempts callbacks",
+    "hooks/handlers": "cancellation file_runner file_updater host host_code host_main"
+    " inprocess managed_file orphans output_capture shell",
     "hooks/jobs": "attempts pool workers",
     "hooks/outgoing": "http_client http_connection",
     "hooks/processes": "command watchdog",
@@ -68,7 +68,7 @@ IO_MODULES = {
     "hooks/workers": "service",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/runtime/api": "context decorators",
-    "tremula/runtime/loading": "loop_choice",
+    "tremula/runtime/loading": "loop_choice saved_code worker_modules",
     "tremula/jobs": "arguments definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
@@ -79,7 +79,7 @@ IO_MODULES = {
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "alarms context deadlines logs tracebacks",
-    "tremula/runtime/tasks": "asyncio_thread callables callback_result signal_handlers",
+    "tremula/runtime/tasks": "asyncio_thread callables callback_result interruption signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
@@ -132,6 +132,7 @@ READS_ENVIRONMENT = (
     "tremula/client/environment.py",
     "tremula/testing/",
     "tremula/runtime/loading/loop_choice.py",
+    "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
     "tremula/runtime/processes/keeper_main.py",
@@ -291,6 +292,9 @@ def _imports_within(package: str) -> dict[str, set[str]]:
         for module in _modules()
         if module.startswith(f"{package}.")
     }
+    if package == "tremula":  # the client lies between the parts of the runtime
+        parts = (module for module in _modules() if module.startswith("tremula.runtime."))
+        child_of |= {module: ".".join(module.split(".")[1:3]) for module in parts}
     graph: dict[str, set[str]] = {child: set() for child in child_of.values()}
     for module, child in child_of.items():
         graph[child] |= {child_of.get(each, child) for each in _dependencies(module)} - {child}
@@ -303,6 +307,8 @@ def test_there_are_no_cycles_between_folders() -> None:
     packages = {name for name, path in _modules().items() if path.name == "__init__.py"}
     for package in sorted(packages):
         graph = _imports_within(package)
+        if package == "tremula":
+            graph["client"].remove("runtime.queues")  # for `client.work`
         if package not in (*PACKAGES, "cluster.core", "cluster.features"):
             graph = {name: graph[name] for name in graph if f"{package}.{name}" in packages}
         TopologicalSorter(graph).prepare()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
@@ -13,6 +12,7 @@ import outcome
 
 from tremula.lazy_imports import trio
 from tremula.runtime.api.exceptions import Stopped
+from tremula.runtime.tasks.interruption import Interruption
 
 T = TypeVar("T")
 
@@ -21,42 +21,12 @@ class StepThread:
     """Runs one function in a thread that is reused, so `Stopped` must not arrive after it."""
 
     def __init__(self, function: Callable[[], Any]) -> None:
-        self._lock = threading.Lock()
-        self._thread_id: int | None = None  # while the function runs
-        self._is_stopped = False
-        self.ended = start_thread(partial(self._run, function))
+        self._interruption = Interruption(Stopped)
+        self.ended = start_thread(partial(self._interruption.run, function))
 
     def stop(self) -> None:
         """Raise `Stopped` in the function, once, as soon as it executes Python code."""
-        with self._lock:
-            if self._thread_id is not None and not self._is_stopped:
-                _raise_in(self._thread_id)
-            self._is_stopped = True
-
-    def _run(self, function: Callable[[], Any]) -> Any:
-        try:
-            if self._set_thread(threading.get_ident()):
-                return function()
-            raise Stopped
-        finally:
-            self._set_thread(None)
-            _receive_pending_stop()
-
-    def _set_thread(self, thread_id: int | None) -> bool:
-        """Return whether the function may still run."""
-        with self._lock:
-            self._thread_id = thread_id
-            return not self._is_stopped
-
-
-def _receive_pending_stop() -> None:
-    """Python raises another thread's exception at the latest when it enters a function."""
-
-
-def _raise_in(thread_id: int) -> None:
-    import ctypes  # slow to import
-
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(Stopped))
+        self._interruption.request()
 
 
 def start_thread(function: Callable[[], T]) -> Future[T]:
