@@ -27,7 +27,7 @@ class ReportedHandler(NamedTuple):
 
 
 def parse(handlers: Any) -> list[ReportedHandler] | Rejection:
-    """Parse a node's list of handlers (see `registrations.register`)."""
+    """Parse a node's list of handlers (see `registering.register`)."""
     if not isinstance(handlers, list | tuple) or len(handlers) > HOOKS_MAX:
         return Rejection("malformed", f"handlers: expected a list of at most {HOOKS_MAX} items")
     reported: dict[str, ReportedHandler] = {}

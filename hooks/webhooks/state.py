@@ -41,7 +41,14 @@ from hooks.limits import (
     WEBHOOK_SECRETS_MAX,
     WEBHOOKS_MAX,
 )
-from hooks.replicated import attempt_log, handler_groups, owners, registrations, switches
+from hooks.replicated import (
+    attempt_log,
+    handler_groups,
+    owners,
+    registering,
+    registrations,
+    switches,
+)
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.replicated.registration_report import is_plain, parse
 from hooks.replicated.registrations import ON_DEMAND, RESIDENT_SQL
@@ -143,7 +150,7 @@ def define(
         own_groups = handler_groups.of_handler(connection, webhook_id)
         used_before[webhook_id] = handler_groups.usage(connection, webhook_id, own_groups)
     was_resident = known is not None and registrations.concerns_residents(connection, webhook_id)
-    _, version, verdict, reason = registrations.register_handler(apply, node, item, own_groups)
+    _, version, verdict, reason = registering.register_handler(apply, node, item, own_groups)
     if verdict == registrations.KEPT:
         return Rejection("definition_conflict", str(reason))
     if item.policy["scope"] != Scope.NODE and (refused := _define_group(apply, item.policy)):

@@ -12,7 +12,7 @@ from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW, Submittable
 from tremula.jobs.options import JobOptions, split_target
 from tremula.jobs.payloads import encode_payload
-from tremula.runtime.api.decorators import MARK
+from tremula.runtime.api.marks import MARK
 from tremula.values import typed_json
 from tremula.values.typed_json.changes import warn_once
 from tremula.workflows.types import Workflow

@@ -10,7 +10,7 @@ import msgpack
 from cluster.core.machine.access.preconditions import Values, dead_letters
 from cluster.core.machine.plugins import MachinePlugin
 from hooks.configuration.definition import group_name
-from hooks.replicated import deploys, handler_groups, registrations, worker_hooks
+from hooks.replicated import deploys, handler_groups, registering, registrations, worker_hooks
 
 
 def _handler_view(connection: apsw.Connection, name: str) -> Values:
@@ -41,8 +41,8 @@ PLUGIN: Final = MachinePlugin(
     ),
     owner_columns=(("worker_hooks", "owner"),),
     internal_effects=("hook.refuse",),
-    on_upgrade=(registrations.migrate,),
-    on_node_removed=(registrations.remove_node,),
+    on_upgrade=(registering.migrate,),
+    on_node_removed=(registering.remove_node,),
     on_members_replaced=(_inherit_groups,),
     views={"handler": _handler_view, "worker_hook": _worker_hook_view},
 )

@@ -6,13 +6,13 @@ from typing import Any
 
 from cluster.core.machine.apply_context import ApplyContext
 from hooks import routing
-from hooks.replicated import registrations, settings
+from hooks.replicated import registering, settings
 from tremula.values.rejection import Rejection
 
 
 def register(apply: ApplyContext, node: Any, handlers: Any) -> list[Any] | Rejection:
     """`hook.register [node, handlers]`."""
-    return apply.reject_non_member(node) or registrations.register(apply, node, handlers)
+    return apply.reject_non_member(node) or registering.register(apply, node, handlers)
 
 
 def change_settings(apply: ApplyContext, values: Any, node: Any = None) -> list[Any] | Rejection:

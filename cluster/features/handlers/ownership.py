@@ -10,7 +10,14 @@ from cluster.core.machine.access.owners import may_replace
 from cluster.core.machine.apply_context import ApplyContext
 from hooks.configuration.definition import group_name
 from hooks.limits import HOOKS_MAX, OWNER_HOOKS_MAX, WORKER_HOOKS_MAX
-from hooks.replicated import deploys, handler_groups, policies, registrations, worker_hooks
+from hooks.replicated import (
+    deploys,
+    handler_groups,
+    policies,
+    registering,
+    registrations,
+    worker_hooks,
+)
 from hooks.replicated.registration_report import ReportedHandler, parse
 from hooks.replicated.worker_hooks import WorkerHook
 from pubsub.group_state.group_tables import load_group
@@ -124,7 +131,7 @@ def _register(apply: ApplyContext, node: str, item: ReportedHandler, *, is_rollb
     """Register a policy, and return whether it is the active one."""
     own_groups = handler_groups.of_handler(apply.connection, item.name)
     used_before = {item.name: handler_groups.usage(apply.connection, item.name, own_groups)}
-    _, _, verdict, _ = registrations.register_handler(
+    _, _, verdict, _ = registering.register_handler(
         apply, node, item, own_groups, is_rollback=is_rollback
     )
     handler_groups.settle(apply, used_before)

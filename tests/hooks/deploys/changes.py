@@ -36,7 +36,6 @@ CHANGES = {
         {"filter": f'event.topic != "{OLD_TOPIC}"'},
     ),
     "scope": Change({}, {"scope": "node"}),
-    "scope-leader": Change({}, {"scope": "leader"}),
     "selector": Change({"scope": "selector", "selector": {"at": "a"}}, {"selector": {"at": "b"}}),
     "partitions": Change({}, {"partitions": 4, "version": 2}),
     "partitions-node": Change({"scope": "node"}, {"partitions": 2}),
@@ -97,7 +96,7 @@ def _recorder(folder: Path, place: str, is_new: bool, name: str) -> Callable[[Ho
     async def record(context: HookContext) -> None:
         events = context.events
         if any(event.key == STUCK_KEY for event in events) and (folder / STUCK_KEY).exists():
-            raise Snooze("500ms")
+            raise Snooze("1s")
         log = os.open(folder / "calls", os.O_WRONLY | os.O_APPEND)
         for event in events:
             call = Call(

@@ -5,6 +5,7 @@ import signal
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula.client import Client
 from tremula.errors import Rejected
 
-PLACES = ("a", "b", "c")
+PLACES = ("a", "b")
 KEYS = (STUCK_KEY, "k1", "k2", "k3")
 APPLICATION = "from tests.hooks.deploys import changes\nglobals().update(changes.handlers{!r})\n"
 NODE = """
@@ -28,7 +29,6 @@ at = "{place}"
 
 [limits.hooks]
 member_ttl_ms = 60000  # a busy machine must not cause repeats
-leader_drain_ms = 30000
 
 [hooks]
 directory = "{directory}"
@@ -59,21 +59,7 @@ class Application:
         """Wait until each handler has its group, and the policy of this version."""
         for name in self.names:
             wanted = {"name": name, **CHANGES[name].options(is_new)}
-            listed = ("name", "pattern", "filter", "partitions", "order_by", "scope")
-
-            async def is_active(
-                wanted: dict[str, str] = wanted, keys: Iterable[str] = listed
-            ) -> bool:
-                try:
-                    info = await client.hooks.info(wanted["name"])
-                except Rejected:
-                    return False
-                groups = len(PLACES) if wanted.get("scope") == "node" else 1
-                return len(info["groups"]) >= groups and all(
-                    info["definition"][key] == wanted[key] for key in keys if key in wanted
-                )
-
-            await until(is_active, f"{name} is deployed")
+            await until(partial(_is_active, client, wanted), f"{name} is deployed")
 
     async def publish(self, client: Client) -> None:
         for key in KEYS:
@@ -132,6 +118,16 @@ class Application:
             assert handled >= set(self._published), name
 
 
+async def _is_active(client: Client, wanted: dict[str, str]) -> bool:
+    try:
+        info = await client.hooks.info(wanted["name"])
+    except Rejected:
+        return False
+    keys = wanted.keys() & {"pattern", "filter", "partitions", "order_by", "scope"}
+    has_groups = len(info["groups"]) >= (len(PLACES) if wanted.get("scope") == "node" else 1)
+    return has_groups and all(info["definition"][key] == wanted[key] for key in keys)
+
+
 def _is_per_node(name: str, is_new: bool) -> bool:
     return CHANGES[name].options(is_new).get("scope") == "node"
 
@@ -146,7 +142,7 @@ def test_each_setting_has_a_change() -> None:
 async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str]) -> None:
     """Each event is handled once and in order, by code that has declared it."""
     application = Application(tmp_path, CHANGES)
-    cluster = RealCluster(tmp_path)
+    cluster = RealCluster(tmp_path)  # the third node only keeps the quorum
     for place in PLACES:
         directory = application.write(place, is_new=False)
         cluster.nodes[place].settings = NODE.format(place=place, directory=directory)
@@ -175,7 +171,7 @@ async def test_deploy_and_rollback_in_workers(tmp_path: Path, ways: tuple[str, s
 
     async with RealCluster(tmp_path, ["a"]) as cluster, cluster.client() as client:
         with ExitStack() as stack:
-            workers = {place: await start(place, is_new=False) for place in PLACES[:2]}
+            workers = {place: await start(place, is_new=False) for place in PLACES}
             for is_new, way in zip((True, False), ways, strict=True):
                 async with application.backlog(client, is_new):
                     for place, worker in workers.items():

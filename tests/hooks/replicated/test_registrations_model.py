@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.configuration.definition import group_name
-from hooks.replicated import handler_groups, registrations
+from hooks.replicated import handler_groups, registering, registrations
 from pubsub import groups
 from pubsub.group_state import group_settings
 from tests.cluster.entries import Driver
@@ -227,13 +227,13 @@ def nothing(*arguments: Any) -> None:
 # Planted bugs: the module, the function, its replacement, and a script that exposes the bug.
 MUTANTS: dict[str, tuple[Any, str, Callable[..., Any], list[tuple[Any, ...]]]] = {
     "a version is needed": (
-        registrations,
+        registering,
         "_replacement_problem",
         lambda connection, row, policy, own: policy["version"] <= row.version or None,
         [("register", "a", {"one": Policy(1, "x")}), ("register", "b", {"one": Policy(1, "y")})],
     ),
     "the last one wins": (
-        registrations,
+        registering,
         "_replacement_problem",
         nothing,
         [("register", "a", {"one": Policy(2, "x")}), ("register", "b", {"one": Policy(1, "y")})],
@@ -249,7 +249,7 @@ MUTANTS: dict[str, tuple[Any, str, Callable[..., Any], list[tuple[Any, ...]]]] =
         ],
     ),
     "a removed member keeps its word": (
-        registrations,
+        registering,
         "_remove_unreported",
         nothing,
         [("register", "a", {"one": Policy(1, "x")}), ("leave", "a")],
@@ -266,7 +266,7 @@ MUTANTS: dict[str, tuple[Any, str, Callable[..., Any], list[tuple[Any, ...]]]] =
     ),
     "only groups that are there are paused": (
         handler_groups,
-        "_is_disabled",
+        "is_disabled",
         nothing,
         [
             ("register", "a", {"one": Policy(1, "x")}),

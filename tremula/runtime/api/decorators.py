@@ -31,9 +31,7 @@ from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
 from tremula.runtime.api.hook_options import HookKeywords, Scope
-from tremula.runtime.api.marks import MARK as MARK
-from tremula.runtime.api.marks import Mark as Mark
-from tremula.runtime.api.marks import set_mark, with_attributes
+from tremula.runtime.api.marks import Mark, set_mark, with_attributes
 from tremula.runtime.tasks.callables import is_async, validate_callable
 from tremula.values.units import format_timedeltas
 
