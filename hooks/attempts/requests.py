@@ -20,7 +20,6 @@ def request_of(attempt: Attempt) -> Request:
     else:
         route = None, PythonSettings.of(handler.settings).handler_id
         settings = None
-    following = () if attempt.series is None else attempt.series.following
     return Request(
         route=route,
         handler=handler.name,
@@ -33,6 +32,6 @@ def request_of(attempt: Attempt) -> Request:
         traceparent=attempt.traceparent,
         queue=handler.queue if attempt.is_job else None,
         settings=settings,
-        following=[(delivery.to_wire(), token, repeats) for delivery, token, repeats in following],
+        following=() if attempt.series is None else attempt.series.following,
         is_batch=handler.batch_max > 1,
     )

@@ -49,10 +49,10 @@ class Workload(NamedTuple):
 
 
 WORKLOADS = {
-    "empty": Workload("empty", 20_000, 1.5),
-    "empty, async": Workload("awaited", 20_000, 1.5),
-    "returned put": Workload("write", 10_000, 1.4),
-    "ten handlers": Workload("ten", 3_000, 2),
+    "empty": Workload("empty", 40_000, 1.5),
+    "empty, async": Workload("awaited", 40_000, 1.5),
+    "returned put": Workload("write", 16_000, 1.4),
+    "ten handlers": Workload("ten", 5_000, 2),
     "one key": Workload("empty", 5_000, 4, keys=1),
 }
 WORKER_TARGET = 0.7
@@ -111,7 +111,7 @@ async def warm_up(client: TrioClient) -> None:
 
     await until(has_handlers)
     for workload in WORKLOADS.values():
-        await handling_rate(client, workload._replace(events=3 * BATCH))
+        await handling_rate(client, workload._replace(events=10 * BATCH))
 
 
 async def measure(folder: Path, rounds: int, only: str) -> None:
@@ -143,7 +143,7 @@ async def measure(folder: Path, rounds: int, only: str) -> None:
             print(f"median batch of 128: {label} {await median_batch(client):.0f}", flush=True)
 
 
-def main(rounds: int = 5, only: str = "") -> None:
+def main(rounds: int = 4, only: str = "") -> None:
     with scratch_folder("hooks-") as folder:
         trio.run(measure, folder, rounds, only)
 

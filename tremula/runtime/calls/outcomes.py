@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
+from functools import lru_cache
 from typing import Any, Final
 
 from tremula.effects import Effect
@@ -120,7 +121,7 @@ def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> obje
 def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
     """Reverse `outcome_to_wire`. Raises TypeError or ValueError. Hot path."""
     if type(wire) is int and 0 <= wire < _TOOK_US_MAX:
-        return Succeeded(output=output, took_us=wire)
+        return Succeeded(output=output, took_us=wire) if output else _done_in(wire)
     match wire:
         case []:
             return Succeeded(output=output) if output else DONE
@@ -137,6 +138,11 @@ def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
         case None:
             return None
     raise ValueError("expected the outcome of an attempt")
+
+
+@lru_cache(1024)  # a frozen dataclass is slow to build
+def _done_in(took_us: int) -> Succeeded:
+    return Succeeded(took_us=took_us)
 
 
 def _effect_from_wire(wire: Any) -> Effect:

@@ -15,15 +15,15 @@ class Channel:
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self._pid = os.getpid()
+        self.is_in_fork = False
+        os.register_at_fork(after_in_child=self._note_fork)
         self._reader = FrameReader(protocol.REQUEST_BYTES_MAX)
         self._lock = threading.RLock()  # a signal handler may log
         self._pending: SimpleQueue[bytes] = SimpleQueue()
         self._has_writer = threading.Lock()  # acquired once
 
-    @property
-    def is_in_fork(self) -> bool:
-        return os.getpid() != self._pid
+    def _note_fork(self) -> None:
+        self.is_in_fork = True
 
     def receive(self) -> list[tuple[Any, ...]]:
         """Wait for messages. Return none if the supervisor is gone."""

@@ -77,20 +77,6 @@ class Request(NamedTuple):
     is_batch: bool = False  # the handler takes batches, even if this one has a single event
     following: Sequence[Follower] = ()  # a series: each runs if the one before it has succeeded
 
-    def for_follower(self, follower: Follower, following: Sequence[Follower] = ()) -> Request:
-        """Return the request for a later attempt of its series. Hot path."""
-        delivery, token, _ = follower
-        return Request(
-            route=self.route,
-            handler=self.handler,
-            deliveries=(delivery,),
-            attempt=1,
-            token=token,
-            cluster=self.cluster,
-            timeout_ms=self.timeout_ms,
-            following=following,
-        )
-
 
 class Board(ctypes.Structure):
     """Numbers in shared memory, for what cannot wait until a busy runner uses its socket."""

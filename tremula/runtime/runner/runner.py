@@ -190,11 +190,20 @@ class _Runner:
         attempt: Awaitable[Outcome],
         variables: Context,
     ) -> None:
-        outcome = await running.await_on(loop, attempt, variables)
-        if self._channel.is_in_fork:  # it has returned from the function
-            os._exit(0)
-        if follower := self._end(running, outcome):
-            self._dispatch(follower, function, is_alone=False)
+        """Await an attempt. On trio, the rest of its series needs no further tasks. Hot path."""
+        shares_task = loop == "trio" and running.request.route in self._functions.async_routes
+        while True:
+            outcome = await running.await_on(loop, attempt, variables)
+            if self._channel.is_in_fork:  # it has returned from the function
+                os._exit(0)
+            follower = self._end(running, outcome)
+            if follower is None:
+                return None
+            if not shares_task:
+                return self._dispatch(follower, function, is_alone=False)
+            running = follower
+            attempt = call_async(function, running.context, running.is_overdue)
+            variables = self._variables.copy()
 
     def _advance(self, running: Running, success: Succeeded, took_us: int) -> Running | None:
         """Return the next attempt of a series, if there is one and it may start. Hot path."""
@@ -202,11 +211,10 @@ class _Runner:
         if series is None or self._site.finish(running.context, success) is not success:
             return None
         with series.lock:
-            follower = series.advance(success, took_us)
-            if follower is None:
+            if not series.advance(success, took_us):
                 return None
             del running.context
-            return self._add(running.id, running.request.for_follower(follower), series)
+            return self._add(running.id, running.request, series)
 
     def _end(self, running: Running, outcome: Outcome | None) -> Running | None:
         """Report an outcome, and return the next attempt of its series, if any. Hot path."""

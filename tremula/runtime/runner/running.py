@@ -41,6 +41,7 @@ class Running:
     was_stopped = False
     is_on_loop = False
     began: float | None = None  # when its function was called
+    _deadline = Deadline(inf, time.monotonic)  # until then
     _was_cancelled = False
     _is_overdue = False
     _must_cancel_task = False
@@ -62,8 +63,8 @@ class Running:
         self.series = series
         self._channel = channel
         self._board = board
-        self._deadline = Deadline(request.timeout_ms or inf, time.monotonic)
-        deliveries = tuple(map(Delivery.from_wire, request.deliveries))
+        current = series or request
+        deliveries = tuple(map(Delivery.from_wire, current.deliveries))
         newest = deliveries[-1]
         cluster_id, ancestors = request.cluster
         self.span = site.start_span(request, newest.event)
@@ -71,7 +72,7 @@ class Running:
             deliveries=deliveries,
             handler=request.handler,
             attempt=request.attempt,
-            fencing_token=request.token,
+            fencing_token=current.token,
             cluster_id=ClusterId.of(cluster_id, ancestors) if ancestors else cluster_id,
             log=site.log(request, newest.event, self) or self,
             coalesced=request.coalesced,
@@ -139,6 +140,7 @@ class Running:
     def _note_begin(self) -> None:
         if self.began is None:  # otherwise a sync function has returned an awaitable
             self.began = time.monotonic()
+            self._deadline = Deadline(self.request.timeout_ms or inf, time.monotonic)
             if self.series is not None:
                 self.series.began = self.began
 

@@ -13,7 +13,7 @@ from tremula.runtime.calls.series import SERIES_AGE_MS_MAX, SERIES_BYTES_MAX, SE
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
-from tremula.runtime.runner.protocol import Follower, Request
+from tremula.runtime.runner.protocol import Request
 
 _CHECK_INTERVAL_S: Final = SERIES_MS_MAX / 2000
 
@@ -32,6 +32,8 @@ class Series:
         self.lock = threading.RLock()  # hold it from `advance` until the next attempt can be found
         self.began: float | None = None  # when the current attempt did
         self.is_open = True
+        self.deliveries = request.deliveries  # of the current attempt
+        self.token = request.token
         self._id = call_id
         self._following = deque(request.following)
         self._channel = channel
@@ -41,28 +43,28 @@ class Series:
         self._packer = msgpack.Packer()
         self._unsent: list[bytes] = []
 
-    def advance(self, success: Succeeded, took_us: int) -> Follower | None:
-        """Record a success, and return the next event. Hot path.
+    def advance(self, success: Succeeded, took_us: int) -> bool:
+        """Record a success, and make the next event the current one. Hot path.
 
-        Return None if the series must end with that success.
+        Return False if the series must end with that success.
         """
         self.began = None
         self._left_s -= took_us / 1e6
         if not self._following or self._left_s <= 0 or time.monotonic() >= self._start_by:
-            return None
+            return False
         try:
             packed = self._packer.pack(outcome_to_wire(success, took_us))
         except (TypeError, ValueError, OverflowError, RecursionError):
-            return None  # as the last outcome, it is reported as a failure
+            return False  # as the last outcome, it is reported as a failure
         self._left_bytes -= len(packed)
         if self._left_bytes < 0:
-            return None
+            return False
         self._unsent.append(packed)
-        follower = self._following.popleft()
-        _, _, repeats_key = follower
+        delivery, self.token, repeats_key = self._following.popleft()
+        self.deliveries = (delivery,)
         if repeats_key:  # a crash must not take a key back to an earlier event
             self.flush()
-        return follower
+        return True
 
     def flush(self) -> None:
         """Send the successes, so that the supervisor knows which attempt is the current one."""

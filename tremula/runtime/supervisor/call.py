@@ -43,7 +43,10 @@ class Call:
     def advance(self, successes: Sequence[Any]) -> None:
         """Attempts of its series have succeeded. It now stands for the one after them."""
         following, count = self.request.following, len(successes)
-        self.request = self.request.for_follower(following[count - 1], following[count:])
+        delivery, token, _ = following[count - 1]
+        self.request = self.request._replace(
+            deliveries=[delivery], token=token, following=following[count:]
+        )
         self.on_advance(successes)
         self.output = ""
 
