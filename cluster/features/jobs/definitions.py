@@ -12,6 +12,7 @@ from cluster.core.machine.access.owners import may_replace
 from cluster.core.machine.apply_context import ApplyContext
 from pubsub.consumer_groups.competing import is_member
 from pubsub.group_state import job_definitions
+from pubsub.jobs import backfill
 from pubsub.jobs.changes import queue_by_name
 from tremula.events.event import expand_meta
 from tremula.events.topics import patterns_overlap, validate_pattern
@@ -62,6 +63,7 @@ def define(
         options={name: each for name, each in options.items() if name not in refused},
         limits={each["name"]: each.get("concurrency") for each in functions},
     )
+    backfill.advance(apply)  # so that a small backlog need not wait for the timer
     return {
         name: other
         for name, other in refused.items()
