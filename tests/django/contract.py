@@ -251,7 +251,11 @@ def test_a_task_submitted_by_name_has_its_limits(
         (submit(queue, stall, b""), "300ms", 2),
         (submit(queue, stall, b"", timeout="400ms", max_attempts=3), "400ms", 3),
     ]
-    with worker("a", "--backend=limited", *mode):
+    name = "tests.django.project.reports.report"
+    tagged = submit(queue, name, {"args": [len(mode)]})
+    with worker("a", "--backend=limited", "--task=*", f"--task={name}", *mode):
+        tagged.wait(timeout="90s")
+        assert tagged.info()["tags"] == ["report"]
         for job, limit, attempts in expected:
             with pytest.raises(JobFailed, match=f"no end after {limit}"):
                 job.wait(timeout="90s")

@@ -16,16 +16,20 @@ from tremula.runtime.calls.logs import log
 
 
 def import_task_modules(allowed: Collection[str]) -> None:
-    """Import the `tasks` module of each installed app, unless `allowed` excludes all its tasks."""
+    """Import the tasks that `allowed` names, and each app's `tasks` module that it may include."""
     prefixes = [re.split(r"[*?[]", pattern)[0] for pattern in allowed or ["*"]]
+    modules = []
     for app in apps.get_app_configs():
         module = f"{app.name}.tasks"
         is_needed = any(module.startswith(each) or each.startswith(module) for each in prefixes)
         if is_needed and module_has_submodule(app.module, "tasks"):
-            try:
-                import_module(module)
-            except (Exception, SystemExit) as error:  # it may be meant for other workers
-                log.warning("cannot import %s: %r", module, error)
+            modules.append(module)
+    modules += sorted(path.rpartition(".")[0] for path in allowed if path in prefixes)
+    for module in dict.fromkeys(modules):
+        try:
+            import_module(module)
+        except (Exception, SystemExit) as error:  # it may be meant for other workers
+            log.warning("cannot import %s: %r", module, error)
 
 
 def load_task(path: str, allowed: Collection[str] = ()) -> Any:

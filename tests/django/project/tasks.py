@@ -1,8 +1,8 @@
 """The tasks of the test project."""
 
 import asyncio
-import itertools
 import sys
+import time
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -19,8 +19,6 @@ if django.VERSION < (6,):
 else:
     from django.tasks import task
 
-_positions = itertools.count()
-
 
 @task
 def echo(*args: object, **kwargs: object) -> object:
@@ -34,7 +32,7 @@ def only_in_b(*args: object) -> None:
 
 @task
 def position() -> int:
-    return next(_positions)
+    return time.monotonic_ns()  # the tasks may run in different processes
 
 
 @task
