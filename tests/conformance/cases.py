@@ -31,9 +31,9 @@ class Case(NamedTuple):
             return publish(f"case.{self.name}", self.payload or b"", headers=headers)
         return submit("typed", self.name, self.payload, headers=headers)
 
-    def timed_out_early(self, trace: Path) -> bool:
-        """On a busy machine, a time limit can end before the function begins."""
-        return "began" in self.trace and "began" not in trace.read_text()
+    def was_cut_short(self, trace: Path) -> bool:
+        """On a busy machine, a function may miss its time limit's start or its grace period."""
+        return self.trace == OVERRAN and len(trace.read_text().splitlines()) < len(OVERRAN)
 
     def check(self, trace: Path, dead_letter: object) -> None:
         lines = trace.read_text().splitlines()

@@ -55,7 +55,7 @@ def send_any(job: JobContext) -> None:
     note(job, "any")
 
 
-@job("typed", "send.sms", tags=["sms"])
+@job("typed", "send.sms", tags=["sms"], priority="high")
 def send_sms(job: JobContext) -> None:
     note(job, "sms")
 

@@ -15,6 +15,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.cluster.cli_node import run as run_command
 from tests.cluster.cli_node import running_node
 from tests.conformance import functions
 from tests.conformance import typed_jobs as jobs
@@ -24,6 +25,7 @@ from tests.real.processes import RealCluster
 from tests.waiting import until_sync
 from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
 from tremula import Client, JobFailed, Rejected, job, open_client, submit
+from tremula.outbox import rows
 
 ORDER = jobs.Order(UUID(int=7), Decimal("1.10"))
 LONG = "90s"
@@ -92,12 +94,12 @@ def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
     trace = tmp_path / "trace"
     for _ in range(20):
         dead_letter = run_case(client, place, case, trace)
-        if not case.timed_out_early(trace):
+        if not case.was_cut_short(trace):
             break
     case.check(trace, dead_letter)
 
 
-def test_every_submission_gets_the_decorators_options(client: Client) -> None:
+def test_every_submission_gets_the_decorators_options(address: str, client: Client) -> None:
     """The definition is that of the function that would run it. `using` can still remove one."""
     effects = [
         submit("typed", "send.sms", delay="1h"),
@@ -107,9 +109,43 @@ def test_every_submission_gets_the_decorators_options(client: Client) -> None:
     ]
     tags = [each.info()["tags"] for each in client.submit_many(effects)]
     assert tags == [["sms"], ["any"], ["own"], []]
+    name, *arguments = rows.decode(rows.encode(effects[-1]))
+    assert client.job("typed", client.request(name, arguments)[0]).info()["tags"] == []
+    command = ["job", "submit", "typed", "send.sms", "--delay=1h"]
+    printed = run_command(*command, environment={"TREMULA_ENDPOINTS": address}).out
+    info = client.job("typed", int(printed.split()[-1])).info()
+    assert (info["tags"], info["priority"]) == (["sms"], "high")
+    listed = run_command(
+        "queue", "definitions", "typed", environment={"TREMULA_ENDPOINTS": address}
+    )
+    assert "key=ledger" in listed.out
     client.schedules.add("post", "@yearly", submit("typed", "post", delay="1h"))
     client.schedules.run("post")
     assert client.queue("typed").find(key="ledger", state="scheduled")
+
+
+def test_a_hooks_dead_letter_has_its_log_and_traceback(
+    client: Client, place: str, tmp_path: Path
+) -> None:
+    """The traceback reaches the function that raised."""
+    (letter,) = run_case(client, place, Case("raises", [], is_hook=True), tmp_path / "trace")
+    (failure,) = client.request("dlq.show", ["hook.raises", letter["revision"]])["failures"]
+    assert "the ledger is closed" in failure["log"]
+    assert "in _open_ledger" in failure["error"]
+
+
+@pytest.mark.slow
+def test_a_stuck_hook_repeats_no_job(client: Client, place: str, tmp_path: Path) -> None:
+    """Its process is killed while a job with one attempt runs."""
+    trace, gate = tmp_path / "job", tmp_path / "gate"
+    handle = client.submit(functions.gated.using(headers={"trace": str(trace)}), str(gate))
+    until_sync(trace.exists)
+    try:
+        assert run_case(client, place, Case("hook_is_stuck", [], is_hook=True), tmp_path / "hook")
+    finally:
+        gate.touch()
+        handle.wait(timeout=LONG)
+    assert trace.read_text() == "began\n"
 
 
 def test_waiting_jobs_of_a_limited_function_take_no_slots(client: Client, tmp_path: Path) -> None:

@@ -54,6 +54,12 @@ def a_unique_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(submitting, "_find_duplicate", remember)
 
 
+def a_handler_ignores_its_concurrency(patch: pytest.MonkeyPatch) -> None:
+    """The node neither registers the limit nor enforces it."""
+    patch.setattr("hooks.jobs.pool.PREFETCHED_FROM", 0)
+    edit("unlimited", JobAttempts.run, "free[handler.name]", "trio.Lock()")(patch)
+
+
 def a_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     """The end of a job does not release the next job with its key."""
     patch.setattr(Queue, "release_keys", lambda self, order_key, limit_key: None)
@@ -272,11 +278,7 @@ JOB_MUTANTS = [
              ">= settings", "> settings"),
         "the dead letters of", pinned=REDELIVERIES,
     ),
-    Mutant(
-        edit("a_handler_ignores_its_concurrency", JobAttempts.run,
-             "free[handler.name]", "trio.Lock()"),
-        "jobs at a time", pinned=HANDLERS,
-    ),
+    Mutant(a_handler_ignores_its_concurrency, "jobs at a time", pinned=HANDLERS),
     Mutant(
         edit("a_reload_doubles_the_concurrency", Workers.__init__,
              "if predecessor else", "if False else"),
