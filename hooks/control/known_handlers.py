@@ -52,8 +52,13 @@ class KnownHandler:
 
     @property
     def is_removed(self) -> bool:
-        """Whether no node has its code any more."""
+        """Whether no node has its code any more, or it was renamed."""
         return self.registration is not None and bool(self.registration.removed)
+
+    @property
+    def renamed_to(self) -> str | None:
+        """The handler that has taken over its position, if any."""
+        return None if self.registration is None else self.registration.renamed_to
 
     @property
     def groups_in_use(self) -> list[str]:

@@ -205,6 +205,7 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
         "disabled_reason": None if registration is None else registration.disabled_reason,
         "registered": registration is not None,
         "removed": handler.is_removed,
+        **({"renamed_to": handler.renamed_to} if handler.renamed_to else {}),
         "on_demand": handler.is_on_demand,
         "members": len(members),
         "nodes": sorted(nodes),  # as in earlier releases

@@ -48,10 +48,8 @@ class Predecessors:
                 except (ValueError, TypeError, KeyError):
                     continue  # registered by a newer release, so its events are unknown here
         for name, registration in active.registered.items():
-            if registration.renamed_to is not None:
-                self._definitions.pop(name, None)
-                if successor := self._definitions.get(registration.renamed_to):
-                    self._definitions[name] = successor
+            if successor := self._definitions.get(registration.renamed_to or ""):
+                self._definitions[name] = successor
         after = {name: definition.after for name, definition in self._definitions.items()}
         self._circular = frozenset(circular(after))
         awaited = {name for names in after.values() for name in names}

@@ -81,7 +81,7 @@ class Registration:
     policy: Mapping[str, Any]  # the active one
     enabled: bool
     disabled_reason: str | None
-    removed: bool  # no node has it any more
+    removed: bool  # no node has it any more, or it was renamed
     revision: int  # the event that activated the policy
     nodes: Mapping[str, NodeReport]  # the nodes that have it, by name
     is_on_demand: bool = False  # see ON_DEMAND
@@ -140,17 +140,18 @@ def load(
             "SELECT node, policy, problem FROM hook_nodes WHERE name = ? ORDER BY node", (row.name,)
         )
         policy = msgpack.unpackb(row.policy)
+        renamed_to = deploys.renamed_to(connection, row.name)
         found[row.name] = Registration(
             name=row.name,
             version=row.version,
             policy=policy,
             enabled=bool(row.enabled),
             disabled_reason=row.disabled_reason,
-            removed=bool(row.removed),
+            removed=bool(row.removed) or renamed_to is not None,
             revision=row.revision,
             is_on_demand=row.scope == ON_DEMAND,
             worker_hook=worker_hooks.find(connection, row.name),
-            renamed_to=deploys.renamed_to(connection, row.name),
+            renamed_to=renamed_to,
             former_jobs=deploys.former_jobs(connection, row.name),
             nodes={
                 node: NodeReport(

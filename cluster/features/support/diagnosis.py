@@ -228,6 +228,9 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
         if row["problem"]:
             remedy = f"cluster hook info {name}"
             yield Finding("handlers", "problem", f"{name}: {row['problem']}", remedy)
+        elif "renamed_to" in row:
+            remedy = f"Once you will not go back to this name: cluster hook forget {name}"
+            yield Finding("handlers", "warning", f"{name}: replaced by {row['renamed_to']}", remedy)
         elif row["state"] == "removed":
             remedy = f"Let a node have it again, or: cluster hook forget {name}"
             yield Finding("handlers", "warning", f"{name}: no node has it any more", remedy)

@@ -59,7 +59,7 @@ class Application:
         """Wait until each handler has its group, and the policy of this version."""
         for name in self.names:
             wanted = {"name": name, **CHANGES[name].options(is_new)}
-            await until(partial(_is_active, client, wanted), f"{name} is deployed")
+            assert await until(partial(_is_active, client, wanted), f"{name} is deployed")
 
     async def publish(self, client: Client) -> None:
         for key in KEYS:
@@ -74,6 +74,9 @@ class Application:
         await self.publish(client)
         yield
         await self.until_active(client, is_new)
+        replaced = await client.hooks.info("name" if is_new else "name-2")
+        assert replaced["state"] == "removed"
+        assert replaced["renamed_to"] == ("name-2" if is_new else "name")
         own = await client.publish(NEW_TOPIC if is_new else OLD_TOPIC, b"", key=KEYS[-1])
         await self.publish(client)
         (self.folder / STUCK_KEY).unlink()
@@ -125,7 +128,11 @@ async def _is_active(client: Client, wanted: dict[str, str]) -> bool:
         return False
     keys = wanted.keys() & {"pattern", "filter", "partitions", "order_by", "scope"}
     has_groups = len(info["groups"]) >= (len(PLACES) if wanted.get("scope") == "node" else 1)
-    return has_groups and all(info["definition"][key] == wanted[key] for key in keys)
+    return (
+        has_groups
+        and not info["removed"]
+        and all(info["definition"][key] == wanted[key] for key in keys)
+    )
 
 
 def _is_per_node(name: str, is_new: bool) -> bool:
