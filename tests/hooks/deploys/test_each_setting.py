@@ -3,7 +3,7 @@
 import json
 import signal
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -59,7 +59,8 @@ class Application:
         """Wait until each handler has its group, and the policy of this version."""
         for name in self.names:
             wanted = {"name": name, **CHANGES[name].options(is_new)}
-            assert await until(partial(_is_active, client, wanted), f"{name} is deployed")
+            is_active: Callable[[], object] = partial(_is_active, client, wanted)
+            await until(is_active, f"{name} is deployed")
 
     async def publish(self, client: Client) -> None:
         for key in KEYS:

@@ -33,7 +33,7 @@ class _HandlerFields(TypedDict):
     dead_letters_ever: Annotated[int, Doc("All dead letters so far, including removed ones.")]
     dead_letters_held: Annotated[int, Doc("The dead letters that are stored now.")]
     problem: str | None
-    renamed_to: NotRequired[str]  # the handler that has taken over its position
+    renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]
     owner: NotRequired[Annotated[str, Doc("If workers run it: their principal.")]]
     workers: NotRequired[Annotated[list[str], Doc("Those that run it now, as `NODE/WORKER`.")]]
     key_prefixes: NotRequired[Annotated[list[str], Doc("If any, it gets only these keys.")]]
