@@ -11,6 +11,7 @@ from tests.databases import Postgres
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tests.worker.processes import WorkerProcess
+from tremula import publish
 
 pytestmark = pytest.mark.skipif(Postgres.find() is None, reason="Postgres is not installed")
 MODULE = "tests.django.project.receivers"
@@ -57,6 +58,9 @@ async def test_a_dropped_connection_costs_no_attempt(
                 stack.enter_context(WorkerProcess(address, tmp_path, *command, **variables))
             await until(are_deployed)
             assert await run("blocking", "BEGIN") == "dead_letter"
+            burst = [publish("sql.blocking", "SELECT 1", key=str(key)) for key in range(20)]
+            for revision in await client.publish_all(burst):  # threads connect concurrently
+                assert (await client.hooks.wait("blocking", revision, timeout="90s")).is_done
             for hook in ("blocking", "awaited"):
                 assert await run(hook, "SELECT 1") == "done"
                 with psycopg.connect(database) as connection:

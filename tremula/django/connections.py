@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache
 from typing import Any, ParamSpec, TypeVar
 
@@ -12,9 +12,11 @@ from django.conf import settings
 from django.db.transaction import TransactionManagementError
 
 from tremula.outbox.transactions import commits_immediately
+from tremula.private_names.of_asyncio import default_executor_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Around = Callable[[], AbstractContextManager[None]]
 
 
 @contextmanager
@@ -32,8 +34,7 @@ def no_open_transaction() -> Iterator[None]:
     try:
         yield
     finally:
-        used = db.connections.all(initialized_only=True) if settings.configured else []
-        abandoned = list(filter(_has_transaction, used))
+        abandoned = list(filter(_has_transaction, used_connections()))
         for connection in abandoned:
             del db.connections[connection.alias]  # once closed inside `atomic`, it never reconnects
             with suppress(db.Error):
@@ -45,6 +46,11 @@ def no_open_transaction() -> Iterator[None]:
         )
 
 
+def used_connections() -> list[Any]:
+    """Return those of this thread."""
+    return list(db.connections.all(initialized_only=True)) if settings.configured else []
+
+
 def _has_transaction(connection: Any) -> bool:
     if connection.in_atomic_block:
         return True
@@ -54,21 +60,34 @@ def _has_transaction(connection: Any) -> bool:
     return connection.autocommit and not commits_immediately(connection.connection)
 
 
+@contextmanager
+def _as_request() -> Iterator[None]:
+    try:
+        with checked_connections():
+            yield
+    finally:
+        db.close_old_connections()
+
+
 class _CheckingExecutor(ThreadPoolExecutor):
-    """Treats each call as a request, because tasks share its threads and so their connections."""
+    """Wraps each call, because attempts share its threads and so their connections."""
+
+    def __init__(self, around: Around, previous: ThreadPoolExecutor | None) -> None:
+        super().__init__(thread_name_prefix="asyncio")
+        self._around = around
+        self._previous = previous  # the program may have chosen its size
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         def call() -> T:
-            try:
-                with checked_connections():
-                    return function(*args, **kwargs)
-            finally:
-                db.close_old_connections()
+            with self._around():
+                return function(*args, **kwargs)
 
-        return super().submit(call)
+        return self._previous.submit(call) if self._previous else super().submit(call)
 
 
 @cache
-def check_connections_in_threads(loop: asyncio.AbstractEventLoop) -> None:
+def check_connections_in_threads(
+    loop: asyncio.AbstractEventLoop, around: Around = _as_request
+) -> None:
     """Cover `asyncio.to_thread` and `sync_to_async(thread_sensitive=False)`, once for each loop."""
-    loop.set_default_executor(_CheckingExecutor(thread_name_prefix="asyncio"))
+    loop.set_default_executor(_CheckingExecutor(around, default_executor_of(loop)))

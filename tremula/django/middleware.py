@@ -6,32 +6,27 @@ would fail every later attempt. This module needs neither the tasks framework no
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any, Final
-from weakref import WeakValueDictionary
+from contextlib import contextmanager
 
 import django
 import trio
 from asgiref.sync import SyncToAsync
 from django import db
-from django.db.backends.signals import connection_created
 
-from tremula.django.connections import no_open_transaction
+from tremula.django.connections import (
+    check_connections_in_threads,
+    no_open_transaction,
+    used_connections,
+)
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, add_outermost
-from tremula.runtime.runner.live_objects import instances
-
-_connections: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()  # of all threads
 
 
 def install() -> None:
     """Replace broken connections. Others stay open, because the code may rely on their state."""
-    if django.VERSION < (4, 1):  # it has no health checks
-        return
-    connection_created.connect(_track)
-    for connection in instances("django.db.backends.base.base.BaseDatabaseWrapper"):
-        _track(connection)
-    add_outermost(HOOK_MIDDLEWARE, _check_connections)
-    add_outermost(JOB_MIDDLEWARE, _check_connections)
+    if django.VERSION >= (4, 1):  # earlier ones have no health checks
+        add_outermost(HOOK_MIDDLEWARE, _check_connections)
+        add_outermost(JOB_MIDDLEWARE, _check_connections)
 
 
 def close_old_connections(context: HookContext) -> Iterator[None]:
@@ -39,48 +34,46 @@ def close_old_connections(context: HookContext) -> Iterator[None]:
     try:
         yield
     finally:
-        if not (_is_on_asyncio() or trio.lowlevel.in_trio_task()):
+        if not (_asyncio_loop() or trio.lowlevel.in_trio_task()):
             db.reset_queries()
             db.close_old_connections()
 
 
-def _track(connection: Any, **details: object) -> None:
-    _connections[id(connection)] = connection
-
-
 def _check_connections(context: HookContext) -> Iterator[None]:
-    connections = [each() for each in _connections.valuerefs()]  # other threads may add some
-    has_errors = False
-    for connection in filter(None, connections):
-        has_errors |= connection.errors_occurred
-        if connection.autocommit and not connection.in_atomic_block:
-            # Its own thread tests it before the next query, as with CONN_HEALTH_CHECKS.
-            connection.health_check_enabled = True
-            connection.health_check_done = False
-    is_on_asyncio = _is_on_asyncio()
-    if has_errors and is_on_asyncio:
-        SyncToAsync.single_thread_executor.submit(_close_broken)
-    elif has_errors:
-        _close_broken()
-    if is_on_asyncio or trio.lowlevel.in_trio_task():
+    _request_checks()
+    if loop := _asyncio_loop():
+        SyncToAsync.single_thread_executor.submit(_request_checks)  # before the attempt's queries
+        check_connections_in_threads(loop, _after_checks)
+        yield
+    elif trio.lowlevel.in_trio_task():
         yield
     else:
         with no_open_transaction():
             yield
 
 
-def _close_broken() -> None:
-    """Cover this thread's connections that get no health check, such as those from a pool."""
-    for connection in db.connections.all(initialized_only=True):
-        if connection.errors_occurred and not connection.in_atomic_block:
+@contextmanager
+def _after_checks() -> Iterator[None]:
+    _request_checks()
+    yield
+
+
+def _request_checks() -> None:
+    """Have this thread's connections tested before their next query, as CONN_HEALTH_CHECKS does."""
+    for connection in used_connections():
+        if connection.connection is None or connection.in_atomic_block:
+            continue
+        if connection.errors_occurred:  # some get no health check, such as those from a pool
             connection.errors_occurred = False
-            if connection.connection is not None and not connection.is_usable():
+            if not connection.is_usable():
                 connection.close()
+        elif connection.autocommit:
+            connection.health_check_enabled = True
+            connection.health_check_done = False
 
 
-def _is_on_asyncio() -> bool:
+def _asyncio_loop() -> asyncio.AbstractEventLoop | None:
     try:
-        asyncio.get_running_loop()
+        return asyncio.get_running_loop()
     except RuntimeError:
-        return False
-    return True
+        return None

@@ -2,6 +2,7 @@
 
 import sys
 from types import ModuleType
+from typing import Final
 
 from django.apps import apps
 from django.utils.module_loading import module_has_submodule
@@ -11,6 +12,8 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.references import is_user_file
 from tremula.runtime.loading.worker_hooks import find_hooks
+
+HOOK_CONCURRENCY: Final = 4  # by default, because each running hook may hold a database connection
 
 
 def imported_hooks() -> dict[str, Handler]:
@@ -26,4 +29,8 @@ def imported_hooks() -> dict[str, Handler]:
         if type(module) is ModuleType
         and (module in MARKS_BY_MODULE or is_user_file(vars(module).get("__file__")))
     ]
-    return find_hooks(own)
+    hooks = find_hooks(own)
+    for hook in hooks.values():
+        if isinstance(hook.declaration, dict) and hook.declaration.get("order_by") != "handler":
+            hook.declaration.setdefault("concurrency", HOOK_CONCURRENCY)
+    return hooks

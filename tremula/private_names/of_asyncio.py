@@ -134,3 +134,8 @@ def check_for_simulator() -> None:
     with closing(asyncio.SelectorEventLoop()) as loop:
         require(_LIBRARY, loop, ["_ready", "_scheduled", *overridden])
         require(_LIBRARY, asyncio.gather(loop.create_future()), ["_children"])
+
+
+def default_executor_of(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
+    """Return the executor of `asyncio.to_thread`, if the loop has one and shows it."""
+    return getattr(loop, "_default_executor", None)

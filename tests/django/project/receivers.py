@@ -16,6 +16,8 @@ def query(sql: str) -> None:
 @hook("sql.blocking", start="earliest", max_attempts=1, timeout="30s")
 def blocking(context: HookContext, sql: str) -> None:
     query(sql)
+    if context.key:
+        connection.close()
 
 
 @hook("sql.awaited", start="earliest", max_attempts=1, timeout="30s", loop="asyncio")
