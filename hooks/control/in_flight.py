@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from hooks.control.stage import InFlight, Stage
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.stalls import STALLED, is_stalled
 from hooks.execution.work import HandlerWork
 from tremula.runtime.api.delivery import Delivery
 
@@ -27,12 +28,14 @@ def in_flight_state(
     now_ms: int,
     predecessor: str | None = None,
 ) -> InFlight | None:
-    """Return the state of an event, or None if this node has not read it or has dropped it.
+    """Return the state of an event, or None if this node has dropped it or will read it soon.
 
     `predecessor` names a handler in `after` that must finish the event first, if there is one.
     """
     partition = work.partitions.get(work.definition.partition_of(delivery.order_key))
     item = None if partition is None else partition.open.get(delivery.revision)
+    if partition is not None and item is None and is_stalled(work, partition):
+        return InFlight(stage=Stage.UNREAD, because=STALLED, attempt=1, due_in_ms=None, coalesced=0)
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)

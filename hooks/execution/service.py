@@ -38,6 +38,7 @@ from hooks.execution.reader import EventReader
 from hooks.execution.registration import Registrar
 from hooks.execution.roster import ActiveConfig, NodeInfo, missing_types
 from hooks.execution.session import MemberSession
+from hooks.execution.stalls import STALLED, has_stall
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.jobs.workers import Workers
@@ -220,6 +221,11 @@ class HookService:
         """Why handlers do not run here or use a different policy, and why files or modules failed
         to load."""
         return {**self.registrar.conflicts, **self.registrar.problems}
+
+    def stalls(self) -> dict[str, str]:
+        """Return the handlers that cannot read because of snoozed events, with that reason."""
+        resident = self._lanes.resident.values()
+        return {lane.name: STALLED for lane in resident if has_stall(lane.work)}
 
     def running_of(self, name: str) -> int:
         """Return the number of one handler's running attempts, for events and jobs together."""
@@ -422,7 +428,7 @@ class HookService:
                     self._lanes.mark_stale(resident)
                 registrar.recheck()
             registrar.set_problems(
-                self._name_problems | self._runtime_problems | self._lanes.problems
+                self._name_problems | self._runtime_problems | self.stalls() | self._lanes.problems
             )
         self._poll_groups()
         self._announce_change()

@@ -71,6 +71,7 @@ class HandlerWork:
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.running = 0
         self.pace = series.Pace()
+        self.has_snoozed = False  # at any time
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
         self.effects_bytes = 0  # the size of the finished events' effects
@@ -403,6 +404,11 @@ class HandlerWork:
         return self._in_pass or self._stopped_at is not None
 
     @property
+    def is_full(self) -> bool:
+        """Whether all reading has stopped until an event finishes."""
+        return self._starts.is_full
+
+    @property
     def has_ready(self) -> bool:
         """Whether an event is waiting for a free slot."""
         return bool(self._starts.ready)
@@ -549,6 +555,8 @@ class HandlerWork:
 
     def _snooze(self, items: Sequence[Item], due_ms: int) -> None:
         """Repeat the same attempt later. For the breaker it is neither a success nor a failure."""
+        self.has_snoozed = True
+        items[0].was_snoozed = True
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
         if items[-1].state is not State.GONE:

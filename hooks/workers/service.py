@@ -80,7 +80,7 @@ class WorkerService(HookService):
 
     def standby(self) -> dict[str, str]:
         """Return the reason for each handler that gets no events."""
-        reasons = {lane.name: lane.problem or lane.delay for lane in self.lanes}
+        reasons = {lane.name: lane.problem or lane.delay for lane in self.lanes} | self.stalls()
         gone = "it was forgotten, or taken over by the nodes or a worker with other rights"
         return {
             handler.name: reason
