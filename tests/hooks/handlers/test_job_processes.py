@@ -66,7 +66,9 @@ async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:
     async def do_harm() -> None:
         await until((tmp_path / "begun").exists)
         while not (tmp_path / "cleaned").exists():  # on a busy machine, it may not even begin
-            assert isinstance(await run(host, "overruns", timeout_ms=200), Failed)
+            overdue = await run(host, "overruns", timeout_ms=200)
+            assert isinstance(overdue, Failed)
+            assert "interruption.py" not in overdue.output
         assert isinstance(await run(host, "crashes"), Failed)
         (tmp_path / "go").touch()
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from tremula.errors import Malformed
 from tremula.limits.events import ERROR_BYTES_MAX
+from tremula.runtime.api.exceptions import Stopped
 from tremula.values.encoding import keep_tail, shorten
 
 _OWN_FOLDER: Final = f"{Path(__file__).parents[2]}{os.sep}"
@@ -20,7 +21,20 @@ def user_traceback(error: BaseException) -> TracebackType | None:
     entry = error.__traceback__
     while entry is not None and _is_own(entry.tb_frame):
         entry = entry.tb_next
+    if isinstance(error, Stopped):
+        _drop_signal_handler(entry)
     return entry
+
+
+def _drop_signal_handler(entry: TracebackType | None) -> None:
+    """End a traceback at the last frame outside this package, which is where the code waited."""
+    last = entry
+    while entry is not None:
+        if not _is_own(entry.tb_frame):
+            last = entry
+        entry = entry.tb_next
+    if last is not None:
+        last.tb_next = None
 
 
 def _is_own(frame: FrameType) -> bool:

@@ -88,7 +88,7 @@ class _Runner:
 
     def on_stop_signal(self, *_: object) -> None:
         for running in list(self._running.values()):
-            running.obey_signal()
+            running.obey_signal(is_certain=not self._threads.is_used)  # no other can be meant
 
     def _keep_receiving(self) -> None:
         try:
@@ -245,6 +245,8 @@ class _Runner:
         if running.was_stopped:
             if isinstance(outcome, Failed) and isinstance(outcome.cause, Stopped):
                 running.report(outcome.error + "\n", None)  # shows where it was waiting
+                if not is_job and running.is_overdue():
+                    self._site.finish(context, outcome)  # so does a worker's log
             outcome = None
             if is_job or not running.is_on_loop:  # async hooks may share tasks and threads
                 modules = {each.function.__module__ for each in self._functions.handlers}

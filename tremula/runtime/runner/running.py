@@ -164,11 +164,13 @@ class Running:
             else:
                 self._interruption.request()
 
-    def obey_signal(self) -> None:
+    def obey_signal(self, *, is_certain: bool = False) -> None:
         """Interrupt the function if it must stop. If it is alone, only the board may say so."""
-        if self._interruption and (self.was_stopped or self._board.stopped == self.id):
-            self.was_stopped = True
-            self._interruption.request()
+        if self._interruption is not None:
+            if self._board.stopped == self.id:
+                self.was_stopped = True
+            if self.was_stopped or is_certain:
+                self._interruption.request()
 
     def is_overdue(self) -> bool:
         return self._is_overdue or self._board.overdue == self.id or self._deadline.is_overdue()
