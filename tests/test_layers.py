@@ -79,7 +79,8 @@ IO_MODULES = {
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "alarms context deadlines logs tracebacks",
-    "tremula/runtime/tasks": "asyncio_thread callables callback_result interruption signal_handlers",
+    "tremula/runtime/tasks": "asyncio_thread callables callback_result interruption"
+    " signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
