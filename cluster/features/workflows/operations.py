@@ -9,7 +9,6 @@ import msgpack
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from cluster.core.machine.plugins import plugins
 from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import deadlocks, details, journal, origins, retries, table
 from cluster.features.workflows.origin_table import NO_ORIGIN
@@ -39,6 +38,7 @@ CHILD_BYTES: Final = 64  # what a child adds to the journal before it has a resu
 # Positions in the arguments of `job.submit`
 _HEADERS: Final = 4
 _OPTIONS: Final = 5
+_VETO_REFUSAL: Final = "veto.refuse"  # accepting another internal effect needs an entry version
 
 
 def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
@@ -279,7 +279,7 @@ def _submissions(apply: ApplyContext, run_id: int, units: Any) -> list[Any] | Re
     operations = units[0][1] if units else []
     if not 0 < len(operations) <= CHILDREN_STARTED_MAX:
         return malformed(f"expected 1 to {CHILDREN_STARTED_MAX} jobs")
-    is_veto = len(operations) == 1 and operations[0][0] in plugins().internal_effects
+    is_veto = len(operations) == 1 and operations[0][0] == _VETO_REFUSAL
     veto = _apply_effects(apply, run_id, units) if is_veto else None
     if veto is not None:
         return veto

@@ -222,6 +222,8 @@ def test_limits_are_refused_and_a_restart_lifts_them(monkeypatch: pytest.MonkeyP
     assert "1 buffered signals" in run.signal().detail
     assert "65536 bytes" in run.signal(bytes(70_000)).detail
     assert "100000 children" in run.do("spawn", [], "many", 0, 100_001).detail
+    refusal = [[run.id, [["hook.refuse", ["forbidden", ""]]]]]
+    assert run.do("spawn", refusal, "other", 0, 1).code == "malformed", "as in release 0.5"
     run.spawn(1), complete_child(driver, "1" * 500), run.step("a"), run.step("b")
     assert "does not fit" in select(driver, "error FROM workflow_children")
     assert "3 entries" in run.step("c").detail
