@@ -68,7 +68,7 @@ IO_MODULES = {
     "hooks/workers": "service",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/runtime/api": "context decorators",
-    "tremula/runtime/loading": "loop_choice saved_code worker_modules",
+    "tremula/runtime/loading": "loop_choice saved_code shared_state worker_modules",
     "tremula/jobs": "arguments definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs

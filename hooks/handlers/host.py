@@ -167,6 +167,8 @@ class Host(Runner, Observer):
             delay_ms = self._limits.host_restart_ms_first
             try:
                 async with self.code.loaded(self._output) as template:
+                    self._jobs.locking = self.code.locking_jobs
+                    self._report_shared_globals()
                     first, other = self._pools_in_order()
                     other.use(template)
                     await first.switch_to(template)
@@ -185,9 +187,20 @@ class Host(Runner, Observer):
                     pool.kill()  # without their parent, they are strays of the node
             await trio.sleep(delay_ms / 1000)
 
+    def _report_shared_globals(self) -> None:
+        for job, names in (
+            self.code.shared_globals.items() if self._limits.job_processes_max else ()
+        ):
+            self._log.warning(
+                "a job has its own copy of globals that hooks use: to share them, set"
+                " [limits.hooks] job_processes_max = 0",
+                job=job,
+                names=", ".join(names),
+            )
+
     def _pools_in_order(self) -> tuple[Pool, Pool]:
         """Return the pool that gets a process now, and the one that waits for an attempt."""
-        kinds = {"queue" in each.options for each in self.code.functions}
+        kinds = {each.serves_queue for each in self.code.functions}
         if kinds == {True} and self._limits.job_processes_max:
             return self._jobs, self.hooks
         self._jobs.fallback = self.hooks
@@ -220,7 +233,8 @@ class Host(Runner, Observer):
     def _start(self, attempt: Attempt, on_end: OnEnd) -> Stop:
         """Hot path."""
         self._is_wanted.set()
-        pool = self._jobs if attempt.is_job and self._limits.job_processes_max else self.hooks
+        is_job = attempt.is_job and attempt.delivery.is_job  # not an event that has become one
+        pool = self._jobs if is_job and self._limits.job_processes_max else self.hooks
         call = _HostCall(attempt, on_end, pool, self._limits)
         call.may_share = call.request.route[1] in self.code.sync_workflows
         pool.start(call)
@@ -235,6 +249,8 @@ class Host(Runner, Observer):
         is_worse = any(errors - each.startup_errors.keys() for each in others)
         if child in self._jobs.children and others and (is_worse or not is_same_code):
             self._log.warning("jobs share a process, because their code does not start twice")
+            if self._jobs.fallback is None:
+                self._jobs.use_one_process()
             return False
         if not is_same_code:
             self._log.error("handler host has loaded other handlers than before", host=_NAME)

@@ -41,6 +41,8 @@ class HostCode:
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
     sync_workflows: Sequence[str] = ()  # their ids; they mostly wait for the cluster
+    locking_jobs: Sequence[str] = ()  # their ids; a lock works only within one process
+    shared_globals: Mapping[str, Sequence[str]] = field(default_factory=dict)  # with hooks, by job
 
     @asynccontextmanager
     async def loaded(self, output: OutputForwarder | None = None) -> AsyncIterator[Template]:
@@ -90,7 +92,9 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files, self.sync_workflows = template.details
+        problems, files, self.sync_workflows, self.locking_jobs, self.shared_globals = (
+            template.details
+        )
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]
         self.problems = [

@@ -11,13 +11,14 @@ from hooks.limits import HookLimits
 from tremula.jobs.definition import Policy
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext
-from tremula.runtime.api.decorators import LOOP
+from tremula.runtime.api.decorators import CALLBACKS, LOOP
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.references import References
+from tremula.runtime.loading.shared_state import shared_globals, uses_lock
 from tremula.runtime.loading.sources import CodeSources, load_code
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.site import Site
@@ -79,13 +80,24 @@ class _NodeSite(Site):
         share_with_folders(self._settings["paths"])
         code = load_code(CodeSources(*self._settings["sources"]), on_load=self._role.announce)
         functions = code.registry.functions
+        job_ids = [each.handler_id for each in code.registry.found if each.serves_queue]
+        jobs = {name: References(functions[name]) for name in job_ids}
+        hooks = (References(each) for name, each in functions.items() if name not in jobs)
+        locking = [name for name, found in jobs.items() if uses_lock(found)]
         sync_workflows = [
             name
             for name, each in functions.items()
-            if hasattr(each, WORKFLOW) and not is_async(each)
+            if hasattr(each, WORKFLOW) and not is_async(each) and name not in locking
         ]
-        self.details = code.problems, code.files, sync_workflows
-        self._needs_trio_in_main_thread = any(map(_is_bound_to_main_thread, functions.values()))
+        self.details = (
+            code.problems,
+            code.files,
+            sync_workflows,
+            locking,
+            shared_globals(jobs, hooks),
+        )
+        called = [*functions.values(), *(callback for _, callback in CALLBACKS)]
+        self._needs_trio_in_main_thread = any(map(_is_bound_to_main_thread, called))
         return [
             Handler(None, each.handler_id, functions[each.handler_id], Policy(), each.to_wire())
             for each in code.registry.found
@@ -93,7 +105,7 @@ class _NodeSite(Site):
 
 
 def _is_bound_to_main_thread(function: object) -> bool:
-    """A trio handler may set signal handlers, or use an SQLite connection from its import."""
+    """A trio function may set signal handlers, or use an SQLite connection from its import."""
     if not is_async(function):
         return False
     found = References(function)

@@ -52,6 +52,41 @@ async def queries(context): database.execute("SELECT 1")
 @job("q")
 def pid(job): return os.getpid()
 """
+SHARING = """
+import os, signal, threading
+from tremula import hook, job, on_startup
+from tremula.runtime.api.exceptions import TryAgain
+meeting = threading.Barrier(2)
+prices = {}
+UNITS = {"kg": 1000}
+
+@on_startup
+async def listens(): signal.signal(signal.SIGUSR2, print)
+@hook()
+def caches(context): prices["tea"] = UNITS["kg"]
+@hook()
+def slow_hook(context): assert prices
+@hook()
+def later(context): raise TryAgain("busy", 1500.0)
+@job("q")
+def quotes(job): return len(prices)
+@job("q")
+def alone(job): return UNITS and os.getpid()
+@job("q")
+def meets(job): meeting.wait()
+@job("q")
+async def together(job): return os.getpid()
+"""
+ONLY_JOBS = """
+import fcntl, os
+from tremula import job, on_startup
+source = open(__file__)
+on_startup(lambda: fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB))
+
+@job("q")
+async def crashes(job):
+    if not os.path.exists(f"{__file__}.fixed"): os._exit(1)
+"""
 
 
 async def run_job(host: Host, name: str, revision: int = 1) -> Outcome:
@@ -107,3 +142,35 @@ async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path)
     assert [job_id for job_id, each in outcomes.items() if each != Succeeded()] == [20]
     begun = (tmp_path / "app.py.begun").read_text().split()
     assert len(begun) == len(set(begun))
+
+
+async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
+    """Locks, async jobs and a hook's own jobs keep their process. Other sharing is reported."""
+
+    async def meet(job_id: int) -> None:
+        assert await run_job(host, "meets", job_id) == Succeeded()
+
+    log = ListLog()
+    async with running(files=write(tmp_path, app=SHARING), log=log, loop="trio") as host:
+        assert await run(host, "caches") == Succeeded()
+        assert await run(host, "later") == Failed("busy", retry_after_ms=1500)
+        handler = definition(name="slow_hook", execution_mode="job")
+        assert await host.execute(attempt(handler, job_output=lambda *_: None)) == Succeeded()
+        home = await run_job(host, "together")
+        assert await run_job(host, "alone") != home
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(meet, 1)
+            nursery.start_soon(meet, 2)
+        assert await run_job(host, "together") == home
+    (warning,) = [fields for _, message, fields in log.lines if "globals" in message]
+    assert warning == {"job": "quotes", "names": "prices"}
+
+
+async def test_jobs_that_need_one_process_go_on_after_a_crash(tmp_path: Path) -> None:
+    """The process of the suspect has taken the lock, so it must also run the other jobs."""
+    async with running(files=write(tmp_path, app=ONLY_JOBS)) as host:
+        assert isinstance(await run_job(host, "crashes", 1), Failed)
+        (tmp_path / "app.py.fixed").touch()
+        assert await run_job(host, "crashes", 1) == Succeeded()
+        outcomes = [await run_job(host, "crashes", 2) for _ in range(2)]
+    assert outcomes[-1] == Succeeded()

@@ -2,9 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from math import ceil
 from typing import Final
 
-from tremula.limits.events import ERROR_BYTES_MAX
+from tremula.limits.events import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX
 from tremula.runtime.api.exceptions import GiveUp, Refused, TryAgain, Veto, retry_delay_ms
 from tremula.runtime.calls.outcomes import Failed
 from tremula.runtime.calls.tracebacks import error_line, full_traceback
@@ -39,7 +40,9 @@ def failure_of(
     )
     if isinstance(first, TryAgain):
         return replace(
-            failed, retry_after_ms=first.retry_after_ms, hold_handler_ms=first.hold_handler_ms
+            failed,
+            retry_after_ms=_whole(first.retry_after_ms),
+            hold_handler_ms=_whole(first.hold_handler_ms),
         )
     return failed
 
@@ -51,6 +54,11 @@ def with_loop_advice(failed: Failed, advice: str) -> Failed:
     if not is_wrong_loop(failed.cause):
         return failed
     return replace(failed, error=f"{failed.error}; {advice}", final=True)
+
+
+def _whole(delay_ms: float | None) -> int | None:
+    """A delay is often computed from seconds, but an outcome has only integers."""
+    return ceil(min(REDELIVERY_DELAY_MS_MAX, delay_ms)) if isinstance(delay_ms, float) else delay_ms
 
 
 def _own_message(error: BaseException) -> str:

@@ -18,7 +18,7 @@ from importlib.util import resolve_name
 from itertools import pairwise
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, NamedTuple, TypeGuard
 
 _OBJECTS_MAX: Final = 20_000  # per function, nearest first: globals may hold a lot of data
 _ITEMS_MAX: Final = 200  # of one container
@@ -39,6 +39,11 @@ _CLASS_BASES: Final = vars(type)["__bases__"].__get__
 _CLASS_MODULE: Final = vars(type)["__module__"].__get__
 
 
+class Global(NamedTuple):
+    namespace_id: int
+    name: str
+
+
 class References:
     """What a function refers to, directly or through the user's other code."""
 
@@ -46,10 +51,13 @@ class References:
         self.user_modules: set[str] = set()
         self.libraries: set[str] = set()  # the full names of their modules
         self.names: set[str] = {"__init__", "__call__", "__aenter__", "__aiter__", "__anext__"}
+        self.globals: dict[Global, object] = {}  # with their current values
+        self.assigned: set[Global] = set()
         # The function's package is the user's code even if it is installed.
         self._package = str(getattr(function, "__module__", "")).partition(".")[0]
         self._namespaces: list[Mapping[str, Any]] = []
         seen: dict[int, object] = {}
+        self.objects = seen.values()
         pending = deque([function])
         while pending and len(seen) < _OBJECTS_MAX:
             if id(value := pending.popleft()) not in seen:
@@ -89,7 +97,11 @@ class References:
         self.names.update(code.co_names)
         steps = instructions(code)
         for index, (before, step) in enumerate(pairwise(steps), 1):
-            if step.opname == "LOAD_GLOBAL":
+            if step.opname in ("LOAD_GLOBAL", "STORE_GLOBAL"):
+                self.globals[Global(id(namespace), step.argval)] = namespace.get(step.argval)
+            if step.opname == "STORE_GLOBAL":
+                self.assigned.add(Global(id(namespace), step.argval))
+            elif step.opname == "LOAD_GLOBAL":
                 yield namespace.get(step.argval)
             elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and code.co_name != "<module>":
                 self.names.add(f"{before.argval}.{step.argval}")

@@ -28,6 +28,11 @@ class RegisteredFunction:
     policy: Sequence[Any] = ()  # the fields of its `Policy`
     has_namesake: bool = False  # another function of this name was not registered
 
+    @property
+    def serves_queue(self) -> bool:
+        """Whether it is a job's function. A hook may name a queue too, for its own events."""
+        return "queue" in self.options and self.pattern is None
+
     def to_wire(self) -> tuple[object, ...]:
         """Return the fields for msgpack."""
         options = {key: _sendable(value) for key, value in self.options.items()}

@@ -149,6 +149,8 @@ class Pool(ABC):
             child = next((each for each in self._isolated if each.is_idle), None)
             if child is None and len(self._isolated) < self.isolated_max:
                 child = self._grow(self._isolated)
+            if child is not None:
+                child.is_shared = False
         else:
             child = self._choose(call)
         if child is not None:
@@ -163,7 +165,8 @@ class Pool(ABC):
         if fate is Fate.AT_FAULT and child.is_shared:
             self._add_suspect(call)
         elif fate is Fate.RETURNED and child in self._isolated:
-            self._suspects.pop(_subject_of(call), None)
+            if child.is_ready:  # otherwise the call was withdrawn, and proves nothing
+                self._suspects.pop(_subject_of(call), None)
             self._place_waiting()
             if child.is_idle and sum(each.is_idle for each in self._isolated) > 1:
                 child.retire()
