@@ -61,6 +61,9 @@ async def test_a_dropped_connection_costs_no_attempt(
             burst = [publish("sql.blocking", "SELECT 1", key=str(key)) for key in range(20)]
             for revision in await client.publish_all(burst):  # threads connect concurrently
                 assert (await client.hooks.wait("blocking", revision, timeout="90s")).is_done
+            if place == "worker":
+                await client.publish("sql.awaited", "SELECT pg_sleep(600)", key="slow")
+                assert await run("awaited", "SELECT 1") == "done"
             for hook in ("blocking", "awaited"):
                 assert await run(hook, "SELECT 1") == "done"
                 with psycopg.connect(database) as connection:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import django
 import trio
-from asgiref.sync import SyncToAsync
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django import db
 
 from tremula.django.connections import (
@@ -30,13 +30,32 @@ def install() -> None:
 
 
 def close_old_connections(context: HookContext) -> Iterator[None]:
-    """Apply CONN_MAX_AGE to sync hooks. Async ones share their threads, and so the connections."""
+    """Treat a hook of Django's worker as a request. Trio's tasks share their connections."""
+    if _asyncio_loop():
+        with _own_thread():
+            yield
+    elif trio.lowlevel.in_trio_task():
+        yield
+    else:
+        try:
+            yield
+        finally:
+            db.reset_queries()
+            db.close_old_connections()
+
+
+@contextmanager
+def _own_thread() -> Iterator[None]:
+    """Keep a slow query from delaying other attempts. Middleware cannot use `async with`."""
+    context = ThreadSensitiveContext()
+    token = SyncToAsync.thread_sensitive_context.set(context)
     try:
         yield
     finally:
-        if not (_asyncio_loop() or trio.lowlevel.in_trio_task()):
-            db.reset_queries()
-            db.close_old_connections()
+        SyncToAsync.thread_sensitive_context.reset(token)
+        if executor := SyncToAsync.context_to_thread_executor.pop(context, None):
+            executor.submit(db.connections.close_all)
+            executor.shutdown(wait=False)
 
 
 def _check_connections(context: HookContext) -> Iterator[None]:

@@ -12,12 +12,25 @@ import trio
 
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.program import Program, WorkerError
+from tremula.runtime.processes.process_tree import describe_status
+from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.hook_worker import HookWorker
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 
 GRACE_S_MAX: Final = 1.0  # after a timeout, because the other hooks wait for their shared process
+
+
+class _DeathLog(Observer):
+    def on_death(self, child: Child) -> None:
+        if len(child.calls) > 1:
+            log.warning(
+                "the hooks' process ended during %d attempts (%s); they run again, one at a time"
+                " unless it is known which was at fault",
+                len(child.calls),
+                describe_status(child.keeper.status),
+            )
 
 
 class HookVersions:
@@ -41,7 +54,7 @@ class HookVersions:
     async def switch_to(self, template: Template) -> AsyncIterator[None]:
         """Replace the current version, unless the block raises. Raises WorkerError."""
         old = self._current
-        new = HookWorker(template, HookPool(self._limits, self._nursery))
+        new = HookWorker(template, HookPool(self._limits, self._nursery, _DeathLog()))
         self.workers.append(new)
         # Otherwise its hooks may all be meant for the nodes, and must cost the jobs nothing.
         depends_on_hooks = not template.routes or bool(old and old.accepted)
