@@ -69,9 +69,18 @@ def end_former_jobs(apply: Apply, name: str) -> None:
 def begin_transition(apply: Apply, old: Policy, new: Policy) -> None:
     """Let the policy `new` continue where `old` stops."""
     _pass_jobs(apply, old, new)
-    changes_groups = (old["scope"] == Scope.NODE) != (new["scope"] == Scope.NODE)
-    if changes_groups or old["name"] != new["name"]:
+    if _changes_groups(old, new) or old["name"] != new["name"]:
         _pass_groups(apply, old, new)
+
+
+def warn_without_transition(apply: Apply, old: Policy, new: Policy) -> None:
+    """Report a deploy that needs a transition, in an entry that is too old for one."""
+    if _changes_groups(old, new) or _route_of(old) not in (None, _route_of(new)):
+        apply.warn(
+            "a deploy may leave waiting events or jobs behind: restore the handler's settings, and"
+            " change them after the upgrade of the cluster is finished",
+            handler=new["name"],
+        )
 
 
 def rename(apply: Apply, old: str, new: str) -> bool:
@@ -113,6 +122,10 @@ def forget(apply: Apply, name: str) -> None:
     """Delete what is recorded about a handler."""
     apply.connection.execute("DELETE FROM hook_renames WHERE ? IN (old, new)", (name,))
     end_former_jobs(apply, name)
+
+
+def _changes_groups(old: Policy, new: Policy) -> bool:
+    return bool((old["scope"] == Scope.NODE) != (new["scope"] == Scope.NODE))
 
 
 def _is_withdrawn(connection: apsw.Connection, name: str) -> bool:

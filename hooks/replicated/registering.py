@@ -223,6 +223,8 @@ def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> Non
     )
     if _has_transitions(apply, row) and deploys.renamed_to(apply.connection, row.name) is None:
         deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
+    elif apply.version < deploys.SINCE and not row.is_webhook:
+        deploys.warn_without_transition(apply, msgpack.unpackb(row.policy), policy)
 
 
 def _has_transitions(apply: Apply, row: StoredHandler) -> bool:

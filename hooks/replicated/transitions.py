@@ -34,10 +34,15 @@ def define(
         if partitions == policy["partitions"] and is_due(connection, row, partitions):
             if obstacle := find_obstacle(connection, row):
                 return obstacle
-            inheritance.rebuild(apply, row, policy["partitions"])
+            inheritance.rebuild(apply, row, policy["partitions"], _latecomers(connection, row))
             deploys.end_former_jobs(apply, policy["name"])
             registrations.record_change(connection)
-    return handler_groups.define(apply, group, pattern, partitions, *arguments)
+    floor = handler_groups.define(apply, group, pattern, partitions, *arguments)
+    if apply.version < deploys.SINCE or isinstance(floor, Rejection):
+        return floor
+    if row is None and handler_of(group) and NODE_SEPARATOR in group:
+        inheritance.record_start(apply, group, floor)
+    return floor
 
 
 def is_due(connection: apsw.Connection, group: Group, partitions: int) -> bool:
@@ -60,6 +65,22 @@ def find_obstacle(connection: apsw.Connection, group: Group) -> Rejection | None
         detail = f'waiting for its earlier jobs "{route.job}" in the queue "{route.queue}"'
         return Rejection("deploy_waiting", detail)
     return None
+
+
+def _latecomers(connection: apsw.Connection, heir: Group) -> list[Group]:
+    """Return the groups of new nodes whose positions would hide the backlog of the others.
+
+    A node that has given up the handler has no backlog, however far behind its group is.
+    """
+    rows = connection.execute(
+        "SELECT node FROM hook_nodes"
+        " WHERE name = ?1 OR name IN (SELECT old FROM hook_renames WHERE new = ?1)",
+        (handler_of(heir.name),),
+    )
+    nodes = {node for (node,) in rows}
+    sources = inheritance.sources(connection, heir, pending_only=True)
+    used = [each for each in sources if each.name.partition(NODE_SEPARATOR)[2] in nodes]
+    return inheritance.latecomers(connection, used)
 
 
 def _has_jobs(connection: apsw.Connection, route: deploys.JobRoute) -> bool:

@@ -28,8 +28,12 @@ CREATE TABLE IF NOT EXISTS group_sources(
     is_pending INTEGER NOT NULL,     -- it has not inherited that group's position yet
     PRIMARY KEY(group_id, source_id)
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS group_starts(
+    group_id INTEGER PRIMARY KEY,    -- the group of one node
+    floor INTEGER NOT NULL           -- it has passed over the events up to here
+) STRICT;
 """
-TABLES_BY_GROUP: Final = ("group_inheritances", "group_sources")
+TABLES_BY_GROUP: Final = ("group_inheritances", "group_sources", "group_starts")
 
 
 class Position(NamedTuple):
@@ -88,13 +92,31 @@ def detach(apply: Apply, group: Group) -> None:
     )
 
 
-def rebuild(apply: Apply, group: Group, partitions: int) -> None:
+def record_start(apply: Apply, group: str, floor: int) -> None:
+    """Record where a new group begins, for `latecomers`."""
+    query = "REPLACE INTO group_starts SELECT id, ? FROM consumer_groups WHERE name = ?"
+    apply.connection.execute(query, (floor, group))
+
+
+def latecomers(connection: apsw.Connection, groups: Sequence[Group]) -> list[Group]:
+    """Return the groups that began after events which none of the others has completed."""
+    query = "SELECT floor FROM group_starts WHERE group_id = ?"
+    starts = {each: connection.execute(query, (each.id,)).get or 0 for each in groups}
+    reached = min(starts.values(), default=0)
+    for group in sorted(groups, key=starts.__getitem__):
+        if starts[group] <= reached:
+            reached = max(reached, min(_stored_position(connection, group).floors))
+    return [group for group in groups if starts[group] > reached]
+
+
+def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group]) -> None:
     """Give a group new partitions, in which all is completed that it or a pending source has
-    completed. None of these groups may have members."""
+    completed, unless that is `ignored`. None of these groups may have members."""
     connection = apply.connection
     merged = [group, *sources(connection, group, pending_only=True)]
-    positions = [_stored_position(connection, each) for each in merged]
-    positions += [inherited(connection, each.name) for each in merged]
+    counted = [each for each in merged if each not in ignored]
+    positions = [_stored_position(connection, each) for each in counted]
+    positions += [inherited(connection, each.name) for each in counted]
     # All counts are powers of two, so each of the finest partitions is part of one coarser one.
     finest = max(partitions, *(len(each.floors) for each in positions))
     floors = [
@@ -125,7 +147,8 @@ def rebuild(apply: Apply, group: Group, partitions: int) -> None:
 
 def discard(apply: Apply, group: Group) -> None:
     """Forget what a group has inherited or is about to inherit, because it was moved."""
-    apply.connection.execute("DELETE FROM group_inheritances WHERE group_id = ?", (group.id,))
+    for table in ("group_inheritances", "group_starts"):
+        apply.connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group.id,))
     _end_pending(apply, group)
 
 

@@ -47,6 +47,7 @@ TABLES = (
     "group_gaps",
     "group_inheritances",
     "group_sources",
+    "group_starts",
     "competing_groups",
     "competing_leases",
     "competing_waiting",

@@ -140,6 +140,15 @@ def test_a_namesake_on_another_node_waits_until_the_handler_is_gone(tmp_path: Pa
     assert runs(driver, "b", other)
 
 
+@pytest.mark.parametrize("option", ["scope='node'", "execution_mode='job'"])
+def test_a_deploy_that_leaves_a_backlog_behind_is_reported(tmp_path: Path, option: str) -> None:
+    """Entries of release 0.5 have no transitions."""
+    driver = Driver(version=12)
+    runs(driver, "a", load(tmp_path / "a", {"m.py": ORDERS.replace("*'", f"*', {option}")}))
+    runs(driver, "a", load(tmp_path / "b", {"m.py": ORDERS}))
+    assert [fields for _, fields in driver.machine.warnings] == [{"handler": "handle"}]
+
+
 def test_a_function_can_become_a_command_and_back(tmp_path: Path) -> None:
     """The type is a setting like any other."""
     driver = Driver()

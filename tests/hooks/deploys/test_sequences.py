@@ -104,6 +104,20 @@ async def test_a_stale_node_does_not_undo_a_deploy(clock: MockClock) -> None:
         assert fleet.revisions("h", "a") == fleet.cluster.written
 
 
+async def test_a_new_node_does_not_hide_the_backlog(clock: MockClock) -> None:
+    """Its own group is the furthest, but only because it began at the end of the log."""
+    async with running_fleet() as fleet:
+        declare(fleet, scope="node")
+        (a,) = await start(fleet, "a")
+        await a.stop()
+        revision = fleet.cluster.put("k")
+        (b,) = await start(fleet, "b")
+        declare(fleet)
+        await b.reload()
+        await fleet.until_done("h")
+        assert fleet.revisions("h") == [revision]
+
+
 async def test_a_rename_keeps_redrives_and_the_disabled_state(clock: MockClock) -> None:
     """The new name gets a dead letter of the old one, once it is enabled."""
 

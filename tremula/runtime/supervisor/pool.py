@@ -30,7 +30,7 @@ class Pool(ABC):
     """Cancelling the nursery kills its processes."""
 
     isolated_max: int
-    child_class = Child
+    child_class: type[Child] = Child
 
     def __init__(
         self, limits: ProcessLimits, nursery: trio.Nursery, observer: Observer | None = None
