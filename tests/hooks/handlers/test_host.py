@@ -178,10 +178,10 @@ async def test_a_handler_that_kills_its_process_is_the_one_that_failed() -> None
         outcomes.append((handler, await run(host, handler, value)))
 
     async with running(SAMPLES) as host, trio.open_nursery() as nursery:
-        for number in range(5):
-            nursery.start_soon(note, "sleeps", f"0.{number}")
+        for number in range(12):  # enough to be repeated in groups
+            nursery.start_soon(note, "sleeps", f"0.{number % 3}")
         nursery.start_soon(note, "kills_its_process", "0")
-    assert [outcome for name, outcome in outcomes if name == "sleeps"] == [Succeeded()] * 5
+    assert [outcome for name, outcome in outcomes if name == "sleeps"] == [Succeeded()] * 12
     (guilty,) = [outcome for name, outcome in outcomes if name != "sleeps"]
     assert isinstance(guilty, Failed)
     assert guilty.kind is FailureKind.CRASH

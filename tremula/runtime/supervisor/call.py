@@ -22,7 +22,9 @@ class Call:
     deadline = inf  # when it is stopped for the request's timeout
     is_stopped = False
     is_overdue = False  # that was for a timeout
-    is_suspect = False  # it may have brought down a process, and must run alone
+    is_suspect = False  # it may have brought down a process, and must be isolated
+    group_max = 1  # how many suspects may then run together
+    stop_number = 0  # of its STOP, among those to its process
     traceparent: str | None = None  # of the span that its process has started
 
     def __init__(self, request: Request, on_end: Callable[[Outcome | None], None]) -> None:

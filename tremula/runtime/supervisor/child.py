@@ -74,6 +74,9 @@ class Observer:
 
     def on_death(self, child: Child) -> None:
         """It has died, or was killed for an attempt."""
+        if child.is_ready and (child.is_shared or not child.calls):  # or its attempt says so
+            status = process_tree.describe_status(child.keeper.status)
+            log.warning("a process with %d attempts has ended: %s", len(child.calls), status)
 
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         """See `Site.log`."""
@@ -178,6 +181,7 @@ class Child:
                 process_tree.send_signal(self.keeper.pid, protocol.STOP_SIGNAL)
             self.keeper.stop(kill_at)
         self._stops_sent += 1
+        call.stop_number = self._stops_sent
         self.send(protocol.STOP, call.id, call.is_overdue)
 
     def retire(self, within_s: float = inf, *, is_last: bool = False) -> None:
@@ -333,7 +337,7 @@ class Child:
         if is_alone or call.id in self._held or self._board.on_loop == call.id:
             return True
         was_loop_blocked = self._board.on_loop and self._is_async(call)
-        was_gil_held = self._board.stops_read < self._stops_sent
+        was_gil_held = self._board.stops_read < call.stop_number
         return not (was_loop_blocked or was_gil_held)
 
     def _outcome_of_culprit(self, call: Call) -> Outcome | None:
