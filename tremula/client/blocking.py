@@ -53,7 +53,6 @@ from tremula.client.locks.facade import BlockingLock, ElectionFacade, LockingFac
 from tremula.client.proxy import BlockingForm, blocking, wait_for_result
 from tremula.client.requesting import TimeoutOptions
 from tremula.client.results import Event
-from tremula.client.stop_signals import SIGNAL_POLL_S
 from tremula.effects import Effect
 from tremula.lazy_imports import trio
 from tremula.values.units import Duration
@@ -343,6 +342,7 @@ class BlockingClient(
 
         Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
+        from tremula.client.stop_signals import SIGNAL_POLL_S
         from tremula.runtime.queues import worker as job_worker
         from tremula.runtime.queues.threads import AsyncioAccess
 
