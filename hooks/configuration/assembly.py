@@ -190,7 +190,7 @@ def assemble(
     candidates = _drop_stuck(candidates, found)
     schedules = _schedules(config, files, found)
     if config.required:
-        found = [replace(problem, required=True) for problem in found]
+        found = [replace(problem, required=not problem.is_tolerated) for problem in found]
     elif any(problem.required and problem.may_be_elsewhere for problem in found):
         # The missing part may be in a source that failed to load, so report those as fatal too.
         unread = [replace(problem, required=True) for problem in found[: len(problems)]]

@@ -221,6 +221,7 @@ class LoadProblem:
     suggestion: str | None = None  # the likely correct spelling
     # the missing part may be defined in a source that was not loaded
     may_be_elsewhere: bool = False
+    is_tolerated: bool = False  # even with `[hooks] required`
 
     def __str__(self) -> str:
         hint = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""

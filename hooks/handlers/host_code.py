@@ -19,7 +19,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClientFactory, Spawn
 from tremula.errors import unwrap_single
 from tremula.runtime.loading.registry import RegisteredFunction
-from tremula.runtime.loading.sources import CodeSources
+from tremula.runtime.loading.sources import CodeSources, SourceProblem
 from tremula.runtime.supervisor.template import Template, start_template
 
 _DRAIN_SECONDS: Final = 0.5  # time to read the remaining output of a dead process
@@ -97,7 +97,4 @@ class HostCode:
         )
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]
-        self.problems = [
-            LoadProblem(name=name, text=text, suggestion=suggestion)
-            for name, text, suggestion in problems
-        ]
+        self.problems = [LoadProblem(**SourceProblem(*each)._asdict()) for each in problems]

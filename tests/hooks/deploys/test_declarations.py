@@ -33,7 +33,7 @@ def load(folder: Path, files: dict[str, str]) -> Assembly:
     directory = read_directory(str(folder))
     code = load_code(CodeSources(files=directory.modules))
     return assemble(
-        HooksConfig(),
+        HooksConfig(required=True),
         code.registry.found,
         directory.tables,
         [LoadProblem(**each._asdict()) for each in code.problems],
@@ -104,6 +104,15 @@ def test_a_hook_that_cannot_be_found_is_reported(tmp_path: Path, text: str) -> N
     assembly = load(tmp_path, {"m.py": ORDERS + text})
     assert [handler.name for handler in assembly.handlers] == ["handle"]
     assert "lost has no effect" in assembly.problems[0].text
+    assert not assembly.fatal
+
+
+def test_a_nameless_stacked_hook_does_not_stop_a_node(tmp_path: Path) -> None:
+    """Release 0.5 started with it, but not with two functions of one name."""
+    stacked = load(tmp_path / "a", {"m.py": "@hook('refunds.*')\n" + ORDERS})
+    assert stacked.problems
+    assert not stacked.fatal
+    assert load(tmp_path / "b", {"m.py": ORDERS, "z.py": REFUNDS}).fatal
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,7 @@ class SourceProblem(NamedTuple):
     name: str
     text: str
     suggestion: str | None = None
+    is_tolerated: bool = False  # a decorator that release 0.5 ignored, so a node must still start
 
 
 class FoundCode(NamedTuple):
@@ -149,15 +150,17 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
     with_callbacks = {_home(callback) for _, callback in CALLBACKS}
     if not functions and getattr(loaded, "__name__", name) not in with_callbacks:
         found.problems.append(SourceProblem(name=name, text=text))
+    topmost = dict(reversed(functions))
     for where, function in functions:
         try:
             found.registry.add(function, where)
         except ValueError as error:
-            found.problems.append(SourceProblem(name=name, text=str(error)))
+            is_below = function is not topmost[where]
+            found.problems.append(SourceProblem(name=name, text=str(error), is_tolerated=is_below))
     if isinstance(loaded, ModuleType):
         for handler_id, text in unreachable(loaded).items():
             found.registry.note_namesake(handler_id)
-            found.problems.append(SourceProblem(name=name, text=text))
+            found.problems.append(SourceProblem(name=name, text=text, is_tolerated=True))
 
 
 def _home(callback: object) -> str:
