@@ -4,6 +4,7 @@ and convert what it returns or raises to an outcome."""
 from __future__ import annotations
 
 import inspect
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
@@ -103,7 +104,7 @@ class _Attempt:
     This class runs built-in handlers, such as webhooks. Its subclasses run the user's functions.
     """
 
-    middleware: ClassVar[Middleware] = {}
+    middleware: ClassVar[Middleware] = OrderedDict()
 
     def __init__(
         self, function: Function, context: HookContext, is_overdue: IsOverdue | None

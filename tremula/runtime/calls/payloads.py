@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import is_dataclass
 from inspect import Parameter
 from types import NoneType
 from typing import Any, Final
@@ -15,6 +16,9 @@ from tremula.runtime.api.exceptions import Refused
 from tremula.values import typed_json
 from tremula.values.signatures import signature_of
 from tremula.values.typed_json import hints
+from tremula.values.typed_json.changes import warn_once
+from tremula.values.typed_json.decoding import decode_complete
+from tremula.values.typed_json.records import is_model
 
 _WRITTEN: Final = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
 _CACHE: Final = "__tremula_payload__"
@@ -47,16 +51,16 @@ class PayloadType:
         if body is not None and self._is_bytes:
             return body
         if body is None or not (event.is_system or event.content_type is None):
-            return typed_json.decode(delivery.content(), self._hint)
+            return decode_complete(delivery.content(), self._hint)
         # Without a content type, only the annotation says whether "123" is a number or a string.
         if self._is_text:
-            return typed_json.decode(body.decode(), self._hint)
+            return decode_complete(body.decode(), self._hint)
         try:
-            return typed_json.decode(delivery.content(), self._hint)
+            return decode_complete(delivery.content(), self._hint)
         except (TypeError, ValueError):
             if not body.lstrip().startswith((b"{", b"[")):
                 with suppress(TypeError, ValueError):
-                    return typed_json.decode(body.decode(), self._hint)
+                    return decode_complete(body.decode(), self._hint)
             raise
 
 
@@ -117,7 +121,42 @@ def validate_hook(function: Callable[..., Any], batch_max: object = None) -> str
         return f"cannot get its payload: {error}"
     if parameter is None and not _takes_only_a_context(function):
         return "takes no event: a handler has one argument, the context, or also the payload"
+    if parameter is None and definition is None and not is_decorated(function):
+        _report_unfilled(function)
     return None
+
+
+def missing_context(function: Callable[..., Any]) -> str | None:
+    """Return a message if a hook's first parameter is annotated as a payload."""
+    parameters = _parameters(function)
+    is_plain = definition_of(function) is None and not is_decorated(function)
+    if parameters and is_plain and _is_record(function, parameters[0]):
+        return f'would get the context as "{parameters[0].name}": add a first parameter for that'
+    return None
+
+
+def _report_unfilled(function: Callable[..., Any]) -> None:
+    """Warn of what looks like an optional payload. Filling it would change existing hooks."""
+    for second in _parameters(function)[1:2]:
+        is_positional = second.kind is not Parameter.KEYWORD_ONLY
+        if is_positional and (second.default is None or _is_record(function, second)):
+            warn_once(
+                f"the hook {getattr(function, '__name__', function)} does not get the payload as"
+                f' "{second.name}": remove its default, or make it keyword-only if that is intended'
+            )
+
+
+def _is_record(function: Callable[..., Any], parameter: Parameter) -> bool:
+    try:
+        allowed = hints.alternatives(typed_json.annotation(function, parameter.name))
+    except Exception:  # nothing else needs this annotation, so it may be anything
+        return False
+    classes = [kind for kind, _ in allowed if isinstance(kind, type)]
+    if any(issubclass(kind, HookContext) for kind in classes):
+        return False
+    return any(
+        is_dataclass(kind) or is_model(kind) or hints.is_typed_dict(kind) for kind in classes
+    )
 
 
 def _takes_only_a_context(function: Callable[..., Any]) -> bool:
@@ -131,16 +170,15 @@ def _takes_only_a_context(function: Callable[..., Any]) -> bool:
 
 
 def _find_parameter(function: Callable[..., Any]) -> PayloadParameter | None:
-    required = _required_after_context(function)
+    """A parameter with a default keeps it, so that a publisher cannot replace it."""
+    required = list(filter(is_required, _parameters(function)[1:]))
     if len(required) != 1 or definition_of(function) is not None:
         return None
     return PayloadParameter(function, required[0])
 
 
-def _required_after_context(function: Callable[..., Any]) -> list[Parameter]:
-    """A parameter with a default keeps it, so that a publisher cannot replace it."""
+def _parameters(function: Callable[..., Any]) -> list[Parameter]:
     try:
-        parameters = list(signature_of(function).parameters.values())
+        return list(signature_of(function).parameters.values())
     except (TypeError, ValueError):  # it has no signature
         return []
-    return list(filter(is_required, parameters[1:]))

@@ -9,7 +9,8 @@ from typing import Any, Protocol
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.marks import MARK, Mark
-from tremula.runtime.calls.payloads import validate_hook
+from tremula.runtime.calls.logs import log
+from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import marked
 from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.processes.frames import pack
@@ -99,6 +100,8 @@ class Registry:
         policy = policy_of(function)
         if problem := validate_hook(function, options.get("batch_max")):
             raise ValueError(f"{where} {problem}")
+        if problem := missing_context(function):  # only the annotation may be wrong
+            log.warning("%s %s", where, problem)
         self.functions[handler_id] = function
         self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options, policy)
         if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:

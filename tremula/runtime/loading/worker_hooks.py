@@ -8,7 +8,7 @@ from tremula.jobs.definition import Policy, is_job
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.marks import MARK, Mark
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.payloads import validate_hook
+from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import Function, marked, unreachable
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.processes.frames import pack
@@ -55,7 +55,7 @@ def select_hooks(
 def _declare(name: str, function: Function) -> dict[str, object] | str:
     mark: Mark = getattr(function, MARK)
     problem = validate_function(function) or validate_hook(function, mark.options.get("batch_max"))
-    if problem:
+    if problem := problem or missing_context(function):
         return f"it {problem}"
     declaration = {
         **mark.options,

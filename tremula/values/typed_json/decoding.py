@@ -5,6 +5,7 @@ import dataclasses
 import json
 from collections import abc, defaultdict
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from enum import Enum
@@ -39,6 +40,7 @@ _CONCRETE: Final[dict[Any, type]] = {
     abc.MutableMapping: dict,
 }
 _DEFAULT_FACTORIES: Final = (*COLLECTIONS, dict, bool, int, float, str, Decimal)
+_REQUIRES_KEYS: Final = ContextVar("requires_keys", default=False)
 
 
 class _InvalidNumber(ValueError, InvalidOperation, OverflowError):
@@ -69,6 +71,15 @@ def decode(data: Any, hint: Any) -> Any:
     raise TypeError(f"expected {hint}, got {type(data).__name__}{detail}")
 
 
+def decode_complete(data: Any, hint: Any) -> Any:
+    """Like `decode`, but a TypedDict needs its required keys. Stored jobs may lack them."""
+    token = _REQUIRES_KEYS.set(True)
+    try:
+        return decode(data, hint)
+    finally:
+        _REQUIRES_KEYS.reset(token)
+
+
 def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
     if kind is Any or (type(data) is kind and not arguments):
         return data
@@ -77,7 +88,7 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
             return _PARSERS[kind](data)
         except ArithmeticError:  # that of Decimal has no message
             raise _InvalidNumber(f"not a valid {kind.__name__}") from None
-    if is_model(kind):
+    if is_model(kind) and not isinstance(data, bytes):
         return models.validate(data, kind)
     if issubclass(kind, Enum):
         return _decode_enum(data, kind)
@@ -147,7 +158,10 @@ def _decode_dataclass(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...
 
 def _decode_mapping(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
     if hints.is_typed_dict(kind):
-        return _decode_fields(data, kind, arguments)
+        fields = _decode_fields(data, kind, arguments)
+        if _REQUIRES_KEYS.get() and (missing := hints.required_keys(kind) - fields.keys()):
+            raise TypeError("; ".join(f'field "{name}" is missing' for name in sorted(missing)))
+        return fields
     key_hint, item_hint = hints.mapping_hints(arguments)
     items = {_decode_key(key, key_hint): decode(item, item_hint) for key, item in data.items()}
     if kind is dict:

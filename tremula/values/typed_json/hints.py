@@ -9,6 +9,8 @@ from typing import (
     Any,
     Final,
     Literal,
+    NotRequired,
+    Required,
     TypeVar,
     Union,
     get_args,
@@ -108,6 +110,20 @@ def alternatives(hint: Any) -> list[tuple[Any, tuple[Any, ...]]]:
 def is_typed_dict(kind: type) -> bool:
     """Unlike `typing.is_typeddict`, also recognize those of `typing_extensions`."""
     return issubclass(kind, dict) and hasattr(kind, "__total__")
+
+
+@lru_cache(256)
+def required_keys(kind: Any) -> frozenset[str]:
+    """Return those of a TypedDict. `__required_keys__` overlooks marks in string annotations."""
+    required = set(kind.__required_keys__)
+    for name, hint in get_type_hints(kind, include_extras=True).items():
+        while get_origin(hint) not in (None, Required, NotRequired) and get_args(hint):
+            hint = get_args(hint)[0]  # Annotated and ReadOnly may enclose the mark
+        if get_origin(hint) is Required:
+            required.add(name)
+        elif get_origin(hint) is NotRequired:
+            required.discard(name)
+    return frozenset(required)
 
 
 def field_hints(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
