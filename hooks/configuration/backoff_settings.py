@@ -3,10 +3,12 @@
 from dataclasses import dataclass
 from typing import Any
 
+from hooks.configuration.parsers import integer
 from hooks.configuration.spellings import BACKOFF
 from hooks.configuration.tables import TableReader, parser, setting
 from hooks.configuration.type_settings import TypeSettings
 from hooks.limits import RETRY_DELAY_MS_MAX, RETRY_DELAYS_MAX
+from tremula.jobs.validation import backoff_problem
 from tremula.values.units import format_duration, parse_duration
 
 
@@ -32,7 +34,15 @@ class BackoffSettings(TypeSettings):
     """The settings of a type whose handlers may replace the standard backoff."""
 
     retry_pauses: tuple[int, ...] = backoff_setting(())
+    backoff_max_ms: int | None = setting(
+        integer(1, RETRY_DELAY_MS_MAX),
+        None,
+        "The first delay of `backoff`, or else 1 s, doubles up to this, with jitter.",
+    )
 
-    def backoff_ms(self, attempt: int) -> int | None:
-        pauses = self.retry_pauses
-        return pauses[min(attempt, len(pauses)) - 1] if pauses else None
+
+def check_backoff(reader: TableReader) -> None:
+    """Apply the rule that jobs have for `backoff` with `backoff_max`."""
+    values = reader.values
+    if problem := backoff_problem(values.get("retry_pauses"), values.get("backoff_max_ms")):
+        reader.problem("retry_pauses", problem)

@@ -117,7 +117,10 @@ class HandlerDefinition:
         spelling=spellings.PRIORITY,
     )
     after: tuple[str, ...] = setting(
-        handler_parsers.after, (), "Handlers that must finish an event before this one starts it."
+        handler_parsers.after,
+        (),
+        "Handlers that must finish an event before this one starts it."
+        " On a node, write a worker's hook as `worker:NAME`.",
     )
     concurrency: int = setting(
         integer(1, lambda limits: limits.concurrency_max),
@@ -127,7 +130,7 @@ class HandlerDefinition:
     rate_limit: Rate | None = setting(
         handler_parsers.rate,
         None,
-        'Starts in the whole cluster, such as `"10/s"`, `"100/m"` or `"5/h"`.',
+        'Starts in the whole cluster, such as `"10/s"`, `"100/m"` or `"1/10m"`.',
         spelling=spellings.RATE,
     )
     rate_limit_per_key: Rate | None = setting(
@@ -215,6 +218,7 @@ class HandlerDefinition:
     required: bool = setting(boolean, False, "Do not start the node if the handler cannot load.")
     settings: TypeSettings | None = None  # None if this node may lack the handler's code
     key_prefixes: tuple[str, ...] = ()  # if any, its worker may read only these keys
+    after_workers: tuple[str, ...] = ()  # the names in `after` that are marked as workers' hooks
     job_defaults: str = "{}"  # `Policy.defaults` of its function
     defined_in: str | None = field(default=None, compare=False)  # its module or file
     has_namesake: bool = field(default=False, compare=False)  # another one was not loaded

@@ -18,6 +18,7 @@ from hooks.configuration.terms import Rate, parse_rate
 from tremula.events import catalogue
 from tremula.events.topics import closest, is_reserved
 from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
+from tremula.runtime.api.hook_options import IN_WORKER
 
 _START_POSITIONS: Final = ("latest", "earliest")
 
@@ -67,12 +68,14 @@ def after(value: object, reader: TableReader) -> object:
     if not isinstance(names, list | tuple) or not names:
         raise ValueError("expected a handler name or a non-empty array of names")
     check_count(names, "names", reader.limits.after_max)
-    return strings.parse([handler_name.parse(each, reader) for each in names], reader)
+    for name in names:
+        handler_name.parse(name.removeprefix(IN_WORKER) if isinstance(name, str) else name, reader)
+    return strings.parse(names, reader)
 
 
 @parser("rate")
 def rate(value: object, reader: TableReader) -> Rate:
-    """Accept a number of starts per second, minute or hour."""
+    """Accept a number of starts per period."""
     parsed = parse_rate(str(value))
     maximum = reader.limits.rate_per_second_max
     if parsed.starts * 1000 > maximum * parsed.period_ms:

@@ -10,6 +10,7 @@ from hooks.configuration.tables import TableArray, TableReader
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.events.topics import Pattern
+from tremula.runtime.api.hook_options import IN_WORKER
 
 # Some handlers derive their pattern from other keys, so it is checked after the defaults are added.
 _KEYS: Final = {**KEYS, "pattern": KEYS["pattern"]._replace(default=None)}
@@ -34,6 +35,9 @@ def parse_handler(
     values |= {"pattern": Pattern(values["pattern"]), "settings": kind.settings(**settings)}
     if "job" in values:
         values["job"] = Pattern(values["job"])
+    if after := values.get("after"):
+        values["after"] = tuple(name.removeprefix(IN_WORKER) for name in after)
+        values["after_workers"] = tuple(name for name in values["after"] if name not in after)
     return HandlerDefinition(**values), []
 
 

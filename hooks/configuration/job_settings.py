@@ -90,5 +90,7 @@ def check(reader: TableReader, type_keys: Collection[str]) -> None:
         reason = "has no effect with queue: the handler receives jobs, which have their own options"
     if "retry_pauses" in table and "url" not in type_keys:  # webhooks have always accepted it
         refused.append("retry_pauses")
+    if "backoff_max_ms" in table:
+        refused.append("backoff_max_ms")
     for key in refused:
         reader.problem(key, reason)

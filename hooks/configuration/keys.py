@@ -11,3 +11,9 @@ KEYS: Final[Mapping[str, Key]] = {
     for declaring in (HandlerDefinition, *(kind.settings for kind in HandlerType))
     for name, key in keys_of(declaring).items()
 }
+
+
+def shared_name(key: str) -> str:
+    """Return the name that guides and messages use for a key, which is the one that jobs have."""
+    spelling = KEYS[key].spelling if key in KEYS else None
+    return key.replace("_ms", "", 1) if spelling is None else spelling.name

@@ -8,13 +8,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from hooks.configuration import job_settings as job_config
-from hooks.configuration.backoff_settings import BackoffSettings
+from hooks.configuration.backoff_settings import BackoffSettings, check_backoff
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.tables import TableReader, keys_of, other_names
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
 from tremula.events.topics import closest
+from tremula.runtime.api.hook_options import IN_WORKER
 
 _COMMON_KEYS: Final = keys_of(HandlerDefinition)
 _TYPES_BY_KEY: Final = {
@@ -47,6 +48,7 @@ def check_combinations(reader: TableReader) -> None:
         job_config.check(reader, kind.settings.declared_keys())
     _check_placement(reader)
     _check_shaping(reader)
+    check_backoff(reader)
     if values.get("report_executions") and str(values.get("pattern")).startswith(HOOK_TOPIC_PREFIX):
         reader.problem("report_executions", f"has no effect for events below {HOOK_TOPIC_PREFIX}")
     if values.get("name") in values.get("after", ()):
@@ -104,10 +106,13 @@ def unknown_after(
     problems: dict[str, tuple[str, str | None]] = {}
     for handler in handlers:
         for name in handler.after:
-            if name not in names:
+            if name not in names and name not in handler.after_workers:
                 others = [other for other in names if other != handler.name]
                 message = f'there is no handler "{name}" to wait for'
-                problems.setdefault(handler.name, (message, closest(name, others)))
+                suggestion = closest(name, others)
+                if suggestion is None:
+                    message += f'; if it runs in a worker, write "{IN_WORKER}{name}"'
+                problems.setdefault(handler.name, (message, suggestion))
     return problems
 
 

@@ -1,10 +1,15 @@
 """The enums and small value types of handler definitions, and the type of a reported problem."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-RATE_UNITS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000}
+from tremula.jobs.options import split_rate
+from tremula.values.units import format_duration
+
+RATE_UNITS: Final = {1_000: "s", 60_000: "m", 3_600_000: "h"}
+"""The periods that nodes before entry version 13 can read, as they spell them."""
 
 Path = tuple[str | int, ...]
 
@@ -61,13 +66,13 @@ class Rate(NamedTuple):
     period_ms: int
 
     def __str__(self) -> str:
-        unit = next(unit for unit, ms in RATE_UNITS.items() if ms == self.period_ms)
-        return f"{self.starts}/{unit}"
+        return f"{self.starts}/{RATE_UNITS.get(self.period_ms) or format_duration(self.period_ms)}"
 
 
 def parse_rate(text: str) -> Rate:
-    """Parse a rate such as `10/s` or `5/m`, or raise `ValueError`."""
-    count, _, unit = text.partition("/")
-    if not (count.isascii() and count.isdigit() and int(count) and unit in RATE_UNITS):
-        raise ValueError(f'expected a rate such as "10/s", "100/m" or "5/h", got "{text}"')
-    return Rate(int(count), RATE_UNITS[unit])
+    """Parse a rate such as `10/s` or `1/10m`, or raise `ValueError`."""
+    with suppress(ValueError):
+        rate = Rate(*split_rate(text))
+        if rate.starts > 0 and rate.period_ms > 0:
+            return rate
+    raise ValueError(f'expected a rate such as "10/s", "100/m" or "5/h", got "{text}"')

@@ -47,10 +47,6 @@ class TypeSettings:
     def check(cls, reader: TableReader) -> None:
         """Report keys that contradict each other in a handler of this type."""
 
-    def backoff_ms(self, attempt: int) -> int | None:
-        """Return the backoff after the failed `attempt` (from 1), or None for the standard one."""
-        return None
-
     def paths(self) -> dict[str, str]:
         """Return the file paths that are set, by key."""
         return {

@@ -145,7 +145,7 @@ _TYPE_OF_KEY: Final[Mapping[str, HandlerType]] = {
     key: kind
     for kind in CODE_TYPES
     for key in kind.settings.declared_keys()
-    if key not in ("final_exit_codes", "final_statuses", "retry_pauses")
+    if key not in ("final_exit_codes", "final_statuses", "retry_pauses", "backoff_max_ms")
 }
 KEYS: Final[Mapping[str, Key]] = {
     **{name: Key(*declared, _DEFAULTS[name]) for name, declared in _RULE_KEYS.items()},

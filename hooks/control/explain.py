@@ -247,7 +247,7 @@ async def _pending_predecessor(
             )
         ):
             return other.name
-    return None
+    return next((name for name in definition.after_workers if name not in handlers), None)
 
 
 async def _changes_since(

@@ -12,12 +12,12 @@ from hooks.execution.work import HandlerWork
 from tremula.runtime.api.delivery import Delivery
 
 _HOLD_REASONS = {
-    HoldReason.DEBOUNCE: "debounce_ms: waiting for newer events of its key",
-    HoldReason.THROTTLE: "throttle_ms: an event of its key started recently",
-    HoldReason.KEY_RATE: "rate_limit_per_key is used up for its key",
-    HoldReason.BATCH: "batch_wait_ms: its batch waits for more",
+    HoldReason.DEBOUNCE: "debounce: waiting for newer events of its key",
+    HoldReason.THROTTLE: "throttle: an event of its key started recently",
+    HoldReason.KEY_RATE: "rate_per_key is used up for its key",
+    HoldReason.BATCH: "batch_wait: its batch waits for more",
     HoldReason.AFTER: "after: another handler is not done with it",
-    HoldReason.RATE: "rate_limit is used up",
+    HoldReason.RATE: "rate is used up",
     HoldReason.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
 }
 

@@ -6,10 +6,11 @@ immediately. Otherwise the replicated floor and completions show it after the ne
 is sent at once if there are effects.
 
 A handler does not wait for one that is unknown to the cluster, is disabled, or does not match the
-event. Handlers in a cycle do not wait at all. This module only reads local state.
+event. It does wait for the first deploy of a `worker:NAME`. Handlers in a cycle do not wait at all.
+This module only reads local state.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 import apsw
 
@@ -31,12 +32,14 @@ class Predecessors:
         self._node = node
         self._definitions: dict[str, HandlerDefinition] = {}
         self._works: dict[str, HandlerWork] = {}
+        self._registered: Container[str] = ()
         self._topics: tuple[str, ...] = ()
         self._circular: frozenset[str] = frozenset()
 
     def update(self, active: ActiveConfig, works: Iterable[HandlerWork]) -> None:
         """Update from the cluster's registrations and this node's `works`."""
         self._works = {work.definition.name: work for work in works}
+        self._registered = active.registered
         self._topics = active.publish_topics
         self._definitions = {name: work.definition for name, work in self._works.items()}
         for name, registration in active.registered.items():
@@ -63,7 +66,11 @@ class Predecessors:
         delivery = item.delivery
         if delivery is None or delivery.replayed or definition.name in self._circular:
             return False  # a replayed event goes to this group only
-        return any(not self._is_done(connection, name, delivery) for name in definition.after)
+        return any(
+            (name in definition.after_workers and name not in self._registered)
+            or not self._is_done(connection, name, delivery)
+            for name in definition.after
+        )
 
     def _is_done(self, connection: apsw.Connection, name: str, delivery: Delivery) -> bool:
         definition = self._definitions.get(name)

@@ -5,20 +5,41 @@ This is pure code: randomness is passed in as an argument.
 
 from typing import Final
 
+from hooks.configuration.backoff_settings import BackoffSettings
+from hooks.configuration.type_settings import TypeSettings
 from hooks.limits import HookLimits
+from tremula.jobs.backoff import DEFAULT_DELAYS_MS
 
 JITTER: Final = 0.1
 """Explicitly configured delays are lengthened by up to this fraction."""
 
 
+def delay_ms(settings: TypeSettings | None, attempt: int, random: float, limits: HookLimits) -> int:
+    """Return a handler's delay after the failed `attempt` (from 1)."""
+    if isinstance(settings, BackoffSettings):
+        pauses = settings.retry_pauses
+        if settings.backoff_max_ms is not None:
+            first_ms = (pauses or DEFAULT_DELAYS_MS)[0]
+            return _doubled_ms(first_ms, settings.backoff_max_ms, attempt, random)
+        if pauses:
+            listed_ms = pauses[min(attempt, len(pauses)) - 1]
+            return listed_ms + int(listed_ms * random * JITTER)
+    return backoff_ms(attempt, random, limits)
+
+
 def backoff_ms(attempt: int, random: float, limits: HookLimits) -> int:
-    """Return the delay after the failed `attempt` (from 1): capped exponential backoff.
+    """Return the delay of a handler without a backoff of its own."""
+    return _doubled_ms(limits.backoff_first_ms, limits.backoff_ms_max, attempt, random)
+
+
+def _doubled_ms(first_ms: int, max_ms: int, attempt: int, random: float) -> int:
+    """Return a delay of capped exponential backoff.
 
     `random` is in [0, 1). Half of the delay is random, to spread a burst of failures. The other
     half is fixed, because full jitter could return 0 and retry immediately.
     """
     doublings = min(attempt - 1, 32)
-    ceiling = min(limits.backoff_first_ms << doublings, limits.backoff_ms_max)
+    ceiling = min(first_ms << doublings, max_ms)
     return ceiling // 2 + int(random * (ceiling - ceiling // 2 + 1))
 
 

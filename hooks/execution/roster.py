@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 import apsw
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.keys import shared_name
 from hooks.configuration.terms import ExecutionMode, Scope
 from hooks.replicated import policies, registrations, settings
 from hooks.replicated.registrations import Registration
@@ -127,7 +128,8 @@ def _standby_reason(
     else:
         remedy = f"deploy it with {higher}"
     origin = f" in {policy['defined_in']}" if policies.has_other_source(own, policy) else ""
-    return f"the active definition{origin} differs in {', '.join(keys)}; {remedy}"
+    names = ", ".join(map(shared_name, keys))
+    return f"the active definition{origin} differs in {names}; {remedy}"
 
 
 def _job_handlers(

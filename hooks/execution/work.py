@@ -27,7 +27,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure, OrderBy
 from hooks.execution import series
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
-from hooks.execution.retry import JITTER, backoff_ms, is_last
+from hooks.execution.retry import delay_ms, is_last
 from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.limits import HookLimits
 from pubsub.group_state import inheritance
@@ -347,12 +347,7 @@ class HandlerWork:
         is_last_attempt = outcome.final or is_last(newest.attempt, self.definition.retry_count)
         blocks = on_failure is OnFailure.BLOCK and not outcome.never_blocks
         if len(items) > 1 or blocks or not is_last_attempt:
-            settings = self.definition.settings
-            planned_ms = None if settings is None else settings.backoff_ms(newest.attempt)
-            if planned_ms is None:
-                planned_ms = backoff_ms(newest.attempt, random, self._limits)
-            else:
-                planned_ms += int(planned_ms * random * JITTER)
+            planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
             self._retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0))

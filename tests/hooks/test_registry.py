@@ -136,6 +136,7 @@ def test_everything_that_the_decorator_is_given_is_checked() -> None:
         timeout="100ms",
         max_attempts=2,
         backoff=timedelta(seconds=1),
+        backoff_max="1m",
         on_failure="skip",
         breaker_failures=3,
         breaker_open="50ms",

@@ -1,6 +1,6 @@
 """The options of jobs and queues, and their validation."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from tremula.events.topics import did_you_mean
@@ -183,16 +183,17 @@ def validate_options(options: Any, known: Mapping[str, Option]) -> str | None:
     if options.keys().isdisjoint(JOB_OPTIONS_SINCE_12):
         return None
     given = {name: value for name, value in options.items() if value is not None}
+    problem = backoff_problem(given.get("backoff_ms"), given.get("backoff_max_ms"))
     if not is_job:
-        return _backoff_problem(given)
-    return _backoff_problem(given) or _rate_problem(given) or _debounce_problem(given)
+        return problem
+    return problem or _rate_problem(given) or _debounce_problem(given)
 
 
-def _backoff_problem(options: dict[str, Any]) -> str | None:
-    if "backoff_max_ms" not in options or "backoff_ms" not in options:
+def backoff_problem(delays_ms: Sequence[int] | None, max_ms: int | None) -> str | None:
+    """Return why `backoff` and `backoff_max` contradict each other, or None."""
+    if delays_ms is None or max_ms is None:
         return None
-    delays_ms = options["backoff_ms"]
-    if len(delays_ms) != 1 or not 0 < delays_ms[0] <= options["backoff_max_ms"]:
+    if len(delays_ms) != 1 or not 0 < delays_ms[0] <= max_ms:
         return "with backoff_max, backoff is the first delay: one duration from 1ms to backoff_max"
     return None
 

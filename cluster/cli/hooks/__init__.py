@@ -18,7 +18,10 @@ from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide
 from cluster.features.support.diagnosis import format_load_problem
 from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.keys import shared_name
+from hooks.configuration.spellings import MAX_ATTEMPTS
 from tremula.events.topics import Pattern, is_reserved, validate_topic
+from tremula.values.units import format_duration
 
 LIST_COLUMNS = (
     "handler", "type", "pattern", "state", "members", "lag", "completed", "dead_letters_held",
@@ -76,7 +79,9 @@ async def _list(
             f" ({', '.join(queues)}); `cluster hook metrics` counts per handler"
         )
     if not handlers:
-        cli.out.note("no handlers; define one with [[hooks.handlers]] in a node's configuration")
+        cli.out.note(
+            "no handlers; define one with @hook in a worker, or [[hooks.handlers]] on a node"
+        )
     note_next_page(cli.out, handlers, "handler", limit)
 
 
@@ -91,6 +96,8 @@ async def _info(cli: Cli, name: HandlerName) -> None:
         }
         definition = with_durations(_notable_settings(handler["definition"]))
         del definition["name"]  # already shown as `handler`
+        if cli.out.is_interactive:  # scripts read the original names
+            definition = _with_shared_names(definition)
         counters = {
             n: v for n, v in (handler["node_metrics"] or {}).items() if v and n != "durations"
         }
@@ -190,6 +197,15 @@ def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:
         for name, value in definition.items()
         if name in always or bare.get(name) != value
     }
+
+
+def _with_shared_names(settings: dict[str, Any]) -> dict[str, Any]:
+    shown = {shared_name(key): value for key, value in settings.items()}
+    if "max_attempts" in shown:
+        shown["max_attempts"] += MAX_ATTEMPTS.offset
+    if "backoff" in shown:
+        shown["backoff"] = ", ".join(map(format_duration, shown["backoff"]))
+    return shown
 
 
 def sum_metrics(responses: Iterable[list[dict[str, Any]]]) -> list[dict[str, Any]]:

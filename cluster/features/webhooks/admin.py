@@ -25,6 +25,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType, group
 from hooks.configuration.keys import KEYS
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings, content_keys
 from hooks.configuration.tables import other_names, respell
+from hooks.configuration.terms import RATE_UNITS
 from hooks.control import backtest
 from hooks.control.known_handlers import find_handler
 from hooks.control.samples import sample_topic
@@ -56,7 +57,12 @@ OVERLAP_MS: Final = 86_400_000
 SECRET: Final = "secret_file"  # its key in the contents
 BODY: Final = "body_file"
 PREFIXES: Final = {"v1": signing.SHARED, "v2a": signing.PRIVATE}
-_KEYS_SINCE: Final = {"disable_on_gone": 10, owners.KEY: owners.SINCE}  # entry versions
+_JOB_OPTIONS_SINCE: Final = 13  # the entry version with `backoff_max`, and rates of any period
+_KEYS_SINCE: Final = {
+    "disable_on_gone": 10,
+    owners.KEY: owners.SINCE,
+    "backoff_max_ms": _JOB_OPTIONS_SINCE,
+}
 _OPTIONS: Final = ("name", "signature", "verify", "replace")
 _EVENT: Final = ("topic", "key", "payload")  # the fields of a test event
 _RECOVERED_MAX: Final = 200  # dead letters per redrive, which is then never `too_costly`
@@ -372,9 +378,16 @@ async def _define(
         if known is None or known.definition.get("filter") != handler.filter:
             raise Malformed(f"filter: {problem}")
     definition, contents = _merged(webhook.definition, {}), _merged(webhook.contents, {})
+    for key in definition.keys() & {"rate_limit", "rate_limit_per_key"}:
+        definition[key] = str(getattr(handler, key))  # older nodes read "5/m", but not "5/1m"
     for key, since in _KEYS_SINCE.items():
         if key in definition and node.machine.entry_version < since:
             raise Malformed(f"{key}: older nodes do not support it; upgrade all nodes first")
+    for rate in filter(None, (handler.rate_limit, handler.rate_limit_per_key)):
+        if rate.period_ms not in RATE_UNITS and node.machine.entry_version < _JOB_OPTIONS_SINCE:
+            raise Malformed(
+                f'older nodes do not support the rate "{rate}"; upgrade all nodes first'
+            )
     arguments = [webhook.id, node.name, handler.policy(), definition, contents]
     await node.client.submit_as(principal, operation, [*arguments, webhook.is_verified, *more])
 

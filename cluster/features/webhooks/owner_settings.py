@@ -18,7 +18,7 @@ KEYS: Final = frozenset(
     (
         "owner", "url", "pattern", "filter", "headers", "form", "template", "gateway_url",
         "body_bytes_max", "final_statuses", "start", "order_by", "rate_limit", "batch_max",
-        "timeout_ms", "retry_count", "retry_pauses", "disable_on_gone",
+        "timeout_ms", "retry_count", "retry_pauses", "backoff_max_ms", "disable_on_gone",
     )
 )  # fmt: skip
 """An owner may also set the secret contents: `secret`, `token`, `basic_auth` and `body`."""
@@ -34,12 +34,14 @@ def check_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
 
 def check_limits(old: Mapping[str, Any], new: Mapping[str, Any], built: HandlerDefinition) -> None:
     """Raise Malformed if a changed value exceeds its limit. `built` is the handler of `new`."""
-    pauses = StoredWebhookSettings.of(built.settings).retry_pauses
+    settings = StoredWebhookSettings.of(built.settings)
+    pauses = settings.retry_pauses
     for key, what, value, limit in (
         ("timeout_ms", "ms", built.timeout_ms, OWNER_TIMEOUT_MS_MAX),
         ("retry_count", "retries", built.retry_count, OWNER_RETRIES_MAX),
         ("retry_pauses", "pauses", len(pauses), OWNER_RETRIES_MAX),
         ("retry_pauses", "ms for each pause", max(pauses, default=0), OWNER_RETRY_DELAY_MS_MAX),
+        ("backoff_max_ms", "ms", settings.backoff_max_ms or 0, OWNER_RETRY_DELAY_MS_MAX),
     ):
         if old.get(key) != new.get(key) and value > limit:
             raise Malformed(f"{key}: at most {limit} {what} {_HINT}")

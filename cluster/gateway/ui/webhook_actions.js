@@ -86,7 +86,7 @@ function settingFields(webhook) {
         ...secret("basic_auth", "NAME:PASSWORD"),
       },
       { name: "timeout", label: "Timeout", hint: "Default: 15s." },
-      { name: "rate_limit", label: "Rate limit", hint: "Such as 10/s. Default: none." },
+      { name: "rate_limit", label: "Rate", hint: "Such as 10/s or 1/10m. Default: none." },
     ].map((field) => ({ ...field, isAdvanced: true })),
   ]
     .filter(Boolean)

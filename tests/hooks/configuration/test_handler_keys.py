@@ -60,6 +60,7 @@ GOOD: list[tuple[str, Any, Any, Mapping[str, Any]]] = [
     ("timeout_ms", 43_200_000, 43_200_000, SUBMITS),
     ("timeout_ms", 43_199_999, 43_199_999, WORKS),
     ("retry_count", 0, 0, SHELL),
+    ("backoff_max_ms", 5_000, 5_000, SHELL),
     ("on_failure", "block", OnFailure.BLOCK, SHELL),
     ("breaker_failures", 5, 5, SHELL),
     ("breaker_open_ms", 100, 100, {**SHELL, "breaker_failures": 5}),
@@ -185,7 +186,7 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
     ),
     (
         "rate_limit_per_key",
-        "1/d",
+        "1/0s",
         'rate_limit_per_key: expected a rate such as "10/s", "100/m" or',
         SHELL,
     ),
@@ -206,6 +207,7 @@ BAD: list[tuple[str, Any, str, Mapping[str, Any]]] = [
     ),
     ("timeout_ms", 0, "timeout_ms: expected an integer from 1 to 30000", SHELL),
     ("timeout_ms", 43_200_001, "timeout_ms: expected an integer from 1 to 43200000", WORKS),
+    ("backoff_max_ms", 0, "backoff_max_ms: expected an integer from 1", SHELL),
     ("retry_count", 11, "retry_count: expected an integer from 0 to 10", SHELL),
     ("on_failure", "dead-letter", 'did you mean "dead_letter"?', SHELL),
     ("breaker_failures", 1_001, "breaker_failures: expected an integer from 0 to 1000", SHELL),
@@ -399,6 +401,7 @@ def defaults() -> dict[str, object]:
     classes = (HandlerDefinition, *(kind.settings for kind in HandlerType))
     found = {field.name: field.default for each in classes for field in fields(each)}
     del found["settings"], found["defined_in"], found["has_namesake"]
+    del found["key_prefixes"], found["after_workers"], found["job_defaults"]
     return found
 
 

@@ -3,6 +3,9 @@
 import pytest
 
 from hooks.configuration.handlers import parse_handler
+from hooks.execution.rates import KeyRate
+from hooks.execution.retry import delay_ms
+from hooks.limits import DEFAULT_LIMITS
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}
 SHELL = {"name": "h", "pattern": ">", "type": "shell", "command": "/bin/true"}
@@ -13,7 +16,7 @@ SHELL = {"name": "h", "pattern": ">", "type": "shell", "command": "/bin/true"}
     [
         ({"max_attempts": 1}, {"retry_count": 0}),
         ({"rate": "100/1m"}, {"rate_limit": "100/m"}),
-        ({"rate_per_key": "10/5s"}, {"rate_limit_per_key": "2/s"}),
+        ({"rate_per_key": "10/5s"}, {"rate_limit_per_key": "10/5000ms"}),
         ({"backoff": "2s"}, {"retry_pauses": ["2s"]}),
         ({"priority": "high"}, {"priority": 50}),
     ],
@@ -35,7 +38,7 @@ def test_both_spellings_define_the_same_handler(
         ({"max_attempts": True}, "max_attempts: expected an integer from 1 to 11"),
         ({"max_attempts": 2, "retry_count": 1}, "max_attempts: cannot be combined"),
         ({"max_atempts": 2}, 'did you mean "max_attempts"'),
-        ({"rate": "1/10m"}, "rate: expected whole starts per second, minute or hour"),
+        ({"backoff": "2m", "backoff_max": "1m"}, "backoff: with backoff_max, backoff is the first"),
         ({"rate": "1/0s"}, "rate: expected"),
         ({"backoff": "1s", "execution_mode": "job"}, "backoff: has no effect in job mode"),
     ],
@@ -44,3 +47,17 @@ def test_a_problem_uses_the_spelling_of_the_table(keys: dict[str, object], messa
     """Its bounds are those of that spelling too."""
     _, (problem,) = parse_handler(PYTHON | keys)
     assert message in str(problem)
+
+
+def test_rates_and_backoff_mean_what_they_do_for_jobs() -> None:
+    """A rate may have any period, and jitter shortens a doubling delay by up to half."""
+    options = {"rate_per_key": "1/10m", "backoff": "2s", "backoff_max": "6s"}
+    handler, _ = parse_handler(PYTHON | options)
+    assert handler is not None
+    assert handler.with_policy(handler.policy()) == handler
+    for random, delays in (0.0, [1_000, 2_000, 3_000]), (0.9999, [2_000, 4_000, 6_000]):
+        assert [delay_ms(handler.settings, n, random, DEFAULT_LIMITS) for n in (1, 2, 3)] == delays
+    assert handler.rate_limit_per_key is not None
+    rate = KeyRate(handler.rate_limit_per_key, keys_max=1)
+    rate.start("k", 0)
+    assert rate.due_ms("k", 1) == 600_000

@@ -144,10 +144,10 @@ async def test_a_skipped_event_is_not_reported_as_done(clock: MockClock) -> None
 @pytest.mark.parametrize(
     ("keys", "reason"),
     [
-        ({"debounce_ms": 5_000}, "debounce_ms"),
-        ({"throttle_ms": 5_000}, "throttle_ms"),
-        ({"rate_limit": "1/h"}, "rate_limit is used up"),
-        ({"rate_limit_per_key": "1/h"}, "rate_limit_per_key"),
+        ({"debounce_ms": 5_000}, "debounce:"),
+        ({"throttle_ms": 5_000}, "throttle:"),
+        ({"rate_limit": "1/h"}, "rate is used up"),
+        ({"rate_limit_per_key": "1/h"}, "rate_per_key"),
         ({"batch_max": 10, "batch_wait_ms": 5_000}, "batch"),
         ({"breaker_failures": 1, "retry_count": 0}, "breaker"),
         ({"concurrency": 1, "partitions": 1}, "concurrency"),

@@ -53,3 +53,21 @@ async def test_the_nodes_take_their_hook_from_a_worker_that_started_first(teams:
     assert worker.revisions == []
     refused = await teams.start(token, {**PACK, "name": "function"})
     assert refused.reasons == {"function": "on_nodes"}
+
+
+@hook("shop.orders", after="worker:shop.pack")
+async def ship(context: HookContext) -> None:
+    pass
+
+
+@simulated(hooks=[ship])
+async def test_a_handler_on_the_nodes_waits_for_a_worker(teams: Teams) -> None:
+    """It waits before the hook's first deploy, and while the hook has no worker."""
+    token = await teams.token("shop", *SHOP)
+    for _ in range(2):
+        revision = await teams.order()
+        await teams.cluster.sleep(1)
+        assert '"shop.pack" is not done' in repr(await teams.admin.hooks.explain(revision))
+        worker = await teams.start(token, PACK)
+        assert await teams.outcome(revision, "ship") == "done"
+        await teams.drain(worker)

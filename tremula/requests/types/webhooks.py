@@ -32,6 +32,8 @@ class WebhookDefinition(TypedDict, total=False):
     final_statuses: Annotated[list[int | str] | None, Doc("Statuses that are not retried.")]
     max_attempts: Annotated[Count | None, Doc("Returned as `retry_count`, which is one less.")]
     backoff: Annotated[Duration | list[Duration] | None, Doc("Returned as `retry_pauses`.")]
+    backoff_max: Annotated[Duration | None, Doc("`backoff` doubles up to this, with jitter.")]
+    backoff_max_ms: Count | None
     rate: Annotated[str | None, Doc("A rate such as `10/s`. Returned as `rate_limit`.")]
     rate_per_key: Annotated[str | None, Doc("Returned as `rate_limit_per_key`.")]
     retry_pauses: list[Duration] | None

@@ -1,12 +1,13 @@
 """The options of `@hook`. Those that jobs have too are named as in `JobOptions`."""
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, TypedDict
+from typing import Final, Literal, TypedDict
 
 from tremula.values.units import Duration
 
 Priority = Literal["critical", "high", "normal", "low"]
 Scope = Literal["cluster", "node", "leader", "selector"]
+IN_WORKER: Final = "worker:"  # in `after`, marks a name that a node cannot find in its own files
 
 
 class HookOptions(TypedDict, total=False):
@@ -21,11 +22,12 @@ class HookOptions(TypedDict, total=False):
     timeout: Duration | None  # the time limit of one attempt; default "5s"
     max_attempts: int | None  # the number of attempts; default 4
     backoff: Duration | Sequence[Duration] | None  # the delays between attempts; the last repeats
+    backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
     on_failure: Literal["dead_letter", "skip", "block"] | None  # what follows the last attempt
     breaker_failures: int | None  # this many failures in a row pause the handler
     breaker_open: Duration | None  # the length of that pause
 
-    concurrency: int | None  # how many attempts may run together on each node
+    concurrency: int | None  # how many attempts may run together in each node or worker
     rate: str | None  # a limit on starts, such as "100/1m"
     rate_per_key: str | None  # such a limit for each key
     debounce: Duration | None  # handle a key's newest event once it has been quiet for this long
@@ -57,6 +59,7 @@ class HookKeywords(HookOptions, total=False):
     rate_limit_per_key: str | None  # `rate_per_key`
     job: str | None  # with `queue` and no pattern: the `names` of `@job`
     timeout_ms: int | None
+    backoff_max_ms: int | None
     breaker_open_ms: int | None
     debounce_ms: int | None
     debounce_ms_max: int | None  # `debounce_max` in milliseconds
