@@ -55,9 +55,14 @@ def find(location: str) -> object:
             gc.enable()
 
 
+def has_full_distribution() -> bool:
+    """Return whether the code of nodes is installed, and not only `tremula-client`."""
+    return (_ROOT / "cluster/core/node").is_dir()
+
+
 def require_full_distribution(what: str) -> None:
     """Raise ImportError if only `tremula-client` is installed."""
-    if not (_ROOT / "cluster/core/node").is_dir():
+    if not has_full_distribution():
         raise ImportError(f"{what} needs a node: install tremula instead of tremula-client")
 
 

@@ -4,15 +4,17 @@ import logging
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
 
-from tremula import Effect, HookContext, JobContext, Rejected, Snooze, hook, job, publish, put
+from hooks.limits import DEFAULT_LIMITS
+from tremula import Effect, HookContext, JobContext, Snooze, hook, job, publish, put
 from tremula.testing import Cluster, FakeCluster, SimulatedCluster
+from tremula.testing.fake_hooks import DefaultLimits
 
 PARIS = datetime(2027, 1, 15, 9, tzinfo=ZoneInfo("Europe/Paris"))
 
@@ -119,11 +121,73 @@ def test_what_cannot_run_is_refused(fake_cluster: FakeCluster) -> None:
 
     with pytest.raises(TypeError, match="gets a list"):
         fake_cluster.run_hooks(single)
-    with pytest.raises(Rejected, match="filter"):
-        fake_cluster.run_hooks(hook("t", filter="false")(lambda context: None))
+
+    @hook("t")
+    def no_context(deposit: Deposit) -> None: ...
+
+    with pytest.raises(TypeError, match='the context as "deposit"'):
+        fake_cluster.run_hooks(no_context)
+    with pytest.raises(ValueError, match="timeout: expected"):
+        fake_cluster.run_hooks(hook("t", name="slow", timeout="5m")(lambda context: None))
     fake_cluster.client.publish("t", 1)
+    with pytest.raises(RuntimeError, match="at most 100"):
+        fake_cluster.run_hooks(hook("t", name="many")(lambda context: [put("k", "")] * 101))
     with pytest.raises(RuntimeError, match="hops"):
-        fake_cluster.run_hooks(hook("t")(lambda context: publish("t", 1)))
+        fake_cluster.run_hooks(hook("t", name="loop")(lambda context: publish("t", 1)))
+    assert DefaultLimits() == tuple(getattr(DEFAULT_LIMITS, key) for key in DefaultLimits._fields)
+
+
+class Line(TypedDict):
+    sku: str
+    note: "Annotated[NotRequired[str], 'free text']"
+
+
+def test_a_typed_dict_needs_its_required_keys(fake_cluster: FakeCluster) -> None:
+    """This also holds inside other types."""
+
+    @hook("t")
+    def pack(context: HookContext, lines: list[Line] | None) -> None: ...
+
+    fake_cluster.client.publish("t", [{"sku": "a"}])
+    fake_cluster.client.publish("t", [{"note": "b"}])
+    complete, partial = fake_cluster.run_hooks(pack, raise_errors=False)
+    assert (complete.state, partial.state) == ("completed", "dead")
+    assert 'field "sku" is missing' in str(partial.error)
+
+
+def test_a_payload_parameter_with_a_default_is_reported(
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It would never get a payload."""
+
+    @hook("t")
+    def optional(context: HookContext, deposit: Deposit | None = None) -> None: ...
+
+    fake_cluster.run_hooks(optional)
+    assert 'optional does not get the payload as "deposit"' in caplog.text
+
+
+def test_the_fake_filters_and_debounces_as_a_node_does(fake_cluster: FakeCluster) -> None:
+    """An event that is excluded, or on which the filter fails, replaces no other."""
+    calls: list[tuple[int, int]] = []
+    events = [publish("t", each, key="k") for each in ({}, Deposit(1), Deposit(2), Deposit(0))]
+
+    @hook("t", filter="json.cents > 0", debounce="1s", start="earliest")
+    def credit(context: HookContext, deposit: Deposit) -> None:
+        calls.append((deposit.cents, context.coalesced))
+
+    fake_cluster.client.publish_batch(events)
+    fake_cluster.run_hooks(credit, raise_errors=False)
+    (error,) = fake_cluster.dead_letters("credit").values()
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.publish_batch(events)
+        await cluster.settle()
+        assert list(cluster.dead_letters("credit").values()) == [error]
+
+    SimulatedCluster(seed=1).run(scenario, hooks=[credit])
+    assert calls == [(2, 1)] * 2
 
 
 def test_the_fake_treats_a_batch_as_a_node_does(fake_cluster: FakeCluster) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from functools import partial
+from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol
 
 from tremula.client.blocking import BlockingClient
 from tremula.events.decoded import Event
@@ -13,19 +14,38 @@ from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.delivery import Delivery, to_delivery
-from tremula.runtime.api.hook_options import HookKeywords
+from tremula.runtime.api.exceptions import Refused
+from tremula.runtime.api.hook_options import IN_WORKER, HookKeywords
 from tremula.runtime.api.marks import MARK, Mark
 from tremula.runtime.calls.attempt import log_failure
+from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
-from tremula.runtime.calls.payloads import validate_hook
+from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import unstacked
+from tremula.shadowing import find, has_full_distribution
 from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_jobs import unsupported
 from tremula.testing.fake_state import FakeState
+from tremula.values.units import in_ms
 
 _DEFAULT_RETRIES: Final = 3
 _State = Literal["completed", "scheduled", "dead", "skipped"]
+
+
+class DefaultLimits(NamedTuple):
+    """The `OutcomeLimits` of a node that sets none."""
+
+    error_bytes_max: int = 2 * 1024
+    effects_per_event_max: int = 100
+    effect_steps_max: int = 5_000
+    effects_bytes_max: int = 1024 * 1024
+
+
+class NodeRules(Protocol):
+    """The part of a hook that needs the code of nodes."""
+
+    def passes_filter(self, delivery: Delivery) -> bool: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +68,9 @@ class Progress:
     scheduled: set[int] = field(default_factory=set)
     failures: dict[int, int] = field(default_factory=dict)  # these events no longer join a batch
     dead_letters: dict[int, str] = field(default_factory=dict)
+    filter_errors: dict[int, str] = field(default_factory=dict)
+    coalesced: dict[int, int] = field(default_factory=dict)  # how many events each has replaced
+    read_until: int = 0  # the last revision that was filtered and coalesced
 
 
 class _Hook:
@@ -60,6 +83,7 @@ class _Hook:
         self.function = function
         self.name = str(mark.name or getattr(function, "__name__", type(function).__name__))
         _validate(self.name, function, mark)
+        self._rules = _node_rules(self.name, mark)
         self.progress = progress.setdefault(self.name, Progress())
         self.pattern = Pattern(str(mark.pattern))
         self.batch_max: int = options.get("batch_max", 1)
@@ -68,7 +92,36 @@ class _Hook:
         self._on_failure = options.get("on_failure")
         self._has_one_order = options.get("order_by") == "handler"
         after = options.get("after", ())
-        self._after = [after] if isinstance(after, str) else after
+        names = [after] if isinstance(after, str) else after
+        self._after = [name.removeprefix(IN_WORKER) for name in names]
+        self._coalesces = any(
+            in_ms(name, options.get(name), options.get(f"{name}_ms"))
+            for name in ("debounce", "throttle")
+        )
+
+    def read(self, log: Sequence[Delivery]) -> None:
+        """Finish the new events that the filter excludes, or that a newer one replaces."""
+        progress = self.progress
+        unstarted: dict[str, int] = {}  # the newest such revision of each key
+        for delivery in filter(self.needs, log):
+            revision, key = delivery.revision, self._key(delivery)
+            if revision > progress.read_until and not self._passes_filter(delivery):
+                progress.finished.add(revision)
+            elif self._coalesces and revision not in progress.failures:
+                if replaced := unstarted.get(key):
+                    progress.finished.add(replaced)
+                    progress.coalesced[revision] = 1 + progress.coalesced.pop(replaced, 0)
+                unstarted[key] = revision
+        progress.read_until = log[-1].revision if log else 0
+
+    def _passes_filter(self, delivery: Delivery) -> bool:
+        """An event on which the filter fails gets an attempt of its own, which reports that."""
+        try:
+            return self._rules is None or self._rules.passes_filter(delivery)
+        except ValueError as error:
+            self.progress.filter_errors[delivery.revision] = str(error)
+            self.progress.failures[delivery.revision] = 0
+            return True
 
     def needs(self, delivery: Delivery) -> bool:
         is_open = delivery.revision not in self.progress.finished
@@ -98,6 +151,8 @@ class _Hook:
             state = self._count_failure(revisions, outcome)
             if state == "dead":
                 self.progress.dead_letters |= dict.fromkeys(revisions, outcome.error)
+        elif state == "scheduled" and self._coalesces:  # it has started, so none replaces it
+            self.progress.failures.setdefault(revisions[0], 0)
         if state != "scheduled":
             self.progress.finished.update(revisions)
         elif len(revisions) == 1 or not isinstance(outcome, Failed):  # a failed batch splits now
@@ -143,10 +198,17 @@ class HookAttempt(FakeAttempt[HookRun]):
             cluster_id=state.cluster_id,
             log=WorkerLog(revision, self),
             is_batch=hook.batch_max > 1,
+            coalesced=hook.progress.coalesced.get(revision, 0),
             clients=self,
             job=self,
         )
-        super().__init__(state, client, hook.function, context)
+        error = hook.progress.filter_errors.get(revision)
+        function = hook.function if error is None else partial(_refuse, error)
+        super().__init__(state, client, function, context)
+
+    def settle(self, outcome: Outcome, *, raise_errors: bool) -> HookRun:
+        __tracebackhide__ = True
+        return super().settle(within_limits(outcome, DefaultLimits()), raise_errors=raise_errors)
 
     def record(self, outcome: Outcome) -> HookRun:
         log_failure(self._context, outcome)
@@ -187,6 +249,8 @@ class FakeHooks:
         for _ in range(2 * len(hooks) * (EFFECT_HOPS_MAX + 1)):
             with self._state.lock:
                 log = list(map(to_delivery, self._state.events))
+            for hook in hooks:
+                hook.read(log)
             is_idle = True
             for hook in hooks:
                 for batch in hook.batches(log, hooks):
@@ -206,7 +270,21 @@ def _validate(name: str, function: Callable[..., Any], mark: Mark) -> None:
         raise TypeError(f"{name} has no pattern; for a job, use run_jobs")
     for key in options.keys() - known.keys():
         raise TypeError(f'{name}: @hook has no option "{key}"{did_you_mean(key, known)}')
-    if problem := validate_function(function) or validate_hook(function, options.get("batch_max")):
+    problem = validate_function(function) or validate_hook(function, options.get("batch_max"))
+    if problem := problem or missing_context(function):
         raise TypeError(f"{name} {problem}")
-    if "filter" in options:  # only nodes have the condition language
-        raise unsupported(f"the filter of {name}")
+
+
+def _node_rules(name: str, mark: Mark) -> NodeRules | None:
+    """Validate a hook's options as a node does, unless only the client is installed."""
+    if has_full_distribution():
+        build: Any = find("hooks.offline:OfflineHook")
+        rules: NodeRules = build(name, mark)
+        return rules
+    if "filter" in mark.options:
+        raise unsupported(f"the filter of {name} with only tremula-client installed")
+    return None
+
+
+def _refuse(error: str, context: HookContext) -> NoReturn:
+    raise Refused(error)
