@@ -17,12 +17,13 @@ import typer
 
 from cluster.cli.members import PROBE_TIMEOUT_S, probe_all, request_all
 from cluster.cli.output import Output
+from cluster.cli.own_grants import has_action
 from cluster.cli.session import Cli
 from cluster.core.node.installation import conflicts
 from cluster.core.security.certs import read_info
 from cluster.core.security.credentials import expiry_finding
 from cluster.core.system.file_permissions import permission_findings
-from cluster.core.system.findings import Finding
+from cluster.core.system.findings import Finding, Level
 from cluster.core.system.manual import command_for
 from cluster.core.system.runbooks import describe_finding, find_runbook
 from cluster.features.support.diagnosis import (
@@ -30,8 +31,9 @@ from cluster.features.support.diagnosis import (
     find_lost_quorum,
     handler_findings,
     handler_list_arguments,
+    state_findings,
 )
-from tremula.errors import TremulaError, UnknownRequest
+from tremula.errors import Forbidden, TremulaError, UnknownRequest
 from tremula.net.identity import CertificateError
 
 SCAN_TIMEOUT_MS = 600_000  # a scan takes seconds per gigabyte, and nodes allow no more by default
@@ -45,17 +47,35 @@ async def _doctor(
 ) -> None:
     """Diagnose problems with the installation and the cluster. Exits with 1 if any is found."""
     findings = [*check_installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
-    nodes = await probe_all(cli)
     own = await request_all(cli, "doctor.node")
+    if refusal := next((each for each in own if isinstance(each, Forbidden)), None):
+        findings += await _check_own_handlers(cli, refusal)
+    else:
+        findings += await _check_cluster(cli, own, deep=deep)
+    cli.out.show({"findings": [*map(describe_finding, findings)]}, lambda: _show(cli.out, findings))
+    if any(finding.level == "problem" for finding in findings):
+        raise typer.Exit(1)
+
+
+async def _check_cluster(cli: Cli, own: list[Any], *, deep: bool) -> list[Finding]:
+    nodes = await probe_all(cli)
     more = [] if find_lost_quorum(nodes) else await check_handlers(cli)
     if deep:
         with cli.out.progress("scanning"):
             scans = await request_all(cli, "doctor.scan", timeout_ms=SCAN_TIMEOUT_MS)
         more += [_scan(node["endpoint"], scan) for node, scan in zip(nodes, scans, strict=True)]
-    findings += cluster_findings(nodes, own, more)
-    cli.out.show({"findings": [*map(describe_finding, findings)]}, lambda: _show(cli.out, findings))
-    if any(finding.level == "problem" for finding in findings):
-        raise typer.Exit(1)
+    return cluster_findings(nodes, own, more)
+
+
+async def _check_own_handlers(cli: Cli, refusal: Forbidden) -> list[Finding]:
+    """Check what a caller may see who cannot observe the cluster."""
+    text = f"the nodes were not checked: {refusal.message()}"
+    async with cli.client() as client:
+        is_team = await has_action(client, "handlers.manage")
+        rows = await client.hooks.list() if is_team else []
+    level: Level = "warning" if is_team else "problem"
+    unchecked = Finding("access", level, text, "Use a token with that grant.")
+    return [unchecked, *state_findings(rows)]
 
 
 def check_installation() -> Iterator[Finding]:

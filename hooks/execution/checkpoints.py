@@ -28,6 +28,8 @@ class Checkpoints:
     _: KW_ONLY
     on_fenced: Callable[[], None]  # must reread the assignments immediately
     on_response: Callable[[str], None]  # gets the handler's name after each result
+    on_given_up: Callable[[str, int, str, bool], None] = lambda *_: None
+    """Gets the handler, revision and error of each failed event, and whether it was skipped."""
 
     def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
         """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
@@ -46,10 +48,11 @@ class Checkpoints:
         progress, work = lane.progress, lane.work
         arguments = [lane.placement.group, self._member, checkpoint.rows, checkpoint.effects]
         result, is_repeated = await self._submit(arguments)
+        lane.is_over_quota = isinstance(result, Rejection) and result.code == "quota_exceeded"
         if isinstance(result, Rejection):
-            if result.code == "too_costly":
+            if result.code == "too_costly" or lane.is_over_quota:  # a part of it may fit
                 progress.halve()
-            else:
+            if result.code != "too_costly":
                 await self._on_refusal(work, result)
             progress.on_refused()
         else:
@@ -89,7 +92,10 @@ class Checkpoints:
                 "effects refused", handler=handler, revision=revision, reason=reason
             )
             self._history.record_refused(handler, revision, reason)
+            self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, False)
         for item in checkpoint.items:
+            if item.error is not None:
+                self.on_given_up(handler, item.revision, item.error, item.skipped)
             if item.replaced_by is not None:
                 self._history.record_coalesced(handler, item.revision, item.replaced_by)
         progress.on_confirmed(len(refused))

@@ -41,6 +41,7 @@ class Lane:
         self.membership = Membership.OUT
         self.refusal: str | None = None  # why it could not join
         self.obstacle: str | None = None  # what a transition waits for before the lane can join
+        self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
         self.is_dropped = False  # being removed; another lane may replace it
         self.is_flushed = False  # while draining: everything is checkpointed
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)

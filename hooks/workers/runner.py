@@ -10,6 +10,7 @@ from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.execution.series import SERIES_EVENTS_MAX
 from hooks.limits import HookLimits
+from tremula.groups.worker_session import GAVE_UP
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import (
@@ -103,6 +104,10 @@ class WorkerRunner(Runner):
         call = self._calls.get(call_id)
         if call is not None and call.series is not None:
             call.series.cut()
+
+    def report_given_up(self, handler: str, revision: int, error: str, is_skipped: bool) -> None:
+        """Let the worker log it. It sees neither refused effects nor the errors of a filter."""
+        self._send((GAVE_UP, handler, revision, error, is_skipped), len(error))
 
     def _checked(self, wire: Any, output: str = "") -> Outcome | None:
         try:

@@ -22,6 +22,9 @@ from hooks.workers.runner import WorkerRunner
 from tremula.runtime.api.delivery import Delivery
 
 _NAME_LENGTH: Final = 48  # of the part of a member's name that the worker chooses
+_OVER_QUOTA: Final = (
+    "its effects exceed the daily quota, so they wait for the next day or a larger one"
+)
 
 
 class _Deployed(Registrar):
@@ -61,6 +64,7 @@ class WorkerService(HookService):
             history=parent.history,
         )
         self._workers.retire()  # jobs that a handler submitted on the nodes are not for a worker
+        self._checkpoints.on_given_up = runner.report_given_up
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._siblings.append(self)
@@ -77,6 +81,10 @@ class WorkerService(HookService):
     def needs_membership(self) -> bool:
         """Whether it should be a member of some group by now."""
         return any(lane.is_wanted and not (lane.problem or lane.delay) for lane in self.lanes)
+
+    def stalls(self) -> dict[str, str]:
+        over_quota = {lane.name: _OVER_QUOTA for lane in self.lanes if lane.is_over_quota}
+        return super().stalls() | over_quota
 
     def standby(self) -> dict[str, str]:
         """Return the reason for each handler that gets no events."""

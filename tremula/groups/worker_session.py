@@ -11,6 +11,7 @@ ATTACHED: Final = "attached"  # heartbeat_ms, refusals, limits
 READY: Final = "ready"
 STANDBY: Final = "standby"  # handler, reason or nil
 LEASE: Final = "lease"  # stamp, lease_ms
+GAVE_UP: Final = "gave_up"  # handler, revision, error, is_skipped
 
 # From the worker to the node:
 HEARTBEAT: Final = "heartbeat"  # stamp

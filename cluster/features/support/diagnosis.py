@@ -223,6 +223,21 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
         yield Finding(
             "settings", "warning", text, "`cluster hook settings` shows the active settings."
         )
+    yield from state_findings(rows)
+    listed = sum(bool(row.get("on_demand") and row["dead_letters_held"]) for row in rows)
+    if (more := settings.get("webhooks_with_dead_letters", 0) - listed) > 0:
+        text = f"further webhooks with dead letters: {more}"
+        yield Finding("handlers", "warning", text, "cluster webhook list")
+    count = sum(not row.get("on_demand") for row in rows) + settings.get("webhooks_on_demand", 0)
+    if failing := settings.get("webhooks_failing"):
+        text = f"the deliveries of {count_of(failing, 'webhook')} keep failing"
+        yield Finding("handlers", "warning", text, "cluster webhook list")
+    elif count and not settings["load_problems"] and not any(row["problem"] for row in rows):
+        yield Finding("handlers", "ok", f"{count_of(count, 'handler')}, none with a problem")
+
+
+def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report the handlers that do not run, or have dead letters."""
     for row in rows:
         name = row["handler"]
         if row["problem"]:
@@ -247,16 +262,6 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
             if row["scope"] == Scope.NODE:  # it has one group per node; `info` lists them
                 remedy = f"cluster hook info {name}"
             yield Finding("handlers", "warning", text, remedy)
-    listed = sum(bool(row.get("on_demand") and row["dead_letters_held"]) for row in rows)
-    if (more := settings.get("webhooks_with_dead_letters", 0) - listed) > 0:
-        text = f"further webhooks with dead letters: {more}"
-        yield Finding("handlers", "warning", text, "cluster webhook list")
-    count = sum(not row.get("on_demand") for row in rows) + settings.get("webhooks_on_demand", 0)
-    if failing := settings.get("webhooks_failing"):
-        text = f"the deliveries of {count_of(failing, 'webhook')} keep failing"
-        yield Finding("handlers", "warning", text, "cluster webhook list")
-    elif count and not settings["load_problems"] and not any(row["problem"] for row in rows):
-        yield Finding("handlers", "ok", f"{count_of(count, 'handler')}, none with a problem")
 
 
 def format_load_problem(item: dict[str, Any]) -> str:

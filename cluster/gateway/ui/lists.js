@@ -66,9 +66,9 @@ export class PagedList {
    * Build the page for a user who may not list, from the names in the grants of `action` and the
    * name that was searched for. `rowPath(name)` is the path of one row.
    */
-  async fetchGranted(action, rowPath, options) {
+  async fetchGranted(action, rowPath, options, moreNames = []) {
     const granted = scopes(action);
-    const names = new Set(granted.filter((name) => !name.endsWith("*")));
+    const names = new Set([...granted.filter((name) => !name.endsWith("*")), ...moreNames]);
     if (this.search && isGranted(`${action}:${this.search}`)) names.add(this.search);
     const page = this.slice([...names].sort(), (name) => [name], String);
     const requests = page.rows.map((name) =>

@@ -191,3 +191,19 @@ async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> N
                 await narrow.request(request, [prefix + name, *arguments])
         await team.request(request, [f"{prefix}shop.pack", *arguments])
     assert await team.hooks.list() == []
+
+
+@simulated()
+async def test_effects_use_the_quota_of_the_token(teams: Teams) -> None:
+    """Those that exceed it wait, and the worker is told why."""
+
+    async def store(request: Request, delivery: Delivery) -> Outcome:
+        return Succeeded((put("shop/large", bytes(60_000)),))
+
+    created = await teams.admin.tokens.create("shop", SHOP, quota_bytes=100_000)
+    worker = await teams.start(created["token"], PACK, handle=store)
+    first, second = await teams.order(), await teams.order()
+    assert await teams.outcome(first) == "done"
+    await teams.eventually(lambda: "quota" in str(worker.standby))
+    await teams.admin.tokens.change("shop", quota_bytes=0)
+    assert await teams.outcome(second) == "done"

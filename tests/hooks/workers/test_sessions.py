@@ -14,7 +14,7 @@ from tremula.runtime.runner.protocol import Request
 
 
 async def store_slowly(request: Request, delivery: Delivery) -> Outcome:
-    await trio.sleep(0.5)
+    await trio.sleep(0.5)  # sleep: a slow handler, on the simulator's clock
     return Succeeded((put(f"shop/{delivery.revision}", b""),))
 
 

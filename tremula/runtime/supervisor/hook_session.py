@@ -157,6 +157,9 @@ class HookSession:
                     log.info('the hook "%s" gets events again', name)
                 case [worker_session.STANDBY, name, reason, *_]:
                     log.warning('the hook "%s" gets no events in this worker: %s', name, reason)
+                case [worker_session.GAVE_UP, name, revision, error, is_skipped, *_]:
+                    verdict = "was skipped" if is_skipped else "is a dead letter"
+                    log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
 
     def take_bookmark(self, revision: int) -> None:
         """See `Sink`; the node keeps the positions."""

@@ -20,7 +20,7 @@ import {
 } from "../components.js";
 import { command, count, formatTime, number, prettyJson, truncate } from "../text.js";
 import { traceTree } from "../trace.js";
-import { canReadLog, scopes } from "../identity.js";
+import { can, canReadLog, scopes } from "../identity.js";
 
 const PAGE_SIZE = 100;
 const RETRY_MS = 2_000;
@@ -244,12 +244,17 @@ async function fetchDetail(revision, listed, signal) {
   const result = { revision: Number(revision) };
   try {
     const event = await catchForbidden(get(path`/events/${revision}`, {}, { signal }));
-    if (event instanceof Problem) return { ...result, event: listed, problem: event };
+    const explain = () => get(path`/events/${revision}/handlers`, {}, { signal });
+    if (event instanceof Problem) {
+      result.event = listed;
+      if (!can("handlers.manage")) return { ...result, problem: event };
+      return { ...result, handlers: await explain() };
+    }
     result.event = event;
     const root = event.correlation_id ?? event.revision;
     [result.trace, result.handlers] = await Promise.all([
       get(path`/traces/${root}`, {}, { signal }),
-      get(path`/events/${revision}/handlers`, {}, { signal }),
+      explain(),
     ]);
   } catch (problem) {
     result.problem = problem;

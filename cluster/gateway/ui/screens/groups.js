@@ -41,7 +41,7 @@ export function groups(view) {
     const [name, letter] = [parameters.get("group"), Number(parameters.get("letter"))];
     update.page = await (can("observe")
       ? list.fetch("/groups", options, { keep: (group) => group.mode !== "jobs" })
-      : list.fetchGranted("groups.read", groupPath, options));
+      : list.fetchGranted("groups.read", groupPath, options, await ownHookGroups(options)));
     // Describing one group requires more grants than listing them.
     update.group =
       name &&
@@ -315,4 +315,10 @@ function seek({ name, lag, pattern }, onChange) {
       return `${name} continues after revision ${number(response.floor)}.`;
     },
   });
+}
+
+/** Return the names of the groups of the hooks that the user deploys. */
+async function ownHookGroups(options) {
+  const handlers = can("handlers.manage") ? await get("/handlers", {}, options) : [];
+  return handlers.map(({ handler }) => `hook.${handler}`);
 }
