@@ -20,7 +20,7 @@ from tests.cluster.trimmed import wait_until_trimmed
 from tremula.client import blocking
 from tremula.client.connector import Endpoint
 from tremula.errors import Malformed, Rejected, Timeout, UnknownRequest
-from tremula.requests import REQUESTS
+from tremula.requests import REQUESTS, Kind
 
 MODULE = """
 from hooks.effects import put
@@ -415,7 +415,14 @@ def test_the_blocking_client_has_the_handler_methods(endpoint: str) -> None:
         assert client.hooks.history("audit", 1)["attempts"][0]["revision"] == revision
 
 
-@pytest.mark.parametrize("name", [name for name in REQUESTS if name.startswith("hooks.")])
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        for name, row in REQUESTS.items()
+        if name.startswith("hooks.") and row.kind is not Kind.ONE_WAY
+    ],
+)
 def test_malformed_arguments_get_an_error_response(endpoint: str, name: str) -> None:
     """The node rejects anything invalid and keeps running."""
     host, _, port = endpoint.rpartition(":")

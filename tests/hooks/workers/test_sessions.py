@@ -125,12 +125,12 @@ async def test_one_team_cannot_use_up_the_slots_of_another(teams: Teams) -> None
 async def test_an_invalid_outcome_fails_only_its_event(teams: Teams) -> None:
     """The node applies its limits itself, whatever the worker has checked."""
     outcomes = [
-        7,
+        -7,
         ["failed", "error", {}],
         ["postponed", -1],
-        ["succeeded", [["txn", [7, [7], [[]]]]], None, None],
-        ["succeeded", [["put", ["shop/a", b""]]] * 101, None, None],
-        ["succeeded", [["job.submit", []]], None, None],
+        ["succeeded", [["txn", [7, [7], [[]]]]], None, None, None],
+        ["succeeded", [["put", ["shop/a", b""]]] * 101, None, None, None],
+        ["succeeded", [["job.submit", []]], None, None, None],
     ]
     token = await teams.token("shop", *SHOP)
     worker = await teams.start(token, {**PACK, "max_attempts": 1}, handle=hang)
