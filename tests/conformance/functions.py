@@ -1,10 +1,12 @@
 """The functions of the cases in cases.py. Each appends what it does to a file, its trace."""
 
 import asyncio
+import fcntl
 import logging
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
@@ -169,6 +171,42 @@ async def pay(run: Run) -> None:
 
 pays_on_trio = workflow("typed", name="pays_on_trio", loop="trio")(pay)
 pays_on_asyncio = workflow("typed", name="pays_on_asyncio", loop="asyncio")(pay)
+
+
+def use_account(path: str, action: str) -> None:
+    """Its lock shows an overlap across processes. A charge blocks while the test holds the gate."""
+    with Path(path).open("a", buffering=1) as account, Path(path).with_name("gate").open() as gate:
+        fcntl.flock(account, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        account.write(f"{action}\n")
+        if action == "charge":
+            fcntl.flock(gate, fcntl.LOCK_SH)
+
+
+@workflow("typed", max_attempts=1)
+def blocks(run: BlockingRun, path: str) -> None:
+    with suppress(StepFailed):
+        run.step("charge", use_account, path, "charge", timeout="2s", max_attempts=1)
+    run.step("refund", use_account, path, "refund", max_attempts=1)
+
+
+@workflow("typed", max_attempts=1, loop="trio")
+async def blocks_on_trio(run: Run, path: str) -> None:
+    with suppress(StepFailed):
+        await run.step("charge", use_account, path, "charge", timeout="2s", max_attempts=1)
+    await run.step("refund", use_account, path, "refund", max_attempts=1)
+
+
+@workflow("typed", max_attempts=1, loop="asyncio")
+async def blocks_when_interrupted(run: Run, path: str) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(run.step("charge", use_account, path, "charge"), 2)
+    await run.step("refund", use_account, path, "refund", max_attempts=1)
+
+
+@workflow("typed", timeout="2s", max_attempts=30, backoff="0s", loop="asyncio")
+async def blocks_until_its_timeout(run: Run, path: str) -> None:
+    action = "charge" if run.context.attempt == 1 else "refund"
+    await run.step(action, use_account, path, action, max_attempts=1)
 
 
 @workflow("typed")

@@ -3,6 +3,7 @@
 All tests are in one file, so that they share the processes of each place.
 """
 
+import fcntl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -97,6 +98,26 @@ def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
         if not case.was_cut_short(trace):
             break
     case.check(trace, dead_letter)
+
+
+@pytest.mark.slow
+def test_a_blocked_step_ends_before_its_run_continues(
+    client: Client, place: str, tmp_path: Path
+) -> None:
+    """A supervisor kills its process, and `client.work` waits for it. Neither costs an attempt."""
+    names = ["blocks", "blocks_on_trio", "blocks_when_interrupted"]
+    if place != "threads":
+        names.append("blocks_until_its_timeout")
+    with (tmp_path / "gate").open("w") as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
+        runs = [client.start_workflow(getattr(functions, n), str(tmp_path / n)) for n in names]
+        if place == "threads":  # a timeout is recorded after the grace period
+            until_sync(lambda: all(run.timeline()["entries"] for run in runs))
+            fcntl.flock(gate, fcntl.LOCK_UN)
+        for run in runs:
+            run.wait(timeout=LONG)
+    for name in names:
+        assert (tmp_path / name).read_text().endswith("refund\n")
 
 
 def test_every_submission_gets_the_decorators_options(address: str, client: Client) -> None:

@@ -16,6 +16,7 @@ from tremula.effects import Effect
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.runtime.api.exceptions import Refused, Snooze
+from tremula.workflows.left_steps import LeftSteps
 from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import Suspended
 
@@ -57,9 +58,15 @@ class Attempt:
         self.outcome: Exception | None = None  # for the worker, once the function has unwound
         self.has_restarted = False
         self.step_errors: dict[str, BaseException] = {}  # of the steps that have failed for good
+        self.left_steps = LeftSteps(runtime, job_id)
         self.on_stop: list[Callable[[], None]] = []
         self._warnings: set[str] = set()
         self._lease = [QUEUE_PREFIX + queue, job_id, token]
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether it has stopped, and another attempt may continue its journal."""
+        return isinstance(self.outcome, Snooze) and not self.has_restarted
 
     def stop(self, outcome: Exception) -> Suspended:
         """End the attempt as if it had raised `outcome`. The caller raises the result."""

@@ -212,6 +212,7 @@ class Execution:
         sources = [[on.kind, on.name, on.of_key, at, at] for on, at in journal.cursors.items()]
         try:
             await self.scheduler.interruptions.record()
+            await self.scheduler.unwind_if_stuck()
             await deploys.release_signals(journal, journal.entries, wanted=None)
             await journal.send_notes()
             units = self.attempt.units([submission])

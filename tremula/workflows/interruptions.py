@@ -9,12 +9,10 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX
-from tremula.workflows.attempt import log
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import INTERRUPTED_ERROR
 from tremula.workflows.journal import Journal
 
-GRACE_S: Final = 10.0  # how long a run waits for a step that it has left behind
 INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
@@ -39,6 +37,7 @@ class Interruptions:
     def add(self, call: Call) -> None:
         if call.running is not None:
             call.running.stop()
+            self._attempt.left_steps.add(call.name, call.running)
         position = self._journal.replay.receive(call.name) or 0
         self.pending.append(_Interruption(call, position, self._attempt.runtime.now()))
 
@@ -49,13 +48,10 @@ class Interruptions:
 
     async def record(self) -> None:
         """Record them all, and wait for the threads of sync steps."""
-        recorded = []
         while self.pending:
             await self._record(self.pending[0])
-            recorded.append(self.pending.pop(0))
-        runtime = self._attempt.runtime
-        for call, _, at in recorded:
-            await end_thread(call, at + GRACE_S - runtime.now())
+            del self.pending[0]
+        await self._attempt.left_steps.wait_for_grace()
 
     async def _record(self, interruption: _Interruption) -> None:
         call, position, at = interruption
@@ -72,19 +68,3 @@ class Interruptions:
         else:
             return
         entry.error = INTERRUPTED_ERROR
-
-
-async def end_thread(call: Call, grace_s: float) -> None:
-    """Wait for a sync step, so that it runs neither beside its retry nor after its compensation."""
-    thread = None if call.running is None else call.running.thread
-    if thread is None:
-        return
-    await call.attempt.runtime.join(thread, grace_s)
-    if not thread.ended.done():
-        thread.stop()
-        log.error(
-            'run %d continues although step "%s" has not ended: it is stopped when its current call'
-            " returns, but that call may still take effect. Give the call a timeout of its own",
-            call.attempt.job_id,
-            call.name,
-        )

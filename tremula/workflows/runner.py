@@ -49,9 +49,13 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
         return await _execute(definition, job, journal)
     except Suspended:
         assert attempt.outcome is not None, "`stop` has set it"
+        if attempt.is_resumable:
+            await attempt.left_steps.wait_for_end()
         raise attempt.outcome from None
     finally:
         attempt.stop(Snooze())  # for tasks that outlive the function
+        if attempt.is_resumable:  # it may have been cancelled, and so could not wait
+            attempt.left_steps.report_if_running()
 
 
 async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> Any:
@@ -65,6 +69,7 @@ async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> 
         attempt.check()
         execution.scheduler.interruptions.forget_unstarted()
         await execution.scheduler.interruptions.record()
+        await execution.scheduler.unwind_if_stuck()
         await journal.send_notes(with_receipts=bool(errors))
         if errors:
             await failures.abort(journal, execution.history, errors)

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import outcome
 
+from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows import deploys
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
@@ -48,7 +49,14 @@ class Scheduler:
 
     async def wait_for_start(self, call: Call) -> None:
         """Wait until a call may start new work."""
+        await self.unwind_if_stuck()
         await self._journal.send_notes()
+
+    async def unwind_if_stuck(self) -> None:
+        """End the attempt if a step has outlasted its grace period. A replay continues the run."""
+        if self._attempt.left_steps.are_running:
+            await self._journal.send_notes(with_receipts=True)
+            raise self._attempt.stop(Snooze())
 
     async def wait_for_cluster(self, call: Call) -> None:
         """Wait until a call's entry has stopped waiting, or suspend the run."""

@@ -20,7 +20,6 @@ from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, FAILED, Entry
-from tremula.workflows.interruptions import GRACE_S, end_thread
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
 from tremula.workflows.types import Step, StepFailed, StepOptions
@@ -143,7 +142,8 @@ class StepCall(Call):
         except (TimeoutError, StepStopped):
             if running.thread is not None and not running.is_cooperative:
                 running.thread.stop()
-            await end_thread(self, GRACE_S)
+            self.attempt.left_steps.add(self.name, running)
+            await self.attempt.left_steps.wait_for_grace()
             raise
         finally:
             if running.thread is not None and self.attempt.runtime.is_worker_stopping():

@@ -5,7 +5,8 @@ The calls block, and the worker's task resumes them by these rules, of which the
 1. The function receives one outcome at a time, in the order of the earlier attempts. A recorded
    timer of the event loop is such an outcome.
 2. Branches that a failed `gather`, or the end of the function, has left behind are cancelled.
-3. New calls start once those branches have ended and all interruptions are recorded.
+3. New calls start once those branches have ended and all interruptions are recorded. If the
+   thread of a step is left running, the other steps finish, and then the attempt ends.
 4. If only waits are left, the pending timers are recorded, and the run is suspended.
 
 Between two decisions the tasks get a few rounds of the event loop to react. A function without
@@ -25,8 +26,9 @@ from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.entries import CANCELLED, WAITING, Entry
-from tremula.workflows.interruptions import GRACE_S, INTERRUPTION_MARGIN_S, TIMER_WARNING
+from tremula.workflows.interruptions import INTERRUPTION_MARGIN_S, TIMER_WARNING
 from tremula.workflows.journal import Journal
+from tremula.workflows.left_steps import GRACE_S
 from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation, order_of
 from tremula.workflows.orphans import Orphans
 from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole, Timer
@@ -82,7 +84,8 @@ class TaskScheduler(Scheduler):
             self._note_change(SETTLE_ROUNDS if has_raised else RESULT_ROUNDS)
 
     async def wait_for_start(self, call: Call) -> None:
-        if self._replay.has_branches or self._has_unrecorded() or self._runtime.is_cancel_pending():
+        must_wait = self._has_unrecorded() or self._attempt.left_steps.are_running
+        if self._replay.has_branches or must_wait or self._runtime.is_cancel_pending():
             await self._resumed(self._block(call, Stage.NEW))
 
     async def wait_for_cluster(self, call: Call) -> None:
@@ -153,6 +156,7 @@ class TaskScheduler(Scheduler):
         for call in list(self._calls.all):
             if call.running is not None:
                 call.running.stop()
+                self._attempt.left_steps.add(call.name, call.running)
             self._runtime.discard_result(call.task)
             self._calls.remove(call)
         if self._restart is not None:
@@ -262,6 +266,10 @@ class TaskScheduler(Scheduler):
         if is_active and self._has_unrecorded():
             await self._record_pending()
             return True
+        if startable and self._attempt.left_steps.are_running:
+            if calls[Stage.BUSY]:
+                return False
+            await self.unwind_if_stuck()
         for call in startable:
             self._resume(call, Stage.BUSY)
         if calls[Stage.BUSY]:

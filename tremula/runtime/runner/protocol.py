@@ -25,6 +25,8 @@ From a runner:
     [LOG, id or 0, level, message, fields]
     [NEXT, id, [outcome, ...]]      attempts of a series have succeeded, and the next one is current
     [CUT, id]               no more attempts of the series will start
+    [STUCK, id]             all that is left of it is a thread that it cannot stop; if that ends
+                            in time, its outcome is `Postponed`
     [DONE, id, outcome or nil, traceparent, peak memory, whether it has left code running]
 """
 
@@ -51,7 +53,7 @@ QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT = range(9, 16)
+SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK = range(9, 17)
 
 
 RouteKey = tuple[str | None, str | None]

@@ -36,7 +36,7 @@ from tremula.values.encoding import keep_tail
 
 
 class Running:
-    """Implements `WorkerChannel`, and a `Log` that writes to the supervisor's."""
+    """Implements `WorkerChannel`, `SupervisedChannel`, and a `Log` for the supervisor's log."""
 
     was_stopped = False
     is_on_loop = False
@@ -186,6 +186,9 @@ class Running:
 
     def set_policy(self, policy: Policy) -> None:
         self._channel.send(protocol.SET_POLICY, self.id, policy)
+
+    def report_stuck(self) -> None:
+        self._send(protocol.STUCK)
 
     def _send(self, kind: int, *fields: object) -> None:
         if self.series is not None:

@@ -24,6 +24,7 @@ from tremula.runtime.calls.outcomes import (
     Failed,
     FailureKind,
     Outcome,
+    Postponed,
     outcome_from_wire,
 )
 from tremula.runtime.calls.series import SERIES_AGE_MS_MAX
@@ -109,6 +110,7 @@ class Child:
         self._stopping: dict[int, float] = {}  # when each stopped call is killed
         self._stops_sent = 0
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
+        self._stuck: set[int] = set()  # it is killed for these once the others have ended
         self._cancelled: set[int] = set()
         self._kill_at = trio.current_time() + template.start_s_max
         self._fault: str | None = None  # why it was killed, if a call is to blame
@@ -130,7 +132,7 @@ class Child:
 
     @property
     def takes_calls(self) -> bool:
-        return not (self._stopping or self.is_ending)
+        return not (self._stopping or self._stuck or self.is_ending)
 
     @property
     def is_idle(self) -> bool:
@@ -214,7 +216,8 @@ class Child:
                 self._board.cancelled = call.id
                 self.send(protocol.CANCEL, call.id, call.cancels_task)
         limit = self._limits.kill_memory
-        if now >= min([self._kill_at, *self._stopping.values()]):
+        are_all_stuck = self._stuck and self._stuck >= self.calls.keys() and not self.was_dismissed
+        if are_all_stuck or now >= min([self._kill_at, *self._stopping.values()]):
             self.kill()
         elif limit and self.keeper.pid is not None and resident_bytes(self.keeper.pid) > limit:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
@@ -313,15 +316,19 @@ class Child:
         if peak_bytes > (self._limits.max_memory or inf) and not self._is_retired:
             log.info("process %s is replaced after using %d MiB", self.keeper.pid, peak_bytes >> 20)
             self._is_retired = True
-        if call.is_stopped and (is_dirty or not self.is_shared):
+        if call.is_stopped and (is_dirty or call_id in self._stuck or not self.is_shared):
             self._held[call_id] = outcome
             self.retire()
+        elif call_id in self._stuck and not isinstance(outcome, Postponed):
+            self._held[call_id] = outcome
+            call.deadline = inf  # or its neighbours would be killed
         else:
             self._end(call, outcome)
 
     def _end(self, call: Call, outcome: Outcome | None, fate: Fate = Fate.RETURNED) -> None:
         del self.calls[call.id]
         self._stopping.pop(call.id, None)
+        self._stuck.discard(call.id)
         self._cancelled.discard(call.id)
         if self._is_retired:
             self.retire()
@@ -330,6 +337,8 @@ class Child:
     def _is_at_fault(self, call: Call) -> bool:
         if call.request.following and call.id not in self._held:
             return False  # a later attempt of its series may have been running
+        if self._stuck.issuperset(self.calls):
+            return True
         is_alone = len(self.calls) == 1
         if not call.is_stopped:
             was_our_doing = self.keeper.has_expired or (self.was_killed and self._fault is None)
@@ -345,6 +354,8 @@ class Child:
             return self._held[call.id]
         if call.is_stopped:
             return _timed_out(call, "killed at its timeout: it did not return")
+        if call.id in self._stuck:
+            return Postponed(output=call.output)
         process = "the job's process" if call.request.route[0] else "the handler host"
         reason = self._fault or process_tree.describe_status(self.keeper.status)
         return Failed(f"{process} died: {reason}", kind=FailureKind.CRASH, output=call.output)
@@ -413,6 +424,8 @@ class Child:
             self._on_message(protocol.REPORT, call_id, format_line(message, values), None)
         elif kind == protocol.CUT:
             self._on_cut(*fields)
+        elif kind == protocol.STUCK:
+            self._stuck.add(self.calls[fields[0]].id)
         elif kind == protocol.SET_POLICY:
             self.calls[fields[0]].set_policy(Policy(*fields[1]))
         elif call := self.calls.get(fields[0]):

@@ -1,0 +1,78 @@
+"""The sync steps that have timed out or were interrupted, but whose threads still run.
+
+Such a step may yet take effect. So its run starts nothing and keeps its lease, until either the
+thread or its process has ended.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final, NamedTuple, Protocol, runtime_checkable
+
+from tremula.runtime.calls.logs import CURRENT, log
+from tremula.workflows.runtimes.base import RunningStep, Runtime
+from tremula.workflows.runtimes.step_thread import StepThread
+
+GRACE_S: Final = 10.0  # how long a step that its run has left behind may take to end by itself
+
+
+@runtime_checkable
+class SupervisedChannel(Protocol):
+    """The channel of a job whose process can be replaced."""
+
+    def report_stuck(self) -> None:
+        """Ask the supervisor to kill the process before it settles the job."""
+
+
+class _LeftStep(NamedTuple):
+    name: str
+    grace_ends_at: float
+
+
+class LeftSteps:
+    """Those of one attempt."""
+
+    def __init__(self, runtime: Runtime, job_id: int) -> None:
+        self._runtime = runtime
+        self._job_id = job_id
+        self._steps: dict[StepThread, _LeftStep] = {}
+
+    @property
+    def are_running(self) -> bool:
+        """Hot path."""
+        return bool(self._steps) and not all(thread.ended.done() for thread in self._steps)
+
+    def add(self, name: str, step: RunningStep) -> None:
+        if step.thread is not None:
+            self._steps.setdefault(step.thread, _LeftStep(name, self._runtime.now() + GRACE_S))
+
+    async def wait_for_grace(self) -> None:
+        """Wait for the threads, and stop each one that outlasts its grace period."""
+        for thread, step in list(self._steps.items()):
+            await self._runtime.join(thread, step.grace_ends_at - self._runtime.now())
+            if thread.ended.done():
+                self._steps.pop(thread, None)
+            else:
+                thread.stop()
+
+    async def wait_for_end(self) -> None:
+        """Call this only when the attempt has nothing else to do, because it may be killed."""
+        await self.wait_for_grace()
+        if not self._steps:
+            return
+        for step in self._steps.values():
+            log.error(
+                'run %d cannot continue until step "%s" or its process has ended. The step is'
+                " blocked in a call: give that call a timeout of its own",
+                self._job_id,
+                step.name,
+            )
+        self.report_if_running()
+        for thread in list(self._steps):
+            await self._runtime.join(thread, inf)
+
+    def report_if_running(self) -> None:
+        """Let a supervisor, if there is one, keep the job until it has ended the process."""
+        context = CURRENT.get()
+        if self.are_running and context is not None and isinstance(context.job, SupervisedChannel):
+            context.job.report_stuck()
