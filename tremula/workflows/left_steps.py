@@ -9,6 +9,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
+from tremula.runtime.api.context import JobChannel
 from tremula.runtime.calls.logs import CURRENT, log
 from tremula.workflows.runtimes.base import RunningStep, Runtime
 from tremula.workflows.runtimes.step_thread import StepThread
@@ -17,7 +18,7 @@ GRACE_S: Final = 10.0  # how long a step that its run has left behind may take t
 
 
 @runtime_checkable
-class SupervisedChannel(Protocol):
+class SupervisedChannel(JobChannel, Protocol):
     """The channel of a job whose process can be replaced."""
 
     def report_stuck(self) -> None:
