@@ -18,7 +18,7 @@ from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.storage import Storage
 from cluster.features.vetoes.operations import RuleCache
 from cluster.features.workflows.wait_index import WaitIndex
-from hooks.replicated import attempt_log, registrations, settings
+from hooks.replicated import attempt_log, registrations, settings, worker_hooks
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from hooks.webhooks import failure_state
@@ -46,7 +46,7 @@ CLUSTER_IDS = {
     "format-10": "4d150b27468ed0711e099530ea75c55a",
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
-    "format-13": "8ca5544b5d21918ce3569f53bc8ed5bf",
+    "format-13": "f11735c82e6ebcf3df8ff3c34d6d5048",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -327,6 +327,7 @@ def test_a_golden_state_supports_later_features(golden: Path, tmp_path: Path) ->
         name for name, each in registrations.load(driver.connection).items() if not each.removed
     }
     own = {webhook.id for webhook in webhook_state.load(driver.connection)}  # these need no node
+    own.update(worker_hooks.owners(driver.connection))
     before = driver.machine.revision + len(known - own)  # the others are removed below
     policy = {
         "name": "audit", "pattern": "jobs.>", "version": 1, "type": "shell", "scope": "cluster",
