@@ -58,10 +58,10 @@ class HookKeywords(HookOptions, total=False):
     rate_limit: str | None  # `rate`
     rate_limit_per_key: str | None  # `rate_per_key`
     job: str | None  # with `queue` and no pattern: the `names` of `@job`
-    timeout_ms: int | None
-    backoff_max_ms: int | None
-    breaker_open_ms: int | None
-    debounce_ms: int | None
+    timeout_ms: int | None  # `timeout` in milliseconds
+    backoff_max_ms: int | None  # `backoff_max` in milliseconds
+    breaker_open_ms: int | None  # `breaker_open` in milliseconds
+    debounce_ms: int | None  # `debounce` in milliseconds
     debounce_ms_max: int | None  # `debounce_max` in milliseconds
-    throttle_ms: int | None
-    batch_wait_ms: int | None
+    throttle_ms: int | None  # `throttle` in milliseconds
+    batch_wait_ms: int | None  # `batch_wait` in milliseconds
