@@ -119,7 +119,7 @@ class StoredHandler(NamedTuple):
     @property
     def is_webhook(self) -> bool:
         """Whether the active policy is that of a webhook which was created through the API."""
-        return bool(msgpack.unpackb(self.policy)["type"] == WEBHOOK_TYPE)
+        return bool(msgpack.unpackb(self.policy).get("type") == WEBHOOK_TYPE)
 
 
 def change_count(connection: apsw.Connection) -> int:

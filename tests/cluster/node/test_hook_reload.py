@@ -47,7 +47,7 @@ async def test_a_file_written_during_startup_counts_as_changed(
         path.write_text("")
         os.utime(path, ns=(written_ms * 1_000_000,) * 2)
     runtime = SimpleNamespace(
-        host=SimpleNamespace(main=SimpleNamespace(files=[str(module)])),
+        host=SimpleNamespace(code=SimpleNamespace(files=[str(module)])),
         config=SimpleNamespace(enabled=True, directory=None, schemas=()),
         service=None,
     )

@@ -110,7 +110,8 @@ async def test_an_erasure_clears_the_error_of_a_batch_that_is_not_stored_yet(
     """It may quote any event of the batch, and would reach the dead letters after the erasure."""
 
     async def fails(context: HookContext) -> None:
-        raise ValueError("all payloads" if len(context.deliveries) > 1 else "its own")
+        message = "all payloads" if len(context.deliveries) > 1 else "its own"
+        raise ValueError(message)  # the traceback quotes this line
 
     async with running_fleet() as fleet:
         settings = {"batch_max": 2, "batch_wait_ms": 5_000, "partitions": 1, "retry_count": 0}
