@@ -238,6 +238,7 @@ async def test_a_cancelled_sync_attempt_is_killed_soon() -> None:
                 nursery.start_soon(run, host, "ignores_its_stop", "0", 30_000)
         with trio.fail_after(15):  # well before the blocked attempt's 30 s timeout
             assert await run(host, "sleeps", "0.4") == Succeeded()
+            await until(lambda: host.restarts > 0)
         assert not is_alive(pid)
         assert host.restarts == 1
         pid = await ready_pid(host)
