@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         Effect,
         compare,
         delete,
+        increment,
         publish,
         publish_later,
         put,
@@ -184,6 +185,7 @@ __all__ = [
     "errors",
     "hook",
     "hook_middleware",
+    "increment",
     "job",
     "job_middleware",
     "on_shutdown",
@@ -211,7 +213,9 @@ _NAMES_BY_MODULE = {
     "tremula.client.blocking": "open_client",
     "tremula.client.indexes": "Index Record UniqueViolation",
     "tremula.client.tuples": "Subspace pack unpack",
-    "tremula.effects": "Effect compare delete publish publish_later put respond submit txn",
+    "tremula.effects": (
+        "Effect compare delete increment publish publish_later put respond submit txn"
+    ),
     "tremula.runtime.api.context": "HookContext",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
     "tremula.runtime.api.exceptions": "GiveUp Retry Snooze Stopped Veto",

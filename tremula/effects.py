@@ -29,6 +29,7 @@ from typing import (
 from tremula.groups.steps import operation_steps
 from tremula.jobs.functions import DEFINITION, WORKFLOW, Submittable, shows_first_overload
 from tremula.limits.events import INTEGER_MAX
+from tremula.values.counters import COUNTER_MIN
 from tremula.values.lease_ids import parse_lease_id
 from tremula.values.units import Duration, in_ms
 
@@ -121,6 +122,17 @@ def delete(key: str, *, expected_revision: int | None = None) -> Effect:
     """Delete a key. A missing key is not an error unless there is an expected revision."""
     revision = _number("expected_revision", expected_revision, 0)
     return Effect("delete", (_text("key", key), revision))
+
+
+def increment(key: str, amount: int = 1) -> Effect:
+    """Add `amount`, which may be negative, to the integer in a key. It never conflicts.
+
+    A missing key counts as 0, and an existing one keeps its TTL or lease. It is rejected if the
+    value is not a decimal integer, or if the sum does not fit into 64 bits.
+    """
+    if _number("amount", amount, COUNTER_MIN) is None:
+        raise TypeError("amount: expected an integer, got None")
+    return Effect("increment", (_text("key", key), amount))
 
 
 def publish(
