@@ -1,8 +1,11 @@
 """The functions of the cases in cases.py. Each appends what it does to a file, its trace."""
 
 import asyncio
+import ctypes
 import fcntl
 import logging
+import signal
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -118,6 +121,23 @@ async def overruns_on_asyncio(job: JobContext) -> None:
     await overrun_async(job, asyncio.Event())
 
 
+@job("typed", timeout="300ms", max_attempts=1)
+def misses_its_stop_signal(job: JobContext) -> None:
+    """As if another thread had got the signal. The keeper's SIGTERM then ends the sleep."""
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    ctypes.PyDLL(None).sleep(600)
+    note(job, "went on")
+
+
+@job("typed", timeout="300ms", max_attempts=1)
+def loses_its_command(job: JobContext) -> None:
+    """Only the end of its command tells it of the stop."""
+    command = subprocess.Popen(["sleep", "600"])
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    command.wait()
+
+
 @job("typed", concurrency=1, max_attempts=1)
 def gated(job: JobContext, gate: str) -> None:
     note(job, "began")
@@ -207,6 +227,16 @@ async def blocks_when_interrupted(run: Run, path: str) -> None:
 async def blocks_until_its_timeout(run: Run, path: str) -> None:
     action = "charge" if run.context.attempt == 1 else "refund"
     await run.step(action, use_account, path, action, max_attempts=1)
+
+
+def swallow_the_stop() -> None:
+    with suppress(BaseException):
+        hang()
+
+
+@workflow("typed", timeout="300ms", max_attempts=1)
+def swallows_its_stop(run: BlockingRun) -> None:
+    run.step("charge", swallow_the_stop)
 
 
 @workflow("typed")

@@ -100,6 +100,25 @@ def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
     case.check(trace, dead_letter)
 
 
+@pytest.mark.parametrize("name", ["misses_its_stop_signal", "loses_its_command"])
+def test_a_call_that_its_stop_cuts_short_is_no_success(
+    client: Client, place: str, name: str, tmp_path: Path
+) -> None:
+    """The function gets no stop signal, but its blocking call returns early."""
+    if place == "threads":
+        pytest.skip("client.work sends no signals")
+    trace = tmp_path / "trace"
+    assert "timeout" in str(run_case(client, place, Case(name, []), trace)).lower()
+    assert "went on" not in trace.read_text()
+
+
+def test_a_step_that_swallows_its_stop_is_not_recorded(client: Client) -> None:
+    """A retry of the run would otherwise skip the unfinished step."""
+    run = client.start_workflow(functions.swallows_its_stop)
+    assert "timeout" in failure_of(run)["text"].lower()
+    assert run.timeline()["entries"] == []
+
+
 @pytest.mark.slow
 def test_a_blocked_step_ends_before_its_run_continues(
     client: Client, place: str, tmp_path: Path

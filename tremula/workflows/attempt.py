@@ -16,6 +16,7 @@ from tremula.effects import Effect
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.runtime.api.exceptions import Refused, Snooze
+from tremula.runtime.calls.logs import CURRENT
 from tremula.workflows.left_steps import LeftSteps
 from tremula.workflows.runtimes.base import Runtime
 from tremula.workflows.types import Suspended
@@ -61,6 +62,8 @@ class Attempt:
         self.left_steps = LeftSteps(runtime, job_id)
         self.on_stop: list[Callable[[], None]] = []
         self._warnings: set[str] = set()
+        context = CURRENT.get()
+        self._channel = None if context is None else context.job
         self._lease = [QUEUE_PREFIX + queue, job_id, token]
 
     @property
@@ -97,7 +100,9 @@ class Attempt:
 
     def check(self) -> None:
         """Raise Suspended if the attempt has ended."""
-        if self.outcome is not None or self.runtime.is_worker_stopping():
+        # A step may return because its worker has interrupted it. Not every worker can do that.
+        was_stopped = getattr(self._channel, "was_stopped", False)
+        if self.outcome is not None or was_stopped or self.runtime.is_worker_stopping():
             raise self.stop(Snooze())
 
     def ms_since(self, moment: float) -> int:

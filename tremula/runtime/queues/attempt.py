@@ -77,6 +77,10 @@ class Attempt:
     def is_cancelled(self) -> bool:
         return self.job.cancelled
 
+    @property
+    def was_stopped(self) -> bool:
+        return self.stop_reason is not None
+
     def report(self, text: str, percent: int | None) -> None:
         self.job.output.add(text, percent)
 

@@ -86,9 +86,14 @@ class _Runner:
         threads_s, is_last = self._exit
         self._cleanup.before_exit(threads_s, is_last=is_last)
 
-    def on_stop_signal(self, *_: object) -> None:
+    def on_signal(self, number: int, _frame: object) -> None:
+        """Interrupt the stopped attempts, whichever signal has arrived.
+
+        The keeper's SIGTERM may end a blocking call while another thread still holds STOP_SIGNAL.
+        """
+        is_certain = number == protocol.STOP_SIGNAL and not self._threads.is_used  # it is alone
         for running in list(self._running.values()):
-            running.obey_signal(is_certain=not self._threads.is_used)  # no other can be meant
+            running.obey_signal(is_certain=is_certain)
 
     def _keep_receiving(self) -> None:
         try:
@@ -277,15 +282,14 @@ def run_attempts(
     """Serve the supervisor, and exit without returning into the template's frames."""
     os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
-    for number in protocol.SUPERVISORS_SIGNALS:
-        replace_handler(number, lambda *_: None)
+    runner = _Runner(site, handlers, cleanup, Channel(channel), Board.open(board))
+    for number in (*protocol.SUPERVISORS_SIGNALS, protocol.STOP_SIGNAL):
+        replace_handler(number, runner.on_signal)
     with suppress(OSError):  # when memory runs out, the kernel should spare the supervisor
         Path("/proc/self/oom_score_adj").write_text("1000")
     faulthandler.enable(2)
     with suppress(AttributeError):  # a kill must not lose what the code has printed
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    runner = _Runner(site, handlers, cleanup, Channel(channel), Board.open(board))
-    replace_handler(protocol.STOP_SIGNAL, runner.on_stop_signal)
     if site.needs_trio_in_main_thread():
         loops.TRIO.take_this_thread(partial(_exit_after, runner.run))
     _exit_after(runner.run)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-import threading
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import Context
@@ -38,11 +36,11 @@ from tremula.values.encoding import keep_tail
 class Running:
     """Implements `WorkerChannel`, `SupervisedChannel`, and a `Log` for the supervisor's log."""
 
-    was_stopped = False
     is_on_loop = False
     began: float | None = None  # when its function was called
     _deadline = Deadline(inf, time.monotonic)  # until then
     _was_cancelled = False
+    _was_stopped = False
     _is_overdue = False
     _must_cancel_task = False
     _cancel_task: Callable[[], None] | None = None
@@ -155,22 +153,21 @@ class Running:
 
     def stop(self, is_overdue: bool) -> None:
         self._is_overdue = is_overdue
-        self.was_stopped = True
+        self._was_stopped = True
         self.cancel(cancels_task=True)
-        if self._interruption is not None:
-            thread = self._interruption.thread
-            if thread and thread == threading.main_thread().ident:
-                signal.pthread_kill(thread, protocol.STOP_SIGNAL)
-            else:
-                self._interruption.request()
+        interruption = self._interruption
+        if interruption is not None and not interruption.signal_main_thread(protocol.STOP_SIGNAL):
+            interruption.request()
 
     def obey_signal(self, *, is_certain: bool = False) -> None:
-        """Interrupt the function if it must stop. If it is alone, only the board may say so."""
-        if self._interruption is not None:
-            if self._board.stopped == self.id:
-                self.was_stopped = True
-            if self.was_stopped or is_certain:
-                self._interruption.request()
+        """Interrupt the function if it must stop."""
+        if self._interruption is not None and (self.was_stopped or is_certain):
+            self._interruption.request()
+
+    @property
+    def was_stopped(self) -> bool:
+        """True before any signal or termination can end one of the function's calls early."""
+        return self._was_stopped or self._board.stopped == self.id
 
     def is_overdue(self) -> bool:
         return self._is_overdue or self._board.overdue == self.id or self._deadline.is_overdue()

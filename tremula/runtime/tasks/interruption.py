@@ -1,5 +1,6 @@
 """Raise an exception in a sync function that another thread is running."""
 
+import signal
 import threading
 from collections.abc import Callable
 from typing import TypeVar
@@ -10,10 +11,10 @@ T = TypeVar("T")
 class Interruption:
     """Stops one call. The exception is raised at most once, and only inside `run`."""
 
-    __slots__ = ("_error", "_is_requested", "_lock", "thread")
+    __slots__ = ("_error", "_is_requested", "_lock", "_thread")
 
     def __init__(self, error: type[BaseException]) -> None:
-        self.thread: int | None = None  # the one that is in `run`
+        self._thread: int | None = None  # the one that is in `run`
         self._error = error
         self._is_requested = False
         self._lock = threading.Lock()
@@ -21,14 +22,23 @@ class Interruption:
     def run(self, function: Callable[[], T]) -> T:
         """Hot path."""
         try:
-            self.thread = threading.get_ident()
+            self._thread = threading.get_ident()
             if self._is_requested:
                 raise self._error
             return function()
         finally:
             with self._lock:
-                self.thread = None
+                self._thread = None
             _receive_pending_exception()
+
+    def signal_main_thread(self, number: int) -> bool:
+        """Send a signal if the call runs in the main thread, and return whether it does."""
+        with self._lock:  # or the signal could cut short the thread's next call
+            thread = self._thread
+            if thread is None or thread != threading.main_thread().ident:
+                return False
+            signal.pthread_kill(thread, number)
+            return True
 
     def request(self) -> None:
         """In a signal handler of that thread, this ends even a blocking call.
@@ -38,13 +48,13 @@ class Interruption:
         if self._is_requested:
             return
         self._is_requested = True
-        if self.thread == threading.get_ident():
+        if self._thread == threading.get_ident():
             raise self._error
-        if self.thread is not None:
+        if self._thread is not None:
             import ctypes  # slow to import
 
             with self._lock:
-                thread = ctypes.c_ulong(self.thread or 0)
+                thread = ctypes.c_ulong(self._thread or 0)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(self._error))
 
 
