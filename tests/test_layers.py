@@ -20,7 +20,7 @@ LAYERS = {
     "cluster": "cli bench gateway features core",
     "cluster.core": "node server access members storage machine raft security config api"
     " metrics net system",
-    "tremula.runtime": "supervisor runner queues loading calls api tasks processes",
+    "tremula.runtime": "supervisor runner loading calls api tasks processes",
 }
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
@@ -86,7 +86,7 @@ IO_MODULES = {
 IO_FOLDERS = (
     "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
     "cluster/core/security/", "tremula/client/", "tremula/django/", "tremula/net/",
-    "tremula/runtime/processes/", "tremula/runtime/queues/", "tremula/runtime/runner/",
+    "tremula/runtime/processes/", "tremula/runtime/runner/",
     "tremula/runtime/supervisor/", "tremula/worker/",
 )  # fmt: skip
 PURE_IN_IO_FOLDERS = (
@@ -293,9 +293,6 @@ def _imports_within(package: str) -> dict[str, set[str]]:
         for module in _modules()
         if module.startswith(f"{package}.")
     }
-    if package == "tremula":  # the client lies between the parts of the runtime
-        parts = (module for module in _modules() if module.startswith("tremula.runtime."))
-        child_of |= {module: ".".join(module.split(".")[1:3]) for module in parts}
     graph: dict[str, set[str]] = {child: set() for child in child_of.values()}
     for module, child in child_of.items():
         graph[child] |= {child_of.get(each, child) for each in _dependencies(module)} - {child}
@@ -308,8 +305,6 @@ def test_there_are_no_cycles_between_folders() -> None:
     packages = {name for name, path in _modules().items() if path.name == "__init__.py"}
     for package in sorted(packages):
         graph = _imports_within(package)
-        if package == "tremula":
-            graph["client"].remove("runtime.queues")  # for `client.work`
         if package not in (*PACKAGES, "cluster.core", "cluster.features"):
             graph = {name: graph[name] for name in graph if f"{package}.{name}" in packages}
         TopologicalSorter(graph).prepare()

@@ -9,8 +9,8 @@ from hashlib import sha256
 from pathlib import Path
 
 from tremula import Job, open_client, publish
+from tremula.client.jobs.work.worker import Stopped
 from tremula.errors import Fenced, TremulaError
-from tremula.runtime.queues.worker import Stopped
 
 QUEUE = "proof"
 HASHED = "proof.hashed"

@@ -24,9 +24,9 @@ from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
 from tests.simulation.webhook_mutants import QUIET
 from tremula.client.jobs import JobHandle
+from tremula.client.jobs.work.worker import Work
 from tremula.jobs import unique_keys
 from tremula.jobs.backoff import Backoff
-from tremula.runtime.queues.worker import Work
 
 JOBS = {"workloads": ("jobs",)}
 EVENT_JOBS = {"workloads": ("event_jobs",)}

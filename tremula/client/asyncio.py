@@ -352,8 +352,8 @@ class AsyncioClient(
 
         Async functions run in this event loop, and others in threads.
         """
-        from tremula.runtime.queues import worker as job_worker
-        from tremula.runtime.queues.threads import AsyncioAccess
+        from tremula.client.jobs.work import worker as job_worker
+        from tremula.client.jobs.work.threads import AsyncioAccess
 
         portal, client = self._resolve()
         stop = trio.Event()

@@ -342,9 +342,9 @@ class BlockingClient(
 
         Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
+        from tremula.client.jobs.work import worker as job_worker
+        from tremula.client.jobs.work.threads import AsyncioAccess
         from tremula.client.stop_signals import SIGNAL_POLL_S
-        from tremula.runtime.queues import worker as job_worker
-        from tremula.runtime.queues.threads import AsyncioAccess
 
         portal, client = self._resolve()
         stop = trio.Event()

@@ -21,6 +21,13 @@ from django.utils import timezone
 
 from tremula.client import open_trio_client
 from tremula.client.jobs.options import Working
+from tremula.client.jobs.work.attempt import WorkerChannel
+from tremula.client.jobs.work.worker import (
+    POLL_INTERVAL_S,
+    UNKNOWN_NAME_DELAY_MS,
+    on_stop_signal,
+    work,
+)
 from tremula.django import overrides, results
 from tremula.django.adoption import adopt_tasks, move_task
 from tremula.django.backend import ATTEMPTS, TremulaBackend, tremula_backends
@@ -39,17 +46,11 @@ from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import CURRENT, log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, add_outermost
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
-from tremula.runtime.loading.program import Handler, Program
+from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import select_hooks
-from tremula.runtime.queues.attempt import WorkerChannel
-from tremula.runtime.queues.worker import (
-    POLL_INTERVAL_S,
-    UNKNOWN_NAME_DELAY_MS,
-    on_stop_signal,
-    work,
-)
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
 from tremula.runtime.tasks.callables import errors_in
+from tremula.worker.program import Program
 
 HAND_OVER_S: Final = 2
 NO_SIGNAL_NOTE: Final = "task_finished is not sent, even if this attempt was the last"

@@ -22,10 +22,10 @@ from typing import Any, Final, Self
 
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.drivers.engine import now
+from tremula.client.jobs.work.starters import starters_of
 from tremula.errors import Closed
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.loading.references import OWN_PACKAGES
-from tremula.runtime.queues.starters import starters_of
 from tremula.shadowing import require_full_distribution
 from tremula.testing.functions import as_runnable, is_django_task
 from tremula.testing.redirection import HOST, redirect_clients

@@ -13,7 +13,7 @@ from tremula.client.environment import ConnectionSettings, load_endpoints, resol
 from tremula.errors import TremulaError
 from tremula.net.identity import CertificateError
 from tremula.runtime.calls.logs import worker_log_handler
-from tremula.runtime.loading.program import Program, WorkerError
+from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.loading.worker_modules import load_modules
 from tremula.runtime.supervisor.settings import (
     WorkerSettings,
@@ -24,6 +24,7 @@ from tremula.runtime.supervisor.settings import (
     process_options,
 )
 from tremula.values.units import parse_duration
+from tremula.worker.program import Program
 
 
 def main() -> None:
@@ -32,8 +33,8 @@ def main() -> None:
     if not hasattr(os, "fork"):
         parser.error("this system cannot fork: use client.work, or WSL")
     from tremula.runtime.processes.resources import core_count
-    from tremula.runtime.runner.worker_site import take_role
-    from tremula.runtime.supervisor.supervisor import supervise
+    from tremula.worker.supervisor import supervise
+    from tremula.worker.worker_site import take_role
 
     logging.basicConfig(level=options.log_level, handlers=[worker_log_handler()])
     connection = cache(partial(_connection, options.endpoints))

@@ -22,11 +22,11 @@ from cluster.cli.session import Cli
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
 from tremula.client.jobs.handle import Job
+from tremula.client.jobs.work.attempt import MARGIN_S
 from tremula.errors import Rejected
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.processes.process_tree import GRACE_S, describe_status
-from tremula.runtime.queues.attempt import MARGIN_S
 from tremula.runtime.tasks import tracing
 from tremula.values import exact_json
 

@@ -25,12 +25,12 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
 from tremula.client.jobs.handle import Job
+from tremula.client.jobs.work import worker as job_worker
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import job
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.loading.registry import Registry
-from tremula.runtime.queues import worker as job_worker
 
 PRODUCER, WORKERS = 930, (931, 932)
 ON_NODES, ON_CLIENTS = "handled", "worked"

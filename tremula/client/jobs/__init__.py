@@ -454,7 +454,7 @@ class Queueing(Requesting):
         an async client; the blocking client chooses by `loop=`, their code and TREMULA_LOOP.
         docs/guides/workers.md compares this with the supervised worker.
         """
-        from tremula.runtime.queues import worker as job_worker
+        from tremula.client.jobs.work import worker as job_worker
 
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
         with job_worker.on_stop_signal(lambda: token.run_sync_soon(stop.set)):

@@ -80,8 +80,8 @@ class Command(ServiceCommand):
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
         # Windows cannot import these.
         from tremula.runtime.runner.import_state import has_listener
-        from tremula.runtime.runner.worker_site import take_role
-        from tremula.runtime.supervisor.supervisor import supervise
+        from tremula.worker.supervisor import supervise
+        from tremula.worker.worker_site import take_role
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
         selects_tasks = bool(options["queues"] or options["task"] or options["backend"])

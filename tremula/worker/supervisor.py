@@ -17,23 +17,24 @@ import trio
 
 from tremula.client import open_trio_client
 from tremula.client.jobs.consumer import Jobs
+from tremula.client.jobs.work.worker import Work
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.program import Program, WorkerError
+from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.resources import resident_bytes
-from tremula.runtime.queues.worker import Work
 from tremula.runtime.runner.import_state import exclusive_exit_functions
 from tremula.runtime.runner.output_files import shared_files
 from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
-from tremula.runtime.supervisor.executor import ProcessExecutor, WorkerPool
-from tremula.runtime.supervisor.health import serve_health
-from tremula.runtime.supervisor.hook_versions import HookVersions
-from tremula.runtime.supervisor.log_thread import log_in_thread
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Template, linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
+from tremula.worker.executor import ProcessExecutor, WorkerPool
+from tremula.worker.health import serve_health
+from tremula.worker.hook_versions import HookVersions
+from tremula.worker.log_thread import log_in_thread
+from tremula.worker.program import Program
 
 WATCH_INTERVAL_S: Final = 0.5
 SLOW_LOAD_S: Final = 10.0

@@ -11,13 +11,14 @@ from typing import Final
 import trio
 
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.program import Program, WorkerError
+from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import describe_status
 from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
-from tremula.runtime.supervisor.hook_worker import HookWorker
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
+from tremula.worker.hook_worker import HookWorker
+from tremula.worker.program import Program
 
 GRACE_S_MAX: Final = 1.0  # after a timeout, because the other hooks wait for their shared process
 

@@ -16,6 +16,9 @@ import trio
 
 from tremula.client.jobs.handle import Job
 from tremula.client.jobs.options import Function, Functions
+from tremula.client.jobs.work.attempt import TIMEOUT, Attempt
+from tremula.client.jobs.work.clients import WorkerClients
+from tremula.client.jobs.work.job_thread import JobInThread, JobThread
 from tremula.client.requesting import Requesting
 from tremula.errors import Malformed
 from tremula.events.topics import did_you_mean, validate_pattern
@@ -30,9 +33,6 @@ from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
 from tremula.runtime.loading.routes import policy_of, stacked_jobs
-from tremula.runtime.queues.attempt import TIMEOUT, Attempt
-from tremula.runtime.queues.clients import WorkerClients
-from tremula.runtime.queues.job_thread import JobInThread, JobThread
 from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
 
 if TYPE_CHECKING:  # slow to import

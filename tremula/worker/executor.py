@@ -8,12 +8,12 @@ from functools import partial
 import trio
 
 from tremula.client.jobs.handle import Job
+from tremula.client.jobs.work.attempt import LOST, TIMEOUT, Attempt
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
-from tremula.runtime.queues.attempt import LOST, TIMEOUT, Attempt
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Request, RouteKey
 from tremula.runtime.supervisor.call import Call

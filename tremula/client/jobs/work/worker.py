@@ -21,6 +21,10 @@ import trio
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.handle import Job, log
 from tremula.client.jobs.options import Functions, Working
+from tremula.client.jobs.work.attempt import CANCELLED, LOST, STOPPED, TIMEOUT, Attempt, Executor
+from tremula.client.jobs.work.callbacks import started_up
+from tremula.client.jobs.work.starters import start_runs, starters_of
+from tremula.client.jobs.work.threads import AsyncioAccess, ThreadExecutor
 from tremula.client.requesting import Requesting, in_ms
 from tremula.client.stop_signals import on_stop_signal
 from tremula.errors import TremulaError, unwrap_single
@@ -29,10 +33,6 @@ from tremula.jobs.states import STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
-from tremula.runtime.queues.attempt import CANCELLED, LOST, STOPPED, TIMEOUT, Attempt, Executor
-from tremula.runtime.queues.callbacks import started_up
-from tremula.runtime.queues.starters import start_runs, starters_of
-from tremula.runtime.queues.threads import AsyncioAccess, ThreadExecutor
 from tremula.values.units import format_duration
 
 __all__ = ["Stopped", "Work", "on_stop_signal", "work"]

@@ -27,8 +27,8 @@ from tremula.groups.worker_session import Refusal
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.hook_pool import HookPool
-from tremula.runtime.supervisor.hook_session import HookSession
 from tremula.runtime.supervisor.template import Template
+from tremula.worker.hook_session import HookSession
 
 RETRY_S_FIRST: Final = 0.1  # between two sessions; it doubles until one becomes ready
 RETRY_S_MAX: Final = 5.0

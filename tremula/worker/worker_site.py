@@ -7,21 +7,22 @@ import trio
 
 from tremula.client.client import Client, make_client
 from tremula.client.jobs.handle import start_attempt_span
+from tremula.client.jobs.work.clients import WorkerClients
+from tremula.client.jobs.work.starters import start_runs, starters_of
 from tremula.events.event import Event
 from tremula.net.dialer import TcpDialer
 from tremula.runtime.api.context import HookContext, JobChannel, Log
 from tremula.runtime.calls.attempt import log_failure
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.program import Handler, Program
+from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.routes import checked_definition
-from tremula.runtime.queues.clients import WorkerClients
-from tremula.runtime.queues.starters import start_runs, starters_of
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.protocol import Request
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import given_role
 from tremula.runtime.tasks.tracing import Span
+from tremula.worker.program import Program
 
 
 def take_role(program: Program) -> None:

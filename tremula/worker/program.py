@@ -1,0 +1,15 @@
+"""The code that a worker runs, and how its processes load it."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from tremula.client.environment import ConnectionSettings
+from tremula.runtime.loading.program import Handler
+
+
+class Program(NamedTuple):
+    """The code of a worker."""
+
+    command: Sequence[str]  # starts a process that calls `take_role` with this program
+    load: Callable[[], Sequence[Handler]]  # imports the code; the supervisor never calls it
+    connection_of: Callable[[Any], ConnectionSettings]  # by queue, or None for the hooks
