@@ -1,7 +1,7 @@
-"""`cluster kv put | get | delete`: commands for a single key."""
+"""`cluster kv put | get | increment | delete`: commands for a single key."""
 
 import re
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -14,8 +14,9 @@ from cluster.cli.session import BreakGlass, Cli, Local
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from cluster.core.system.terminal import count_of
 from tremula.client import Client, Entry
-from tremula.client.effects import delete, put
-from tremula.effects import Effect, compare
+from tremula.client.effects import delete, increment, put
+from tremula.client.results import entry_from_wire
+from tremula.effects import Effect, compare, txn
 from tremula.errors import LockLost
 from tremula.protocol import LINEARIZABLE, LOCAL
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
@@ -91,6 +92,23 @@ async def _get(
             cli.out.note(f"lease {format_lease_id(entry.lease)}")
 
 
+async def _increment(
+    cli: Cli,
+    key: Key,
+    amount: Annotated[int, typer.Option("--by", help="What to add. It may be negative.")] = 1,
+    fence: Fence = None,
+    wait_for: WaitFor = None,
+    break_glass: BreakGlass = None,
+) -> None:
+    """Add to the integer in a key, and print the new value. A missing key counts as 0."""
+    async with cli.writer(break_glass) as client:
+        await check_handlers(client, wait_for)
+        entry = entry_from_wire(await _write(client, increment(key, amount), fence))
+        value = int(entry.value or 0)
+        written = {"key": key, "value": value, "revision": entry.mod_revision}
+        await finish_write(cli, client, str(value), written, wait_for)
+
+
 async def _delete(
     cli: Cli,
     key: Annotated[str | None, typer.Argument(help="The key.")] = None,
@@ -120,17 +138,19 @@ async def _delete(
     cli.out.print_result(f"revision {revision}", {"key": key, "revision": revision})
 
 
-async def _write(client: Client, effect: Effect, fence: str | None) -> int:
-    """Apply a put or a delete, unless the fence fails. Return the revision."""
+async def _write(client: Client, effect: Effect, fence: str | None) -> Any:
+    """Apply a write of one key, unless the fence fails. Return the request's result."""
     if fence is None:
-        return int(await client.request(*effect))
+        return await client.request(*effect)
     name, _, token = fence.rpartition(":")
     if not (name and re.fullmatch("[0-9]{1,18}", token)):
         raise typer.BadParameter(f"--fence: expected NAME:TOKEN, got {fence!r}")
-    succeeded, results = await client.txn([compare(name, "lock", "=", int(token))], [effect])
+    succeeded, results = await client.request(
+        *txn([compare(name, "lock", "=", int(token))], [effect])
+    )
     if not succeeded:
         raise Failure(f'token {token} does not hold lock "{name}"', error_code=LockLost.kind)
-    return int(results[0])
+    return results[0]
 
 
 async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> None:
@@ -169,6 +189,7 @@ def entry_fields(entry: Entry) -> dict[str, object]:
 COMMANDS = {
     "kv put": _put,
     "kv get": _get,
+    "kv increment": _increment,
     "kv delete": _delete,
     "kv list": Lazy("keys", "List keys in order."),
     "kv watch": Lazy("keys", "Print changes to keys as they happen."),

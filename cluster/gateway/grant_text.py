@@ -10,6 +10,7 @@ _GRANTS: Final = {
     "range()": "keys.read:PREFIX",
     "prefix()": "keys.read:PREFIX",
     "pattern()": "topics.read:PATTERN",
+    "counter()": "keys.read:KEY and keys.write:KEY",
     "txn()": "keys.read and keys.write for the keys of both branches",
     "etcd.txn()": "keys.read and keys.write for the ranges of all branches",
     "etcd.range()": "keys.read:PREFIX",

@@ -75,11 +75,20 @@ async def delete(call: Call) -> Response:
     return json_response({"revision": revision or None, "existed": bool(revision)})
 
 
+async def increment(call: Call) -> Response:
+    """`POST /increment`: `{"key": "visits", "amount": 2}`."""
+    row = await call.send_request("increment", call.fields["key"], call.fields.get("amount"))
+    return json_response({"value": int(row[1]), "revision": row[3]})
+
+
 async def transact(call: Call) -> Response:
     """`POST /txn`: `{"if": [{"key": "a", "revision": 7}], "then": [effect], "else": []}`."""
-    succeeded, results = await call.send_request(
-        "txn", *await call.decode(_txn_arguments, call.fields)
-    )
+    compares, then, otherwise = await call.decode(_txn_arguments, call.fields)
+    succeeded, results = await call.send_request("txn", compares, then, otherwise)
+    results = [
+        int(result[1]) if item[0] == "increment" else result
+        for item, result in zip(then if succeeded else otherwise, results, strict=True)
+    ]
     return json_response({"succeeded": succeeded, "results": results})
 
 

@@ -40,6 +40,7 @@ _LISTED_UNDER: Final = {
     "contenders": "locks",
     "consumers": "groups",
     "delayed": "events",
+    "increment": "kv",
     "jobs": "queues",
 }
 _CODE: Final = re.compile(r"`([^`]+)`")

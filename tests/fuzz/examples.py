@@ -59,11 +59,13 @@ GRANTS = ["keys.read:app/", "topics.read:orders.>", "jobs.work:mail*"]
 EXAMPLES: dict[str, list[Any]] = {
     "put": ["app/k", b"v", HOUR_MS, None],
     "delete": ["app/gone", 0],
+    "increment": ["app/count", -2],
     "batch": [
         [
             ["put", "app/b", b"v", HOUR_MS, None],
             ["put", "app/l", b"v", None, None, 1],
             ["delete", "app/b"],
+            ["increment", "app/b", 3],
         ]
     ],
     "txn": [*TXN, [f"00-{'1' * 32}-{'1' * 16}-01"] * len(TXN[1])],

@@ -11,6 +11,7 @@ from tremula.effects import Effect
 
 put = raises_malformed(effects.put)
 delete = raises_malformed(effects.delete)
+increment = raises_malformed(effects.increment)
 publish = raises_malformed(effects.publish)
 emit = raises_malformed(effects.emit)
 respond = raises_malformed(effects.respond)

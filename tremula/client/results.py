@@ -46,7 +46,9 @@ class Decided(NamedTuple):
     """The result of a transaction. `results` has one item per operation of the branch taken."""
 
     succeeded: bool  # whether all comparisons held
-    results: list[Any]  # a revision for a write, `[id, is_new]` for a job, an `Entry` for a read
+    results: list[Any]
+    """A revision for a write, the new value for an increment, `[id, is_new]` for a job, and an
+    `Entry` for a read."""
 
 
 class LogPage(NamedTuple):

@@ -52,6 +52,7 @@ def _writer(build: Callable[P, Effect]) -> Callable[Concatenate[Any, P], Any]:
 publish = _writer(effects.publish)
 put = _writer(effects.put)
 delete = _writer(effects.delete)
+increment = _writer(effects.increment)
 
 
 @overload

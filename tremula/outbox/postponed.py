@@ -47,7 +47,7 @@ def _scopes(operation: list[Any]) -> list[str]:
     fields = dict(zip(REQUESTS[name].argument_names, operation[1:], strict=False))
     if type(options := fields.get("options")) is dict:
         fields |= options
-    if name in ("put", "delete"):
+    if name in ("put", "delete", "increment"):
         target = str(target).partition("/")[0]
     keys = filter(None, map(fields.get, ("key", "unique_key", "run")))
     destination = repr((name, target, fields.get("run"), fields.get("lease")))

@@ -37,9 +37,10 @@ _CAUSED_BY_A_ROW: Final = (
     errors.Rejected, errors.Vetoed, errors.Forbidden, errors.Malformed, errors.LimitExceeded,
     errors.QuotaExceeded, errors.NodeFault,
 )  # fmt: skip
-# Entry version 10 rejects newer effects as malformed. Sessions store the texts, so they are fixed.
+# Older entry versions reject newer effects as malformed, with texts that start like these. Sessions
+# store the texts, so they are fixed.
 _NEEDS_UPGRADE: Final = (
-    "txn: the items are put, delete, publish, get, range, job.submit, emit",
+    "txn: the items are ",
     "job.submit: priority: expected one of critical, high, normal, low",
 )
 
@@ -216,4 +217,4 @@ def _reason(error: Exception) -> str:
 
 
 def _needs_upgrade(detail: str) -> bool:
-    return detail in _NEEDS_UPGRADE or upgrade_advice(detail) is not None
+    return detail.startswith(_NEEDS_UPGRADE) or upgrade_advice(detail) is not None

@@ -60,6 +60,22 @@ def delete(key: str, expected_revision: t.ExpectedRevision | None = None) -> int
 
 
 @Request(
+    "increment",
+    MUTATION,
+    "cluster.core.machine.counters:increment",
+    "counter()",
+    GROWS,
+    since=13,
+    effect=True,
+    vetoed="put",
+)
+def increment(key: str, amount: t.Amount | None = None) -> t.KeyRecord:
+    """Add to the decimal integer in a key, and return the key with its new value. A missing key
+    counts as 0, and an existing one keeps its TTL or lease. Any other value, or a sum beyond 64
+    bits, is rejected with `invalid_counter`."""
+
+
+@Request(
     "batch",
     MUTATION,
     "cluster.core.machine.transactions:batch",
@@ -91,10 +107,10 @@ def txn(
     traceparents: list[str | None] | None = None,
 ) -> t.TxnResult:
     """Run `success` if all comparisons hold, and otherwise `failure`, atomically. An item is a
-    request name followed by its arguments: `put`, `delete`, `publish`, `publish_later`, `emit`,
-    `respond`, `job.submit`, `workflow.signal`, `get`, or `range`, which returns `[rows, more]`.
-    A `lock` comparison with `=` is true while that token holds the lock. `traceparents` gives each
-    item of `success` a trace context of its own."""
+    request name followed by its arguments: `put`, `delete`, `increment`, `publish`,
+    `publish_later`, `emit`, `respond`, `job.submit`, `workflow.signal`, `get`, or `range`, which
+    returns `[rows, more]`. A `lock` comparison with `=` is true while that token holds the lock.
+    `traceparents` gives each item of `success` a trace context of its own."""
 
 
 @Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)

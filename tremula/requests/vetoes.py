@@ -81,8 +81,9 @@ def veto_disable(name: str) -> Changed:
 )
 def veto_override(reason: str, name: str, args: list[Any]) -> Any:
     """Run another request without evaluating veto rules, and return its result. The reason is
-    recorded in an event. It takes `put`, `delete`, `batch`, `txn`, `publish`, `publish_batch`,
-    `publish_later`, `emit`, `job.submit`, `lease.revoke`, `lock.acquire` and `lock.release`."""
+    recorded in an event. It takes `put`, `delete`, `increment`, `batch`, `txn`, `publish`,
+    `publish_batch`, `publish_later`, `emit`, `job.submit`, `lease.revoke`, `lock.acquire` and
+    `lock.release`."""
 
 
 @Request("veto.list", PAGE, "cluster.features.vetoes.admin:veto_rules", "observe", redact="[rule]")

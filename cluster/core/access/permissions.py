@@ -112,6 +112,12 @@ def _pattern(args: Args, connection: apsw.Connection) -> Needs:
     yield Need("topics.read", ALL_TOPICS if pattern is None else as_text(pattern))
 
 
+def _counter(args: Args, connection: apsw.Connection) -> Needs:
+    """An increment reads its key even as an effect: which amounts overflow reveals the value."""
+    key = as_text(args[0])
+    return Need("keys.write", key), Need("keys.read", key)
+
+
 def _items(args: Args, connection: apsw.Connection) -> Needs:
     """Yield the needs of a batch: `[[name, argument, ...], ...]`."""
     for name, *arguments in map(as_list, as_list(args[0])):
@@ -283,6 +289,7 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "range()": _range,
     "prefix()": _prefix,
     "pattern()": _pattern,
+    "counter()": _counter,
     "items()": _items,
     "txn()": _txn,
     "events()": _events,

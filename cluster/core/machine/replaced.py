@@ -13,7 +13,7 @@ from pubsub.publishing import delayed
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count
 
-_ON_KEYS = frozenset(name for name, row in REQUESTS.items() if row.permission == "keys.write key")
+_ON_KEYS = frozenset(("put", "delete", "increment"))
 _NESTING = {name: row for name, row in REQUESTS.items() if row.nests in ("items", "branches")}
 
 

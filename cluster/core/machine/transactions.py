@@ -11,6 +11,7 @@ request thousands of rows. So reads have a budget, and effects, which have no re
     put          key, value, ttl_ms?, expected_revision?,        revision
                  lease?
     delete       key, expected_revision?                         revision, 0 if there was nothing
+    increment    key, amount?                                    the new row
     publish      topic, key, payload, content_type?, headers?,   revision
                  options?
     emit         topic, key, payload, content_type, headers,     revision
@@ -29,7 +30,7 @@ from functools import cache
 from operator import eq, ge, gt, itemgetter, le, lt, ne
 from typing import Any, Final, NamedTuple
 
-from cluster.core.machine import kv, replies
+from cluster.core.machine import counters, kv, replies
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
@@ -67,6 +68,7 @@ MIXED_BATCH_SINCE: Final = 10
 """The entry version from which a batch takes the same items as a transaction."""
 MORE_ITEMS_SINCE: Final = 11
 """The entry version from which `publish_later` and `respond` are items too."""
+_STORING: Final = ("put", "increment")
 
 
 def batch(apply: ApplyContext, items: Any) -> list[int] | Rejection:
@@ -79,7 +81,7 @@ def batch(apply: ApplyContext, items: Any) -> list[int] | Rejection:
     budget.is_result_needed = False  # a batch returns no rows, so its reads are skipped
 
     def write() -> list[int] | Rejection:
-        kv.delete_expired(apply, (item[1] for item in items if item[0] == "put"))
+        kv.delete_expired(apply, (item[1] for item in items if item[0] in _STORING))
         first = apply.revision + 1
         for name, *args in items:
             result = (
@@ -284,6 +286,12 @@ _FIRST_TXN_ITEMS: Final = {
     "get": _Item(1, 1, _get_problem, _get),
     "range": _Item(1, 5, _range_problem, _range),
 }
+_INCREMENT: Final = _Item(
+    1,
+    2,
+    lambda apply, args: counters.increment_problem(*args),
+    lambda apply, budget, args: counters.add(apply, *args),
+)
 
 
 @cache
@@ -297,6 +305,8 @@ def _txn_items(version: int) -> dict[str, _Item]:
     for row in sorted((REQUESTS[name] for name in added), key=lambda row: row.since):
         if row.since <= version:
             items[row.name] = _operation_item(added[row.name], *row.argument_counts(version))
+    if REQUESTS["increment"].since <= version:
+        items["increment"] = _INCREMENT
     return items
 
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
+from cluster.features.vetoes import increments
 from cluster.features.vetoes.key_states import KeyStates
 from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, Item, delivery_of
 from hooks.conditions.clauses import Read
@@ -19,7 +21,7 @@ from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.schema import schema
 from hooks.conditions.variables import TooCostly
 from hooks.limits import VETO_NOTES_MAX
-from hooks.vetoes.rule import LOCAL_TYPES, Mode, OnFailure, Rule, Scope
+from hooks.vetoes.rule import LOCAL_TYPES, Mode, OnFailure, Operation, Rule, Scope
 from hooks.vetoes.state import ActiveRules, Objection
 from tremula.runtime.api.delivery import Delivery
 
@@ -30,6 +32,8 @@ _KEY_STATE_FIELDS: Final = frozenset(
     ("is_create", "version", "create_revision", "previous_revision", "existed")
 )
 """Payload fields that depend on the key's state. A rule that reads one is tied to a revision."""
+_WITHOUT_VALUE: Final = _KEY_STATE_FIELDS | {"key"}
+"""Payload fields that do not depend on the value or the expiry that a key gets."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -43,6 +47,7 @@ class Verdict:
     keys: KeyStates
     actor: str | None  # the caller
     now_ms: int
+    is_scheduled: bool = False  # the writes are applied later, to whatever state there is then
     refusal: Objection | None = None
     is_refused_for_listed_key: bool = False  # see `Item.is_listed`
     is_unavailable: bool = False  # the refusal is for lack of a result from a rule's code
@@ -85,7 +90,7 @@ class Verdict:
 class _Condition:
     """A rule with a condition or a schema."""
 
-    __slots__ = ("decide", "kind", "reads_key", "rule", "scope", "text")
+    __slots__ = ("decide", "kind", "reads_key", "reads_value", "rule", "scope", "text")
 
     def __init__(self, rule: Rule) -> None:
         self.rule = rule
@@ -96,9 +101,10 @@ class _Condition:
         self.decide: Callable[[Delivery, bool], bool | str | ConditionFailed] = (
             (lambda *_: compiled) if isinstance(compiled, ConditionFailed) else compiled.decide
         )
-        self.reads_key = isinstance(compiled, Condition) and any(
-            _reads_key_state(read) for reads in compiled.reads() for read in reads
-        )
+        clauses = compiled.reads() if isinstance(compiled, Condition) else []
+        reads = [read for clause in clauses for read in clause]
+        self.reads_key = any(map(_reads_key_state, reads))
+        self.reads_value = bool(rule.schema) or any(map(_reads_value, reads))
 
     def record_objection(
         self, verdict: Verdict, item: Item, found: bool | str | ConditionFailed
@@ -122,19 +128,27 @@ class Rules:
         self._conditions: list[_Condition] = []
         self._code = [(rule, Scope(rule)) for rule in active.rules if rule.type not in LOCAL_TYPES]
         self.has_code = self._reads_keys = bool(self._code)
+        self._value_readers = list(self._code)
 
     def begin(self, verdicts: list[Verdict]) -> Steps:
         """Select the code that must be called. If there is none, reach the verdicts. Hot path."""
         while self._uncompiled:
             self._conditions.append(each := _Condition(self._uncompiled.pop()))
             self._reads_keys |= each.reads_key
+            if each.reads_value:
+                self._value_readers.append((each.rule, each.scope))
             yield None
+        if self._value_readers and _has_increments(verdicts):
+            yield from self._resolve_increments(verdicts)
         if self._code:
             for verdict in verdicts:
-                yield from self._select_code(verdict)
+                if verdict.refusal is None:
+                    yield from self._select_code(verdict)
             if any(verdict.code for verdict in verdicts):
                 return
         for verdict in verdicts:
+            if verdict.refusal is not None:
+                continue
             is_ordered = self._reads_keys and (len(verdicts) > 1 or len(verdict.items) > 1)
             if is_ordered:
                 yield from verdict.keys.link_earlier_changes(verdict.items)
@@ -150,6 +164,8 @@ class Rules:
             shows_key = False
             for each in self._conditions:
                 if not each.scope.covers(operation, about):
+                    continue
+                if item.amount is not None and each.reads_value and item.lacks_value:
                     continue
                 if delivery is None or (each.reads_key and not shows_key):
                     delivery, shows_key = verdict.delivery_of(item, each.reads_key), each.reads_key
@@ -172,13 +188,60 @@ class Rules:
             if rule.transform is transforms and rule.name in verdict.code:
                 yield rule, [verdict.items[index] for index in verdict.code[rule.name]]
 
+    def _resolve_increments(self, verdicts: list[Verdict]) -> Steps:
+        """Give each increment its value, if a rule reads that. Raises `increments.MustSplit`."""
+        changed: set[str] = set()  # by the effects of earlier events
+        for verdict in verdicts:
+            items = verdict.items
+            stored = partial(self._stored_content, verdict, changed)
+            for index, put in increments.sums(items, stored, self._may_rewrite):
+                item = items[index]
+                if isinstance(put, increments.Unknown):
+                    reason = f"the result of an increment cannot be checked: {put.reason}"
+                    readers = self._readers_of(item.about)
+                    # Not a failure of the rule, or `on_failure` would let any caller bypass it.
+                    if any(verdict.record_objection(rule, item, reason) for rule in readers):
+                        break
+                elif put is not None:
+                    items[index] = item._replace(args=put)
+                yield None
+            changed.update(item.about for item in items if item.operation in KEY_OPERATIONS)
+
+    def _stored_content(
+        self, verdict: Verdict, changed: set[str], key: str
+    ) -> increments.Content | increments.Unknown:
+        """Return what the first increment of a key finds, and tie the verdict to that."""
+        if not self._readers_of(key):
+            return increments.Content(None)
+        if verdict.is_scheduled:
+            return increments.IN_SCHEDULE
+        if key in changed:
+            raise increments.MustSplit
+        content = verdict.keys.content(key)
+        verdict.seen[key] = verdict.keys.stored(key).mod_revision
+        return content
+
+    def _readers_of(self, key: str) -> list[Rule]:
+        return [rule for rule, scope in self._value_readers if scope.covers(Operation.PUT, key)]
+
+    def _may_rewrite(self, key: str) -> bool:
+        return any(rule.transform for rule in self._readers_of(key))
+
     def _select_code(self, verdict: Verdict) -> Steps:
         for index, item in enumerate(verdict.items):
             for rule, scope in self._code:
-                if scope.covers(item.operation, item.about):
+                if scope.covers(item.operation, item.about) and not item.lacks_value:
                     verdict.code.setdefault(rule.name, []).append(index)
             yield None
 
 
 def _reads_key_state(read: Read) -> bool:
     return read.variable == "data" and (read.field is None or read.field in _KEY_STATE_FIELDS)
+
+
+def _reads_value(read: Read) -> bool:
+    return read.variable == "json" or (read.variable == "data" and read.field not in _WITHOUT_VALUE)
+
+
+def _has_increments(verdicts: list[Verdict]) -> bool:
+    return any(item.amount is not None for verdict in verdicts for item in verdict.items)

@@ -29,6 +29,7 @@ from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
 from cluster.features.etcd import vetoes as etcd_vetoes
 from cluster.features.vetoes.evaluation import Rules, Steps, Verdict
+from cluster.features.vetoes.increments import MustSplit
 from cluster.features.vetoes.key_states import KeyStates
 from cluster.features.vetoes.operations import (
     LEASE_KEYS_SINCE,
@@ -54,7 +55,7 @@ from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_NOTES_MAX, VETO_PENDING_MAX, VETO_ROUNDS_MAX
 from hooks.vetoes.rule import NO_REASON, Operation
 from hooks.vetoes.state import ActiveRules, Objection
-from pubsub.group_state.effect_unit import replace_operations
+from pubsub.group_state.effect_unit import operations_of, replace_operations
 from tremula.errors import (
     VETO_REEVALUATE_CODES,
     VETOED,
@@ -77,6 +78,10 @@ RETRY_CHECK_S: Final = 1.0  # how often a slow request checks whether another at
 SPLIT: Final = Rejection(
     VETO_REEVALUATE_CODES[0], "one of them is refused: each is asked for itself"
 )
+_SPLIT_OUTCOMES: Final = Rejection(
+    "too_costly", "a veto rule checks a counter that several events change: send one at a time"
+)
+_READS: Final = "kv.check"  # may begin the effects of an event
 _CALLS_WITH_CODE_MAX: Final = 32
 """With rule code, series are short, so the next is evaluated while this one is being committed."""
 _NO_OBJECTION: Final = Objection("", "", "", "")
@@ -246,7 +251,8 @@ class VetoGate(WriteGate):
             units = groupby(items, attrgetter("unit"))
             verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
         else:
-            verdicts = [Verdict(items, keys, request.actor, now_ms)]
+            is_action = request.name == REFUSE  # the only one with writes adds a schedule
+            verdicts = [Verdict(items, keys, request.actor, now_ms, is_scheduled=is_action)]
         for key in etcd_vetoes.inputs(request.args) if request.name == "etcd.txn" else ():
             is_range = key == etcd_vetoes.ANY_NEW_KEY
             verdicts[0].seen[key] = node.machine.revision if is_range else keys.stored(key)[1]
@@ -405,6 +411,9 @@ class VetoGate(WriteGate):
 
     def _fail(self, request: _Request, done: Done, raised: Exception) -> None:
         """Report an error. One request of a series must not make the others fail."""
+        if isinstance(raised, MustSplit):
+            done(_SPLIT_OUTCOMES)
+            return
         error = self._contain_fault(request.name, raised)
         done(SPLIT if request.name == EACH and not isinstance(error, Overloaded) else error)
 
@@ -462,7 +471,10 @@ def _with_verdict(pending: _PendingRequest) -> bytes:
                 cause = [(key, verdict.seen[key])] if key in verdict.seen else []
                 return _wrapped(request, [version, cause, [], REFUSE, refusal])
             # None of the effects is applied, and the event becomes a dead letter with the reason.
-            replace_operations(request.args[3][verdict.items[0].unit], [[REFUSE, refusal]])
+            # Its reads are checked first: if they are stale, the event runs again instead.
+            unit = request.args[3][verdict.items[0].unit]
+            reads = [each for each in operations_of(unit)[:1] if each[0] == _READS]
+            replace_operations(unit, [*reads, [REFUSE, refusal]])
         seen |= verdict.seen
         notes += verdict.notes
     del notes[VETO_NOTES_MAX:]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from cluster.core.machine.machine import Machine
+from cluster.features.vetoes.increments import Content, stored_content
 from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, Item, KeyState
 from hooks.vetoes.rule import Operation
 
@@ -16,12 +17,13 @@ from hooks.vetoes.rule import Operation
 class KeyStates:
     """The keys that one request reads and changes."""
 
-    __slots__ = ("_changed", "_kept", "_machine", "_stored")
+    __slots__ = ("_changed", "_contents", "_kept", "_machine", "_stored")
 
     def __init__(self, machine: Callable[[], Machine]) -> None:
         """`machine` returns the current state: a snapshot may replace it during the request."""
         self._machine = machine
         self._stored: dict[str, KeyState] = {}
+        self._contents: dict[str, Content] = {}
         self._kept: dict[str, Item] = {}  # the last change by the effects of earlier events
         self._changed: dict[str, Item] = {}  # the last change by the items that were ordered last
 
@@ -32,6 +34,15 @@ class KeyStates:
             revisions = self._machine().revisions(key)
             found = self._stored[key] = ABSENT if revisions is None else KeyState(*revisions)
         return found
+
+    def content(self, key: str) -> Content:
+        """Return what an increment finds in a key. Call it before `stored`, which then agrees."""
+        if key not in self._contents:
+            assert key not in self._stored, "the value must belong to the revision"
+            row = self._machine().get(key)
+            self._contents[key] = stored_content(row)
+            self._stored[key] = ABSENT if row is None else KeyState(*row[2:5])
+        return self._contents[key]
 
     def link_earlier_changes(self, items: list[Item]) -> Iterator[None]:
         """Set `before` in each item whose key an earlier item changes, so that a key that may be

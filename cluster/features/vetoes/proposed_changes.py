@@ -31,6 +31,7 @@ from tremula.limits.keys import KEY_BYTES_MAX, TTL_MS_MAX
 from tremula.requests import REQUESTS
 from tremula.runtime.api.delivery import Delivery
 from tremula.values.arguments import is_count
+from tremula.values.counters import is_amount
 
 NO_REVISION: Final = 0
 _new = tuple.__new__  # three times as fast as a named tuple's constructor
@@ -61,11 +62,17 @@ class Item(NamedTuple):
     branch: tuple[int, int] | None = None  # identifies its transaction and the branch
     before: KeyState | None = None  # set if an earlier item of the request changes the key
     unit: int = 0  # in a request with the effects of several events: the event's index
+    amount: int | None = None  # of an increment, whose `args` are those of a put (increments.py)
 
     @property
     def is_listed(self) -> bool:
         """Whether it deletes a key that only the state names: one of a lease or of a range."""
         return self.operation == Operation.DELETE and not self.holder
+
+    @property
+    def lacks_value(self) -> bool:
+        """Whether it is an increment whose sum is invalid, or not needed by an enforced rule."""
+        return self.amount is not None and not self.args[1]
 
     def rewrite(self, value: bytes) -> None:
         """Replace the value that the request writes."""
@@ -153,7 +160,16 @@ def _item(
     about = _topic_of(args[0], machine) if operation == _RESPOND else _text(args[0])
     if about is None or len(about) > KEY_BYTES_MAX:  # no topic or queue is that long either
         return None
-    return _new(Item, (operation, about, args, holder, offset, branch, None, 0))
+    if name == "increment":  # the value is filled in if a rule reads it
+        return Item(operation, about, [about, b""], holder, offset, branch, amount=_amount(args))
+    return _new(Item, (operation, about, args, holder, offset, branch, None, 0, None))
+
+
+def _amount(args: list[Any]) -> int:
+    amount = 1 if len(args) < 2 or args[1] is None else args[1]
+    if not is_amount(amount):
+        raise TypeError
+    return amount
 
 
 def _topic_of(request_id: Any, machine: Machine) -> str | None:

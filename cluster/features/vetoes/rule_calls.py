@@ -181,6 +181,8 @@ def _apply_rewrite(item: Item, effects: Sequence[Effect]) -> str | None:
         value = value_of(item, effect)
         if value is None:
             return f"it may rewrite {item.about} and nothing else"
+        if item.amount is not None and value != item.args[1]:
+            return "it cannot rewrite the result of an increment"
         item.rewrite(value)
     return None
 

@@ -36,6 +36,15 @@ def test_put_get_delete_round_trip(endpoint: str) -> None:
     assert _run_at(endpoint, "kv", "delete", "k1").code == 1
 
 
+def test_increment_prints_the_sum(endpoint: str) -> None:
+    """A value that is not an integer is an error with exit code 1."""
+    assert _run_at(endpoint, "kv", "increment", "n1").out == "1\n"
+    assert _run_at(endpoint, "kv", "increment", "n1", "--by", "-5", "--json").json["value"] == -4
+    _run_at(endpoint, "kv", "put", "n1", "x")
+    refused = _run_at(endpoint, "kv", "increment", "n1", "--json")
+    assert (refused.code, json.loads(refused.err)["code"]) == (1, "invalid_counter")
+
+
 def test_values_from_input_and_files_are_kept_byte_for_byte(endpoint: str, tmp_path: Path) -> None:
     """`-` reads standard input and `--file` a file. Binary values are base64 in JSON."""
     assert _run_at(endpoint, "kv", "put", "k2", "-", stdin="a\nb").code == 0

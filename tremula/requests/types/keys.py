@@ -2,11 +2,17 @@
 
 from typing import Annotated, Any, Literal, NamedTuple
 
+from pydantic import Field
+
 from tremula.requests.types.base import Count, Doc, LeaseId, More, Time
+from tremula.values.counters import COUNTER_MAX, COUNTER_MIN
 
 Ttl = Annotated[Count, Doc("The time to live. Without it the key never expires.")]
 ExpectedRevision = Annotated[
     Count, Doc("The revision of the key's last change, or 0 if the key must not exist.")
+]
+Amount = Annotated[
+    int, Field(ge=COUNTER_MIN, le=COUNTER_MAX), Doc("What to add; may be negative. Default: 1.")
 ]
 RangeEnd = Annotated[
     str, Doc("The exclusive end of the range; empty for no end. Default: only the key `start`.")

@@ -1,0 +1,52 @@
+"""The operation `increment`: a put whose value is computed from the stored one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.core.machine import kv
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.operations import is_text
+from tremula.limits.keys import KEY_BYTES_MAX
+from tremula.values.arguments import malformed
+from tremula.values.counters import incremented, is_amount
+from tremula.values.rejection import Rejection
+
+
+def increment(apply: ApplyContext, key: Any, amount: Any = None) -> list[Any] | Rejection:
+    """Apply `increment`, and return the key's new row, without its lease."""
+    return increment_problem(key, amount) or add(apply, key, amount)
+
+
+def add(apply: ApplyContext, key: str, amount: int | None = None) -> list[Any] | Rejection:
+    """Apply an increment whose arguments are valid. Hot path.
+
+    The result is a row and not a number, so that an erasure finds it among the results that are
+    kept for retries.
+    """
+    old = kv.get_cached(apply, key, kv.over_ms(apply.steady_ms, apply.version))
+    try:
+        value = incremented(None if old is None else old.value, 1 if amount is None else amount)
+    except ValueError as problem:
+        return Rejection("invalid_counter", f'cannot increment key "{key}": {problem}')
+    if old is None:
+        revision = kv.store(apply, key, value)
+        return [key, value, revision, revision, 1, None]
+    ttl_ms = None
+    if old.expires_ms is not None:
+        ttl_ms = old.expires_ms - apply.correction.offset_ms - apply.steady_ms
+    revision = kv.store(apply, key, value, ttl_ms, lease=old.lease)
+    if isinstance(revision, Rejection):
+        return revision
+    return [key, value, old.create_revision, revision, old.version + 1, old.expires_ms]
+
+
+def increment_problem(key: Any, amount: Any = None) -> Rejection | None:
+    """Validate the arguments of an increment, independently of the state."""
+    if key.__class__ is not str or not key:
+        return malformed("increment: the key must be a non-empty string")
+    if not is_text(key, KEY_BYTES_MAX):
+        return Rejection("limit_exceeded", f"increment: a key has at most {KEY_BYTES_MAX} bytes")
+    if amount is not None and not is_amount(amount):
+        return malformed("increment: the amount must be a signed 64-bit integer")
+    return None

@@ -1,0 +1,108 @@
+"""Work out the values that the increments of a request write, so that veto rules see them.
+
+A sum is known if it follows from the stored value, to whose revision the verdict is then tied, and
+from earlier writes that are certain to be applied with it. Pure code, no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from cluster.core.machine import kv
+from cluster.features.etcd.vetoes import KeptExpiry
+from cluster.features.vetoes.proposed_changes import KEY_OPERATIONS, Item
+from hooks.vetoes.rule import Operation
+from tremula.values.counters import incremented
+
+
+class MustSplit(Exception):
+    """An increment follows a write of its key that apply may reject on its own."""
+
+
+class Unknown(NamedTuple):
+    """Why the value of a key cannot be known before the request is applied."""
+
+    reason: str
+
+
+class Content(NamedTuple):
+    """A key's value, and the arguments of a put that keep its expiry."""
+
+    value: bytes | None
+    ttl_ms: Any = None
+    lease: Any = None
+
+
+AFTER_BRANCH: Final = Unknown("an earlier transaction may or may not write the key")
+AFTER_REWRITE: Final = Unknown("a rule may rewrite an earlier put of the key")
+IN_SCHEDULE: Final = Unknown("a schedule applies it later")
+_MISSING: Final = Content(None)
+_NOT_A_COUNTER: Final = Content(b"")
+
+
+def stored_content(row: kv.Row | None) -> Content:
+    """Return the content of a stored key, without keeping a value that is not a counter."""
+    if row is None:
+        return _MISSING
+    expiry = None if row.expires_ms is None else KeptExpiry(row.expires_ms)
+    return _add(Content(row.value, expiry, row.lease), 0)
+
+
+def sums(
+    items: list[Item],
+    stored: Callable[[str], Content | Unknown],
+    may_be_rewritten: Callable[[str], bool],
+) -> Iterator[tuple[int, list[Any] | Unknown | None]]:
+    """Yield the index of each increment, and the arguments of the put that it amounts to.
+
+    `items` are applied together or not at all. None stands for an increment that apply rejects.
+    """
+    certain: dict[str, Content | Unknown] = {}  # whichever branches are taken
+    in_branch: dict[tuple[object, str], Content | Unknown] = {}
+    transaction: int | None = None
+    for index, item in enumerate(items):
+        if item.operation not in KEY_OPERATIONS:
+            continue
+        key, branch = item.about, item.branch
+        current = None if branch is None else branch[0]
+        if current != transaction:
+            certain |= {changed: AFTER_BRANCH for _, changed in in_branch}
+            in_branch = {}
+            transaction = current
+        if item.amount is None:
+            content = _written(item, may_be_rewritten)
+        else:
+            content = in_branch.get((branch, key)) or certain.get(key) or stored(key)
+            if isinstance(content, Content):
+                content = _add(content, item.amount)
+            yield index, _as_put(key, content)
+        if branch is None:
+            certain[key] = content
+        else:
+            in_branch[branch, key] = content
+
+
+def _written(item: Item, may_be_rewritten: Callable[[str], bool]) -> Content | Unknown:
+    """Return the content of a key after a put or a delete."""
+    if item.operation == Operation.DELETE:
+        return _MISSING
+    if may_be_rewritten(item.about):
+        return AFTER_REWRITE
+    _, value, ttl_ms, _, lease = [*item.args, None, None, None, None][:5]
+    return Content(value, ttl_ms, lease) if isinstance(value, bytes) else _NOT_A_COUNTER
+
+
+def _add(content: Content, amount: int) -> Content:
+    try:
+        return content._replace(value=incremented(content.value, amount))
+    except ValueError:
+        return _NOT_A_COUNTER
+
+
+def _as_put(key: str, content: Content | Unknown) -> list[Any] | Unknown | None:
+    if isinstance(content, Unknown):
+        return content
+    if content is _NOT_A_COUNTER:
+        return None
+    return [key, content.value, content.ttl_ms, None, content.lease]
