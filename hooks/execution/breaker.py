@@ -4,6 +4,10 @@
     OPEN        starts nothing                  -> HALF_OPEN after the open period
     HALF_OPEN   starts one attempt, the probe   -> CLOSED if it succeeds, else OPEN
 
+A probe tests the handler and not its event, so `work` does not count it as one of the event's
+attempts. A pause that a webhook's receiver requests opens the breaker before the threshold, and
+until that is reached, attempts count as usual.
+
 Outcomes of attempts that started before the last state change are ignored. For this, the caller
 keeps the epoch that `start` returns and passes it to `end`.
 """
@@ -24,7 +28,7 @@ class Breaker:
         self.state = BreakerState.CLOSED
         self.until_ms = 0  # when OPEN becomes HALF_OPEN
         self.epoch = 0  # incremented on every state change
-        self.failures = 0  # consecutive failures while CLOSED
+        self.failures = 0  # consecutive failures, including those of probes
         self._probing = False
 
     def admits(self, now_ms: int) -> bool:
@@ -64,5 +68,4 @@ class Breaker:
     def _transition(self, state: BreakerState) -> None:
         self.state = state
         self.epoch += 1
-        self.failures = 0
         self._probing = False

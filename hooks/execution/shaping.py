@@ -59,6 +59,16 @@ class Shaping:
         if self.rate is not None:
             self.rate.set_owned(partitions)
 
+    @property
+    def is_tripped(self) -> bool:
+        """Whether at least `breaker_failures` attempts in a row have failed."""
+        failures_max = self.definition.breaker_failures or _NEVER
+        return self.breaker is not None and self.breaker.failures >= failures_max
+
+    def is_probe(self, item: Item) -> bool:
+        """Return whether the attempt for `item` probes a tripped breaker. Call it before `end`."""
+        return self.breaker is not None and self.is_tripped and item.epoch == self.breaker.epoch
+
     def handler_hold(self, now_ms: int) -> tuple[HoldReason, int | None] | None:
         """Return why the whole handler is held and until when (if known), or None if it is not."""
         if self.breaker is not None and not self.breaker.admits(now_ms):

@@ -101,9 +101,11 @@ class StartQueue:
             item = self._blocked.popleft()
             if item.state is State.HELD:
                 woken.append(item)
-        for item in reversed(woken):
+        # Probes take turns, or one bad event would keep the breaker open for all others.
+        is_first = self.shaping is None or not self.shaping.is_tripped
+        for item in reversed(woken) if is_first else woken:
             if item.failure is None:
-                self.make_ready(item, first=True)
+                self.make_ready(item, first=is_first)
         return [item for item in woken if item.failure is not None]
 
     def due_ms(self, now_ms: int) -> int | None:

@@ -326,8 +326,9 @@ class HandlerWork:
         if isinstance(outcome, Postponed):
             self._snooze(items, now_ms + (outcome.delay_ms or self._limits.backoff_first_ms))
             return
-        shaped = self._starts.shaping
+        shaped, is_probe = self._starts.shaping, False
         if shaped is not None and newest.failure is None:
+            is_probe = shaped.is_probe(newest)
             hold_handler_ms = outcome.hold_handler_ms if isinstance(outcome, Failed) else None
             failed = isinstance(outcome, Failed)
             self.metrics.breaker_opened += shaped.end(newest, failed, now_ms, hold_handler_ms)
@@ -344,13 +345,13 @@ class HandlerWork:
             self._finish(items, now_ms)
             return
         on_failure = self.definition.on_failure
-        is_last_attempt = outcome.final or is_last(newest.attempt, self.definition.retry_count)
+        is_exhausted = not is_probe and is_last(newest.attempt, self.definition.retry_count)
         blocks = on_failure is OnFailure.BLOCK and not outcome.never_blocks
-        if len(items) > 1 or blocks or not is_last_attempt:
+        if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
             planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
-            self._retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0))
+            self._retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe)
             return
         newest.error = outcome.error
         newest.skipped = on_failure is OnFailure.SKIP
@@ -537,14 +538,14 @@ class HandlerWork:
         self._starts.sweep()
         return stopped
 
-    def _retry(self, items: Sequence[Item], due_ms: int) -> None:
+    def _retry(self, items: Sequence[Item], due_ms: int, is_probe: bool) -> None:
         """Retry after a delay, here or on the next owner. Split a batch into single events."""
         is_batch = len(items) > 1
         self.metrics.batches_split += is_batch
         for item in items:
             if is_batch:
                 item.alone = True  # the failed batch does not count as one of its attempts
-            else:
+            elif not is_probe:
                 item.attempt += 1
         self._wait(items, due_ms)
 

@@ -168,7 +168,10 @@ def _check_retries(webhook: Webhook, attempts: list[Request]) -> None:
                 raise _violation(webhook, request, "skips an attempt")
             if before is None:
                 continue
-            if before.is_complete and (before.is_accepted or _ends_attempts(webhook, before)):
+            # The breaker's probes use no attempts, so even the last number may repeat.
+            may_repeat = number == before.context.attempt and not _is_final(webhook, before)
+            is_ended = before.is_accepted or (_ends_attempts(webhook, before) and not may_repeat)
+            if before.is_complete and is_ended:
                 raise _violation(webhook, request, f"repeats {before}, which ended the event")
             if number == before.context.attempt + 1:
                 backoff_s = backoffs_s[min(number - 1, len(backoffs_s)) - 1]

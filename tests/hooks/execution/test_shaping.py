@@ -309,6 +309,49 @@ def test_an_open_breaker_starts_one_probe() -> None:
     assert work.metrics.breaker_opened == 2
 
 
+def fail_next(work: HandlerWork, now_ms: int, outcome: Failed = FAILURE) -> tuple[int, int]:
+    """Fail the only attempt that may start. Return its revision and its number."""
+    work.wake(now_ms)
+    ((item,),) = take_all(work, now_ms)
+    started = item.revision, item.attempt
+    work.end([item], outcome, now_ms, 0.0)
+    return started
+
+
+@pytest.mark.parametrize("hold_ms", [None, 0])
+def test_probes_use_no_attempts(hold_ms: int | None) -> None:
+    """An outage of any length makes no dead letter once `breaker_failures` attempts have failed,
+    even if each failure has also paused the handler."""
+    work = one_partition(breaker_failures=2, breaker_open_ms=1_000, retry_count=2)
+    read(work, (1, "a"))
+    outage = Failed("down", hold_handler_ms=hold_ms)
+    numbers = [fail_next(work, minute * 60_000, outage)[1] for minute in range(10)]
+    assert numbers == [1, 2, *[3] * 8]
+    assert not work.finished
+
+
+def test_a_bad_event_does_not_keep_the_breaker_open() -> None:
+    """Probes take turns. After one succeeds, the bad event uses its remaining attempts."""
+    work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=1)
+    read(work, (1, "bad"))
+    assert [fail_next(work, now_ms) for now_ms in (0, 60_000)] == [(1, 1), (1, 2)]
+    read(work, (2, "good"), now_ms=60_001)
+    work.wake(120_000)
+    (probe,) = take_all(work, 120_000)
+    work.end(probe, Succeeded(), 120_000, 0.0)
+    assert fail_next(work, 120_000) == (1, 2)
+    assert [(item.revision, item.error) for item in work.finished] == [(2, None), (1, "planned")]
+
+
+def test_a_probe_that_gives_up_is_final() -> None:
+    """A handler can still reject an event while its breaker is open."""
+    work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=5)
+    read(work, (1, "a"))
+    fail_next(work, 0)
+    fail_next(work, 60_000, Failed("never", final=True))
+    assert [item.error for item in work.finished] == ["never"]
+
+
 # Batches
 
 
