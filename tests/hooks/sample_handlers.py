@@ -38,6 +38,12 @@ async def sleeps(context: HookContext) -> None:
     await trio.sleep(float(context.payload()["value"]))
 
 
+def _announce_hang(context: HookContext) -> None:
+    """Create the folder that the event names, if it names one."""
+    if (value := context.payload()["value"]).startswith("/"):
+        os.makedirs(value, exist_ok=True)
+
+
 @hook()
 def blocks(context: HookContext) -> None:
     time.sleep(600)
@@ -45,13 +51,13 @@ def blocks(context: HookContext) -> None:
 
 @hook()
 async def blocks_its_loop(context: HookContext) -> None:
-    if (value := context.payload()["value"]).startswith("/"):
-        os.mkdir(value)  # tells the test that the loop is blocked from now on
+    _announce_hang(context)
     time.sleep(600)  # noqa: ASYNC251 - blocks on purpose
 
 
 @hook()
 async def ignores_cancellation(context: HookContext) -> None:
+    _announce_hang(context)
     while True:
         try:
             await trio.sleep(600)
@@ -61,7 +67,8 @@ async def ignores_cancellation(context: HookContext) -> None:
 
 @hook()
 def holds_the_interpreter(context: HookContext) -> None:
-    ctypes.PyDLL(None).sleep(600)
+    """One call both announces the hang and blocks, so that no stop can come between the two."""
+    ctypes.PyDLL(None).system(f"mkdir -p '{context.payload()['value']}'; exec sleep 600".encode())
 
 
 @hook()
@@ -120,7 +127,8 @@ def reads_stdin(context: HookContext) -> list[Effect]:
 @hook()
 def starts_a_child_and_blocks(context: HookContext) -> None:
     child = subprocess.Popen(["sleep", "600"])
-    Path(context.payload()["value"]).write_text(str(child.pid))
+    Path(f"{context.payload()['value']}.pid").write_text(str(child.pid))
+    _announce_hang(context)
     time.sleep(600)
 
 
@@ -283,5 +291,6 @@ def leaves_a_thread(context: HookContext) -> None:
 @hook()
 def ignores_its_stop(context: HookContext) -> None:
     with suppress(Stopped):
+        _announce_hang(context)
         threading.Event().wait()
     threading.Event().wait()

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ import trio
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.registry import Registry
-from tests.hooks.handlers.test_host import TIMED_OUT, run, running
+from tests.hooks.handlers.test_host import TIMED_OUT, overrun, run, running
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition
 from tests.waiting import TIMEOUT_S, until
@@ -18,7 +19,7 @@ from tremula import HookContext, hook, put
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Succeeded
 
 HANDLERS = """
-import asyncio, sys, time, trio
+import asyncio, os, sys, time, trio
 from tremula import hook, put
 
 @hook()
@@ -38,7 +39,9 @@ async def own_timeout(context): await asyncio.wait_for(asyncio.Event().wait(), 0
 @hook()
 async def cancels_itself(context): raise asyncio.CancelledError
 @hook(loop="asyncio")
-async def blocks(context): time.sleep(600)
+async def blocks(context):
+    os.mkdir(context.event.value)
+    time.sleep(600)
 @hook(loop="trio")
 async def needs_asyncio(context): await asyncio.sleep(1)
 @hook(loop="asyncio")
@@ -95,9 +98,10 @@ async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
         for name in ("sleeps", "returns_coroutine"):
             assert await run(host, name, "0.001") == Succeeded((put("k", "v"),))
             cancelled = Failed("cancelled at its timeout of 200 ms", kind=FailureKind.TIMEOUT)
-            assert await run(host, name, "600", timeout_ms=200) == cancelled
+            outcome = await run(host, name, "600", timeout_ms=200)
+            assert replace(outcome, output="") == cancelled  # a stop may add where it was
         assert host.restarts == 0
-        assert await run(host, "blocks", timeout_ms=50) == TIMED_OUT
+        assert await overrun(host, "blocks", tmp_path) == TIMED_OUT
 
 
 @pytest.mark.slow

@@ -5,6 +5,8 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from math import inf
 from pathlib import Path
 from subprocess import PIPE, Popen
 
@@ -24,16 +26,28 @@ from tremula.effects import put
 from tremula.runtime.api.decorators import Loop
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
-LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
+LONG_MS = 30_000  # healthy code meets this limit even on a busy machine
+KILL_SOON_MS = 100  # the grace period in tests whose handlers ignore their stop
+LIMITS = HookLimits(
+    host_grace_ms=LONG_MS,
+    lease_margin_ms=LONG_MS,
+    member_ttl_ms=2 * LONG_MS,
+    host_restart_ms_first=10,
+)
 TIMED_OUT = Failed("killed at its timeout: it did not return", kind=FailureKind.TIMEOUT)
 SAMPLES = "tests.hooks.sample_handlers"
 
 
 @asynccontextmanager
 async def running(
-    *modules: str, log: ListLog | None = None, files: Sequence[str] = (), loop: Loop | None = None
+    *modules: str,
+    log: ListLog | None = None,
+    files: Sequence[str] = (),
+    loop: Loop | None = None,
+    grace_ms: int = LONG_MS,
 ) -> AsyncIterator[Host]:
-    host = make_host(modules, log or ListLog(), files=files, loop=loop, limits=LIMITS)
+    limits = replace(LIMITS, host_grace_ms=grace_ms)
+    host = make_host(modules, log or ListLog(), files=files, loop=loop, limits=limits)
     async with trio.open_nursery() as nursery:
         with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
@@ -42,9 +56,37 @@ async def running(
         nursery.cancel_scope.cancel()
 
 
-async def run(host: Host, name: str, value: str = "0", timeout_ms: int = 5000) -> Outcome:
+async def run(host: Host, name: str, value: str = "0", timeout_ms: int = LONG_MS) -> Outcome:
     handler = definition(name=name, timeout_ms=timeout_ms)
     return await run_attempt(host, attempt(handler, write_event(value=value.encode())))
+
+
+async def overrun(host: Host, name: str, folder: Path) -> Outcome:
+    """Run a handler whose timeout passes as soon as it hangs, and never before it has begun."""
+    hangs = folder / "hangs"
+
+    async def expire() -> None:
+        while await until(hangs.exists):  # it may be repeated in another process
+            hangs.rmdir()
+            for child in host.hooks.children:
+                for call in child.calls.values():
+                    if call.request.handler == name:
+                        call.deadline = -inf
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(expire)
+        outcome = await run(host, name, str(hangs))
+        nursery.cancel_scope.cancel()
+    return outcome
+
+
+async def cancel_once_it_hangs(host: Host, name: str, folder: Path) -> None:
+    hangs = folder / "hangs"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, host, name, str(hangs))
+        await until(hangs.exists)
+        nursery.cancel_scope.cancel()
+    hangs.rmdir()
 
 
 async def run_attempt(host: Host, attempt: Attempt) -> Outcome:
@@ -153,18 +195,17 @@ async def test_attempts_run_concurrently_after_a_cancellation() -> None:
 @pytest.mark.parametrize(
     "name", ["ignores_its_stop", "blocks_its_loop", "ignores_cancellation", "holds_the_interpreter"]
 )
-async def test_a_hanging_handler_is_killed_and_the_others_are_not_blamed(name: str) -> None:
+async def test_a_hanging_handler_is_killed_and_the_others_are_not_blamed(
+    name: str, tmp_path: Path
+) -> None:
     """Whatever way a handler hangs, it times out, and the others in its process succeed."""
-    outcomes: dict[str, Outcome] = {}
 
-    async def note(handler: str, value: str, timeout_ms: int) -> None:
-        outcomes[handler] = await run(host, handler, value, timeout_ms)
+    async def succeed() -> None:
+        assert await run(host, "sleeps", "0.4") == Succeeded()
 
-    async with running(SAMPLES) as host, trio.open_nursery() as nursery:
-        nursery.start_soon(note, "sleeps", "0.4", 5000)
-        nursery.start_soon(note, name, "0", 150)
-    assert outcomes["sleeps"] == Succeeded()
-    hanging = outcomes[name]
+    async with running(SAMPLES, grace_ms=KILL_SOON_MS) as host, trio.open_nursery() as nursery:
+        nursery.start_soon(succeed)
+        hanging = await overrun(host, name, tmp_path)
     assert isinstance(hanging, Failed)
     assert hanging.kind is FailureKind.TIMEOUT
     assert host.restarts >= 1
@@ -191,7 +232,7 @@ async def test_a_handler_that_kills_its_process_is_the_one_that_failed() -> None
 async def test_a_crashing_handler_is_isolated_until_it_succeeds() -> None:
     """After a crash, a handler runs in the isolation process until it succeeds."""
     async with running(SAMPLES) as host:
-        handler = definition(name="crashes_until_the_third_attempt")
+        handler = definition(name="crashes_until_the_third_attempt", timeout_ms=LONG_MS)
         first = await run_attempt(host, attempt(handler, number=1))
         assert isinstance(first, Failed)
         main_pid = await ready_pid(host)
@@ -210,11 +251,9 @@ async def ready_pid(host: Host) -> int:
 
 async def test_children_of_a_killed_handler_die_with_it(tmp_path: Path) -> None:
     """The host is a process group of its own and is killed as one."""
-    note = tmp_path / "child"
-    async with running(SAMPLES) as host:
-        outcome = await run(host, "starts_a_child_and_blocks", str(note), timeout_ms=1500)
-        assert isinstance(outcome, Failed)
-        child = int(note.read_text())
+    async with running(SAMPLES, grace_ms=KILL_SOON_MS) as host:
+        assert isinstance(await overrun(host, "starts_a_child_and_blocks", tmp_path), Failed)
+        child = int((tmp_path / "hangs.pid").read_text())
         await until(lambda: not is_alive(child))
 
 
@@ -228,23 +267,27 @@ async def test_a_cancelled_attempt_leaves_the_others_alone() -> None:
         assert host.restarts == 0
 
 
-async def test_a_cancelled_sync_attempt_is_killed_soon() -> None:
+async def test_a_cancelled_sync_attempt_is_killed_soon(tmp_path: Path) -> None:
     """An attempt that cannot be cancelled does not overlap its successor, and no other attempt
     fails."""
-    async with running(SAMPLES) as host:
+    async with running(SAMPLES, grace_ms=KILL_SOON_MS) as host:
         pid = await ready_pid(host)
-        with trio.move_on_after(0.1):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(run, host, "ignores_its_stop", "0", 30_000)
-        with trio.fail_after(15):  # well before the blocked attempt's 30 s timeout
+        await cancel_once_it_hangs(host, "ignores_its_stop", tmp_path)
+        with trio.fail_after(25):  # before the blocked attempt's own timeout
             assert await run(host, "sleeps", "0.4") == Succeeded()
             await until(lambda: host.restarts > 0)
         assert not is_alive(pid)
         assert host.restarts == 1
+
+
+async def test_a_handler_that_ignored_its_cancellation_is_isolated(tmp_path: Path) -> None:
+    """No failure was reported for it, but its next attempts no longer harm the main process."""
+    async with running(SAMPLES, grace_ms=KILL_SOON_MS) as host:
+        await cancel_once_it_hangs(host, "ignores_its_stop", tmp_path)
+        await until(lambda: host.restarts > 0)
         pid = await ready_pid(host)
-        with trio.move_on_after(0.1):  # isolated from now on, although no failure was reported
-            await run(host, "ignores_its_stop", "0", 30_000)
-        assert await run(host, "ignores_its_stop", "0", 150) == TIMED_OUT
+        await cancel_once_it_hangs(host, "ignores_its_stop", tmp_path)
+        assert await overrun(host, "ignores_its_stop", tmp_path) == TIMED_OUT
         assert await ready_pid(host) == pid
 
 
@@ -366,8 +409,8 @@ async def test_finished_attempts_are_not_repeated_when_another_blocks(tmp_path: 
     """Results are sent in batches, but those that finished before the loop was blocked are sent
     before the host is killed. Each handler runs once."""
     note = tmp_path / "note"
-    async with running(SAMPLES) as host, trio.open_nursery() as nursery:
-        handler = definition(name="leaves_a_note")
+    async with running(SAMPLES, grace_ms=KILL_SOON_MS) as host, trio.open_nursery() as nursery:
+        handler = definition(name="leaves_a_note", timeout_ms=LONG_MS)
         for revision in range(1, 31):
             event = write_event(revision, value=str(note).encode())
             nursery.start_soon(host.execute, attempt(handler, event))

@@ -6,7 +6,7 @@ import trio
 
 from hooks.handlers.host import Host
 from tests.hooks.handlers.test_asyncio import write
-from tests.hooks.handlers.test_host import run, running
+from tests.hooks.handlers.test_host import KILL_SOON_MS, run, running
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import until
 from tremula.runtime.api.delivery import Delivery
@@ -107,7 +107,8 @@ async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:
         assert isinstance(await run(host, "crashes"), Failed)
         (tmp_path / "go").touch()
 
-    async with running(files=write(tmp_path, app=APP)) as host, trio.open_nursery() as nursery:
+    files = write(tmp_path, app=APP)
+    async with running(files=files, grace_ms=KILL_SOON_MS) as host, trio.open_nursery() as nursery:
         nursery.start_soon(do_harm)
         assert await run_job(host, "once") == Succeeded()
 

@@ -49,7 +49,7 @@ async def running(kind: str) -> AsyncIterator[Runner]:
         nursery.cancel_scope.cancel()
 
 
-def attempt_for(name: str, value: str = "0", timeout_ms: int = 5000, **fields: object) -> Attempt:
+def attempt_for(name: str, value: str = "0", timeout_ms: int = 30_000, **fields: object) -> Attempt:
     handler = definition(name=name, timeout_ms=timeout_ms)
     return attempt(handler, write_event(value=value.encode()), **fields)
 
@@ -90,7 +90,7 @@ async def test_a_batch_comes_as_a_whole(kind: str, name: str) -> None:
 async def test_an_async_handler_has_its_scope(kind: str) -> None:
     """An async handler sees the attempt's deadline and can cancel itself, but cannot extend it."""
     async with running(kind) as runner:
-        assert float(text_of(await runner.execute(attempt_for("tells_its_deadline")))) <= 5.0
+        assert float(text_of(await runner.execute(attempt_for("tells_its_deadline")))) <= 30.0
         outcome = await runner.execute(attempt_for("cancels_itself"))
         assert isinstance(outcome, Failed)
         assert outcome.kind is FailureKind.ERROR
@@ -114,11 +114,11 @@ async def test_a_sync_handler_has_no_cancel_scope(kind: str) -> None:
 async def test_a_handlers_client_carries_its_cause(kind: str, name: str, how: str) -> None:
     """A handler's requests name its event as the cause, and count one more hop."""
     event = write_event(7, correlation_id="order-1", hops=2)
-    request = attempt(definition(name=name), event)
+    request = attempt(definition(name=name, timeout_ms=30_000), event)
     async with running(kind) as runner:
         output = text_of(await runner.execute(request))
         assert output == f"hello {how} {name} order-1 7 3"
-        request = attempt(definition(name=name), write_event(8))
+        request = attempt(definition(name=name, timeout_ms=30_000), write_event(8))
         assert text_of(await runner.execute(request)) == f"hello {how} {name} 8 8 1"
 
 
