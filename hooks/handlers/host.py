@@ -1,7 +1,7 @@
 """The handler host: the processes in which a node runs Python code, so that it cannot delay Raft.
 
 The node supervises them as a worker does (`tremula.runtime.supervisor`). Hooks, veto rules and
-built-in handlers share one process. Jobs have others.
+built-in handlers share one process. Jobs have others, unless they share globals with hooks.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,6 +23,7 @@ from tremula.runtime.api.context import Log
 from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, describe_status
+from tremula.runtime.runner.protocol import Request
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
@@ -41,8 +42,10 @@ class HostNotStarted(Exception):
 class _HostCall(Call):
     cancels_task = True
 
-    def __init__(self, attempt: Attempt, on_end: OnEnd, pool: Pool, limits: HookLimits) -> None:
-        super().__init__(request_of(attempt), self._end)
+    def __init__(
+        self, attempt: Attempt, request: Request, on_end: OnEnd, pool: Pool, limits: HookLimits
+    ) -> None:
+        super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
         self.output_max = limits.output_shown_bytes_max
         self._attempt = attempt
@@ -167,7 +170,7 @@ class Host(Runner, Observer):
             delay_ms = self._limits.host_restart_ms_first
             try:
                 async with self.code.loaded(self._output) as template:
-                    self._jobs.locking = self.code.locking_jobs
+                    self._jobs.stateful = self.code.sharing.with_jobs
                     self._report_shared_globals()
                     first, other = self._pools_in_order()
                     other.use(template)
@@ -188,12 +191,11 @@ class Host(Runner, Observer):
             await trio.sleep(delay_ms / 1000)
 
     def _report_shared_globals(self) -> None:
-        for job, names in (
-            self.code.shared_globals.items() if self._limits.job_processes_max else ()
-        ):
+        with_hooks = self.code.sharing.with_hooks if self._limits.job_processes_max else {}
+        for job, names in with_hooks.items():
             self._log.warning(
-                "a job has its own copy of globals that hooks use: to share them, set"
-                " [limits.hooks] job_processes_max = 0",
+                "a job shares globals with hooks, so it runs in their process, and a hook's crash"
+                " repeats it",
                 job=job,
                 names=", ".join(names),
             )
@@ -234,9 +236,12 @@ class Host(Runner, Observer):
         """Hot path."""
         self._is_wanted.set()
         is_job = attempt.is_job and attempt.delivery.is_job  # not an event that has become one
-        pool = self._jobs if is_job and self._limits.job_processes_max else self.hooks
-        call = _HostCall(attempt, on_end, pool, self._limits)
-        call.may_share = call.request.route[1] in self.code.sync_workflows
+        request = request_of(attempt)
+        _, function_id = request.route
+        is_apart = is_job and function_id not in self.code.sharing.with_hooks
+        pool = self._jobs if is_apart and self._limits.job_processes_max else self.hooks
+        call = _HostCall(attempt, request, on_end, pool, self._limits)
+        call.may_share = function_id in self.code.sync_workflows
         pool.start(call)
         return call.abandon
 

@@ -19,6 +19,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClientFactory, Spawn
 from tremula.errors import unwrap_single
 from tremula.runtime.loading.registry import RegisteredFunction
+from tremula.runtime.loading.shared_state import Sharing
 from tremula.runtime.loading.sources import CodeSources, SourceProblem
 from tremula.runtime.supervisor.template import Template, start_template
 
@@ -41,8 +42,7 @@ class HostCode:
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
     sync_workflows: Sequence[str] = ()  # their ids; they mostly wait for the cluster
-    locking_jobs: Sequence[str] = ()  # their ids; a lock works only within one process
-    shared_globals: Mapping[str, Sequence[str]] = field(default_factory=dict)  # with hooks, by job
+    sharing: Sharing = field(default_factory=lambda: Sharing((), {}))
 
     @asynccontextmanager
     async def loaded(self, output: OutputForwarder | None = None) -> AsyncIterator[Template]:
@@ -92,9 +92,8 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files, self.sync_workflows, self.locking_jobs, self.shared_globals = (
-            template.details
-        )
+        problems, files, self.sync_workflows, sharing = template.details
+        self.sharing = Sharing(*sharing)
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]
         self.problems = [LoadProblem(**SourceProblem(*each)._asdict()) for each in problems]

@@ -18,7 +18,7 @@ from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.loop_choice import choose_loop, project_loop
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.references import References
-from tremula.runtime.loading.shared_state import shared_globals, uses_lock
+from tremula.runtime.loading.shared_state import find_sharing
 from tremula.runtime.loading.sources import CodeSources, load_code
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.site import Site
@@ -83,19 +83,13 @@ class _NodeSite(Site):
         job_ids = [each.handler_id for each in code.registry.found if each.serves_queue]
         jobs = {name: References(functions[name]) for name in job_ids}
         hooks = (References(each) for name, each in functions.items() if name not in jobs)
-        locking = [name for name, found in jobs.items() if uses_lock(found)]
+        sharing = find_sharing(jobs, hooks)
         sync_workflows = [
             name
             for name, each in functions.items()
-            if hasattr(each, WORKFLOW) and not is_async(each) and name not in locking
+            if hasattr(each, WORKFLOW) and not is_async(each) and name not in sharing.with_jobs
         ]
-        self.details = (
-            code.problems,
-            code.files,
-            sync_workflows,
-            locking,
-            shared_globals(jobs, hooks),
-        )
+        self.details = code.problems, code.files, sync_workflows, sharing
         called = [*functions.values(), *(callback for _, callback in CALLBACKS)]
         self._needs_trio_in_main_thread = any(map(_is_bound_to_main_thread, called))
         return [

@@ -146,7 +146,7 @@ async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path)
 
 
 async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
-    """Locks, async jobs and a hook's own jobs keep their process. Other sharing is reported."""
+    """Jobs that share state keep their process, as do async jobs and a hook's own jobs."""
 
     async def meet(job_id: int) -> None:
         assert await run_job(host, "meets", job_id) == Succeeded()
@@ -157,6 +157,7 @@ async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
         assert await run(host, "later") == Failed("busy", retry_after_ms=1500)
         handler = definition(name="slow_hook", execution_mode="job")
         assert await host.execute(attempt(handler, job_output=lambda *_: None)) == Succeeded()
+        assert await run_job(host, "quotes") == Succeeded(result="1")
         home = await run_job(host, "together")
         assert await run_job(host, "alone") != home
         async with trio.open_nursery() as nursery:

@@ -53,6 +53,7 @@ class References:
         self.names: set[str] = {"__init__", "__call__", "__aenter__", "__aiter__", "__anext__"}
         self.globals: dict[Global, object] = {}  # with their current values
         self.assigned: set[Global] = set()
+        self.functions: list[FunctionType] = []  # the user's
         # The function's package is the user's code even if it is installed.
         self._package = str(getattr(function, "__module__", "")).partition(".")[0]
         self._namespaces: list[Mapping[str, Any]] = []
@@ -67,6 +68,8 @@ class References:
             if not pending:
                 named = (each[name] for each in self._namespaces for name in self.names & {*each})
                 pending += [each for each in named if id(each) not in seen]
+        for each in self._namespaces:  # attributes of modules and classes are variables too
+            self.globals |= {Global(id(each), name): each[name] for name in self.names & {*each}}
 
     def _follow(self, value: Any) -> Iterator[object]:
         kind, module = type(value), module_of(value)  # isinstance would wake a lazy proxy
@@ -75,6 +78,7 @@ class References:
         if kind is FunctionType:
             yield from (value.__closure__, value.__defaults__, value.__kwdefaults__)
             if is_users:
+                self.functions.append(value)
                 yield from self._read(value.__code__, namespace)
         elif is_users and issubclass(kind, ModuleType | type):
             self._namespaces.append(_CLASS_VARS(value) if issubclass(kind, type) else namespace)

@@ -1,42 +1,151 @@
-"""Find the functions that rely on running in the same process as others."""
+"""Find the jobs that rely on running in the same process as other jobs, or as hooks.
 
+State is whatever exists after the import and may change afterwards: a lock, an iterator, an empty
+container, and any variable or object that one of the functions visibly changes.
+"""
+
+import dis
+import inspect
+import itertools
 import queue
 import threading
-from collections import deque
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from types import CodeType, FunctionType, GeneratorType, ModuleType
+from typing import Final, NamedTuple
 
-from tremula.runtime.loading.references import References
+from tremula.runtime.loading.references import (
+    Global,
+    References,
+    instructions,
+    module_of,
+    namespace_of,
+)
 
-_LOCKS: Final = (
+_STATEFUL: Final[tuple[type, ...]] = (
     type(threading.Lock()), type(threading.RLock()), threading.Barrier, threading.Condition,
-    threading.Event, threading.Semaphore, queue.Queue, queue.SimpleQueue,
+    threading.Event, threading.Semaphore, queue.Queue, queue.SimpleQueue, itertools.count,
+    itertools.cycle, GeneratorType, type(iter([])), type(iter(())), type(iter(range(0))),
 )  # fmt: skip
+_CONTAINERS: Final = (dict, list, set, deque, bytearray)
+_CHANGING_METHODS: Final = (
+    "add", "append", "appendleft", "clear", "discard", "extend", "extendleft", "insert", "pop",
+    "popitem", "popleft", "remove", "reverse", "rotate", "setdefault", "sort", "subtract", "update",
+)  # fmt: skip
+_STORES: Final = ("STORE_ATTR", "DELETE_ATTR", "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
+
+_Key = Global | int  # a variable, or the id of an object
+_Named = Iterator[tuple[_Key, str]]
 
 
-def uses_lock(found: References) -> bool:
-    """Return whether a function coordinates with other threads, which a copy would not do."""
-    return any(issubclass(type(each), _LOCKS) for each in found.objects)
+class Sharing(NamedTuple):
+    """The jobs that need a shared process, by their ids."""
+
+    with_jobs: Sequence[str]  # also with other attempts of the same function
+    with_hooks: Mapping[str, Sequence[str]]  # with the names of the state
 
 
-def shared_globals(
-    jobs: Mapping[str, References], hooks: Iterable[References]
-) -> dict[str, list[str]]:
-    """Return the names of the globals through which each job seems to exchange data with hooks."""
-    shared: dict[str, set[str]] = {}
-    for hook in hooks if jobs else ():
-        for job_id, job in jobs.items():
-            for variable in hook.globals.keys() & job.globals.keys():
-                # If both assign it, each probably just initializes it on first use.
-                is_passed = (variable in hook.assigned) != (variable in job.assigned)
-                if is_passed or _is_state(job.globals[variable]):
-                    shared.setdefault(job_id, set()).add(variable.name)
-    return {job_id: sorted(names) for job_id, names in shared.items()}
+def find_sharing(jobs: Mapping[str, References], hooks: Iterable[References]) -> Sharing:
+    """A job that shares state with one in the hooks' process has to run there too."""
+    hooks = list(hooks) if jobs else []
+    names: dict[_Key, str] = {}
+    for found in (*jobs.values(), *hooks):
+        names.update(_state_of(found))
+    used = {job_id: _reached(found) & names.keys() for job_id, found in jobs.items()}
+    of_hooks = {key for found in hooks for key in _reached(found) & names.keys()}
+    with_hooks: dict[str, Sequence[str]] = {}
+    while joining := [each for each in used if used[each] & of_hooks]:
+        for job_id in joining:
+            with_hooks[job_id] = sorted({names[key] for key in used[job_id] & of_hooks})
+        for job_id in joining:
+            of_hooks |= used.pop(job_id)
+    return Sharing([job_id for job_id in used if used[job_id]], with_hooks)
 
 
-def _is_state(value: object) -> bool:
+def _reached(found: References) -> set[_Key]:
+    return {*found.globals, *map(id, found.objects)}
+
+
+def _state_of(found: References) -> _Named:
+    """A later name for the same state is the better one."""
+    instances: dict[str, list[object]] = defaultdict(list)  # with the classes, by class name
+    for value in found.objects:
+        kind = type(value)
+        if issubclass(kind, _STATEFUL):
+            yield id(value), kind.__name__
+        elif module_of(value) in found.user_modules:
+            for base in type.mro(value if issubclass(kind, type) else kind):  # type: ignore[arg-type]
+                instances[base.__qualname__].append(value)
+    for function in found.functions:
+        with suppress(Exception):  # an object that resists inspection is no evidence
+            yield from _changed_by(function, function.__code__, instances)
+    for variable, value in found.globals.items():
+        if variable in found.assigned:
+            yield variable, variable.name
+        if issubclass(type(value), _STATEFUL) or _is_empty(value):
+            yield id(value), variable.name
+
+
+def _is_empty(value: object) -> bool:
     """A container that is empty after the import is no constant."""
-    for kind in (dict, list, set, deque):
-        if issubclass(type(value), kind):
-            return kind.__len__(value) == 0  # type: ignore[arg-type]
-    return issubclass(type(value), _LOCKS)
+    kinds = (kind for kind in _CONTAINERS if issubclass(type(value), kind))
+    return any(kind.__len__(value) == 0 for kind in kinds)  # type: ignore[arg-type]
+
+
+def _changed_by(
+    function: FunctionType, code: CodeType, instances: Mapping[str, Sequence[object]]
+) -> _Named:
+    """All instructions of an expression like `a.b[c].append` begin where its first name does."""
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    owner, _, method = function.__code__.co_qualname.rpartition(".")
+    is_method = function.__code__.co_argcount and method not in ("__init__", "__post_init__")
+    self_name = function.__code__.co_varnames[0] if is_method else None
+    expressions: dict[object, list[dis.Instruction]] = defaultdict(list)
+    for step in instructions(code):
+        if isinstance(step.argval, CodeType):
+            yield from _changed_by(function, step.argval, instances)
+        elif step.opname == "STORE_DEREF" and step.argval in cells:
+            yield id(cells[step.argval]), step.argval
+        elif step.positions is not None:
+            expressions[step.positions.lineno, step.positions.col_offset].append(step)
+    for steps in expressions.values():
+        for index, step in enumerate(steps):
+            values: Sequence[object] = ()
+            if step.opname == "LOAD_GLOBAL":
+                values = [function.__globals__.get(step.argval)]
+            elif step.opname == "LOAD_DEREF" and step.argval in cells:
+                values = [cells[step.argval].cell_contents]
+            elif step.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and step.argval == self_name:
+                values = [
+                    each
+                    for each in instances.get(owner, ())
+                    if issubclass(type(each), type) == (self_name == "cls")
+                ]
+            for value in values:
+                if (key := _changed_in(value, steps[index + 1 :])) is not None:
+                    name = owner if step.argval == self_name else step.argval
+                    yield key, key.name if isinstance(key, Global) else name
+
+
+def _changed_in(value: object, steps: Sequence[dis.Instruction]) -> _Key | None:
+    """Follow attributes from a value, and return what the instructions then change."""
+    for step in steps:
+        is_container = issubclass(type(value), _CONTAINERS)
+        if value is None or (step.opname == "CALL" and not is_container):
+            break
+        if step.opname in _STORES:
+            if issubclass(type(value), ModuleType):
+                return Global(id(namespace_of(module_of(value))), step.argval)
+            return id(value)
+        if step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            if is_container and step.argval in _CHANGING_METHODS:
+                return id(value)
+            if not is_container and not _is_augmented(step, steps):
+                value = inspect.getattr_static(value, step.argval, None)
+    return None
+
+
+def _is_augmented(load: dis.Instruction, steps: Sequence[dis.Instruction]) -> bool:
+    """In `a.b += 1`, it is `a` that changes."""
+    return any(each.opname == "STORE_ATTR" and each.positions == load.positions for each in steps)

@@ -15,7 +15,7 @@ from tremula.runtime.supervisor.queueing_child import QueueingChild
 class NodeJobPool(JobPool):
     child_class = QueueingChild
     fallback: Pool | None = None  # takes the jobs for which no process starts
-    locking: Collection[str] = ()  # the ids of functions whose jobs must share a process
+    stateful: Collection[str] = ()  # the ids of functions whose jobs must share a process
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -36,7 +36,7 @@ class NodeJobPool(JobPool):
     def _must_share(self, call: Call) -> bool:
         alone = sum(not each.is_shared for each in self._general if each.calls)
         _, function_id = call.request.route
-        return call.may_share or function_id in self.locking or alone >= self._limits.alone_max
+        return call.may_share or function_id in self.stateful or alone >= self._limits.alone_max
 
     def _choose(self, call: Call) -> Child | None:
         child = super()._choose(call)
