@@ -126,14 +126,12 @@ def test_a_blocked_step_ends_before_its_run_continues(
     client: Client, place: str, tmp_path: Path
 ) -> None:
     """A supervisor kills its process, and `client.work` waits for it. Neither costs an attempt."""
-    names = ["blocks", "blocks_on_trio", "blocks_when_interrupted"]
-    if place != "threads":
-        names.append("blocks_until_its_timeout")
+    names = ["blocks", "blocks_on_trio", "blocks_when_interrupted", "blocks_until_its_timeout"]
     with (tmp_path / "gate").open("w") as gate:
         fcntl.flock(gate, fcntl.LOCK_EX)
         runs = [client.start_workflow(getattr(functions, n), str(tmp_path / n)) for n in names]
         if place == "threads":  # a timeout is recorded after the grace period
-            until_sync(lambda: all(run.timeline()["entries"] for run in runs))
+            until_sync(lambda: all(run.timeline()["entries"] for run in runs[:3]))
             fcntl.flock(gate, fcntl.LOCK_UN)
         for run in runs:
             run.wait(timeout=LONG)

@@ -6,6 +6,7 @@ thread or its process has ended.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
@@ -19,10 +20,10 @@ GRACE_S: Final = 10.0  # how long a step that its run has left behind may take t
 
 @runtime_checkable
 class SupervisedChannel(JobChannel, Protocol):
-    """The channel of a job whose process can be replaced."""
+    """The channel of a job whose worker can outlast its function."""
 
-    def report_stuck(self) -> None:
-        """Ask the supervisor to kill the process before it settles the job."""
+    def report_stuck(self, is_running: Callable[[], bool]) -> None:
+        """Ask the worker to settle the job only once a thread, or its process, has ended."""
 
 
 class _LeftStep(NamedTuple):
@@ -41,7 +42,7 @@ class LeftSteps:
     @property
     def are_running(self) -> bool:
         """Hot path."""
-        return bool(self._steps) and not all(thread.ended.done() for thread in self._steps)
+        return bool(self._steps) and bool(self.running_names())
 
     def add(self, name: str, step: RunningStep) -> None:
         if step.thread is not None:
@@ -73,7 +74,11 @@ class LeftSteps:
             await self._runtime.join(thread, inf)
 
     def report_if_running(self) -> None:
-        """Let a supervisor, if there is one, keep the job until it has ended the process."""
+        """Let the worker keep the job until the threads or their process have ended."""
         context = CURRENT.get()
         if self.are_running and context is not None and isinstance(context.job, SupervisedChannel):
-            context.job.report_stuck()
+            context.job.report_stuck(lambda: self.are_running)
+
+    def running_names(self) -> list[str]:
+        steps = list(self._steps.items())  # the worker may ask from another thread
+        return [step.name for thread, step in steps if not thread.ended.done()]

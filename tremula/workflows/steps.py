@@ -148,6 +148,7 @@ class StepCall(Call):
         finally:
             if running.thread is not None and self.attempt.runtime.is_worker_stopping():
                 running.thread.stop()
+                self.attempt.left_steps.add(self.name, running)
             CURRENT_STEP.reset(token)
 
     async def record_cancellation(self) -> None:

@@ -88,15 +88,20 @@ def test_timers_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch) -> No
     simulate(scenario)
 
 
-def test_reading_the_clock_of_the_loop_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("name", "clock"), [("measuring", "loop.time()"), ("measuring_on_trio", "trio.current_time()")]
+)
+def test_reading_the_clock_of_the_loop_is_reported(
+    name: str, clock: str, caplog: pytest.LogCaptureFixture
+) -> None:
     """Timers and steps may read it."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            await (await client.start_workflow("timed/measuring")).wait()
+            await (await client.start_workflow(f"timed/{name}")).wait()
 
     simulate(scenario)
-    assert caplog.text.count("loop.time() differs") == 1
+    assert caplog.text.count(f"{clock} differs") == 1
 
 
 def test_a_polling_loop_does_not_fill_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -171,3 +171,13 @@ async def measuring(run: Run) -> float:
     async with asyncio.timeout(HOUR_S):
         await run.step("read", read_clock)
     return asyncio.get_running_loop().time()
+
+
+@workflow("timed", loop="trio")
+async def measuring_on_trio(run: Run) -> float:
+    async def read_clock() -> float:
+        return trio.current_time()
+
+    with trio.move_on_after(HOUR_S):
+        await run.step("read", read_clock)
+    return trio.current_time()

@@ -184,7 +184,7 @@ class Running:
     def set_policy(self, policy: Policy) -> None:
         self._channel.send(protocol.SET_POLICY, self.id, policy)
 
-    def report_stuck(self) -> None:
+    def report_stuck(self, is_running: Callable[[], bool]) -> None:
         self._send(protocol.STUCK)
 
     def _send(self, kind: int, *fields: object) -> None:

@@ -14,12 +14,11 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final
 
-from tremula.values.typed_json.changes import warn_once
 from tremula.workflows.runtimes.base import Timer
+from tremula.workflows.runtimes.loop_clock import warn_of_clock
 
 OBSERVER: Final[ContextVar[Callable[[Timer], None] | None]] = ContextVar("observer", default=None)
 """Gets the timers that are set in this context."""
-_TIMER_LIBRARIES: Final = ("asyncio", "anyio", "async_timeout", "tremula")  # they need the clock
 
 
 def observe(loop: Any) -> None:
@@ -35,13 +34,7 @@ def observe(loop: Any) -> None:
 def _observed_time(original: Callable[[], float]) -> Callable[[], float]:
     def time() -> float:
         if OBSERVER.get() is not None:
-            caller = sys._getframe(1)
-            module = caller.f_globals.get("__name__", "")
-            if module.partition(".")[0] not in _TIMER_LIBRARIES:
-                warn_once(
-                    f"{module}, line {caller.f_lineno}: loop.time() differs in each replay, so a"
-                    " workflow cannot measure its waits with it: use run.now, or asyncio.timeout"
-                )
+            warn_of_clock(sys._getframe(1), "loop.time()", "asyncio.timeout")
         return original()
 
     return time

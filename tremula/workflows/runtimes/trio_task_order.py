@@ -13,10 +13,13 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache, wraps
 from typing import Any, Final
 
 import trio
 from trio.lowlevel import Abort, Task
+
+from tremula.workflows.runtimes.loop_clock import warn_of_clock
 
 _ORDER: Final[ContextVar[TaskOrder]] = ContextVar("task_order")
 
@@ -44,6 +47,7 @@ class TaskOrder:
     async def run_root(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run the function in this task, and take charge of the tasks that it starts."""
         trio.lowlevel.add_instrument(_SPAWN_WATCHER)  # it ignores all other tasks
+        _watch_clock()
         _ORDER.set(self)
         task = trio.lowlevel.current_task()
         self.tasks[task] = TaskState(next(self._numbers), is_cleanup=False)
@@ -120,6 +124,24 @@ class TaskOrder:
         if self._ready:
             self.round_ended = trio.Event()
             trio.lowlevel.reschedule(self._ready[0])
+
+
+@cache
+def _watch_clock() -> None:
+    """Replace the function, because a running loop's clock cannot be replaced."""
+    original = trio.current_time
+
+    @wraps(original)
+    def current_time() -> float:
+        """Hot path."""
+        order = _ORDER.get(None)
+        if order is not None and trio.lowlevel.in_trio_task():
+            state = order.tasks.get(trio.lowlevel.current_task())
+            if state is not None and not state.is_in_call:
+                warn_of_clock(sys._getframe(1), "trio.current_time()", "trio.move_on_after")
+        return original()
+
+    trio.current_time = current_time
 
 
 async def _block() -> None:

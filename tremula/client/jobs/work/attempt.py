@@ -35,7 +35,7 @@ class WorkerChannel(JobChannel, Protocol):
 
 
 class Attempt:
-    """A claimed job until its code has ended. Implements `WorkerChannel`."""
+    """A claimed job until its code has ended. Implements `WorkerChannel`, `SupervisedChannel`."""
 
     def __init__(
         self, job: Job, policy: Policy, on_end: Callable[[Attempt, Outcome | None], None]
@@ -48,6 +48,7 @@ class Attempt:
         self.cancelled_at = inf  # when the worker noticed the job's cancellation
         self.stop_reason: str | None = None
         self.is_stuck = False  # it was stopped, but its code runs on
+        self.has_left_threads: Callable[[], bool] = lambda: False  # see `report_stuck`
         lease = job.delivery.origin
         assert isinstance(lease, EventsLease), "see `CompetingIntake`"
         self.margin_s = min(MARGIN_S, lease.length / 8)
@@ -86,6 +87,9 @@ class Attempt:
 
     def set_policy(self, policy: Policy) -> None:
         self.policy = policy
+
+    def report_stuck(self, is_running: Callable[[], bool]) -> None:
+        self.has_left_threads = is_running
 
 
 class Executor(Protocol):

@@ -40,6 +40,7 @@ if TYPE_CHECKING:  # slow to import
 
 FINAL_WAIT_S: Final = 0.75
 """Time for a function to exit after it was stopped. After that, it counts as stuck."""
+_THREAD_POLL_S: Final = 0.02
 _LOOP_ADVICE: Final = "Use open_asyncio_client for asyncio functions, or open_trio_client for trio."
 _OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "later": "postponed"}
 
@@ -147,12 +148,12 @@ class ThreadExecutor:
             outcome = Failed(error_text(error), cause=error)
         finally:
             del self._scopes[attempt]
-            if outcome is None and call.wait is not None:
+            if outcome is None:
                 with trio.move_on_after(FINAL_WAIT_S, shield=True) as final_wait:
-                    await call.wait()
+                    await _wait_for_code(attempt, call)
                 attempt.is_stuck = final_wait.cancelled_caught
-        if attempt.is_stuck and call.wait is not None:
-            await call.wait()
+        if attempt.is_stuck:
+            await _wait_for_code(attempt, call)
         if isinstance(outcome, Failed):
             if outcome.cause is not None and not outcome.is_logged and is_wrong_loop(outcome.cause):
                 outcome.cause.add_note(_LOOP_ADVICE)
@@ -220,6 +221,14 @@ class _Call:
     """The part of an attempt that runs in another thread, and so may outlast a cancellation."""
 
     wait: Callable[[], Awaitable[object]] | None = None
+
+
+async def _wait_for_code(attempt: Attempt, call: _Call) -> None:
+    """Wait for a stopped function, and then for the steps that it has left in threads."""
+    if call.wait is not None:
+        await call.wait()
+    while attempt.has_left_threads():  # noqa: ASYNC110 - they end in other threads
+        await trio.sleep(_THREAD_POLL_S)
 
 
 async def _await_on_asyncio(
