@@ -189,6 +189,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
         return floor
     sleeping.activate(apply, row)
     inheritance.discard(apply, row)
+    losses.record_start(apply, row.id, row.pattern, floor)
     apply.connection.execute("DELETE FROM group_completions WHERE group_id = ?", (row.id,))
     if group_settings.load(apply.connection, row.id).is_competing:
         competing_tables.reset(apply.connection, row.id, floor)
@@ -428,6 +429,7 @@ def create(
     )
     rows = [Partition(number, None, 0, None, floor) for number in range(partitions)]
     tables.store_partitions(apply.connection, group_id, rows)
+    losses.record_start(apply, group_id, pattern, floor)
     if settings is not None:
         group_settings.store(apply.connection, group_id, settings)
         if settings.is_competing:
@@ -441,12 +443,12 @@ def _start_floor(apply: Apply, pattern: str, start: Any) -> int | Rejection:
         return apply.revision
     oldest = log.first_revision(apply.connection)
     if start == "earliest":
-        return _first_intact_revision(apply, pattern, oldest) - 1
+        return _floor_before(apply, pattern, oldest)
     if _is_time(start):
         if start[1] > apply.wall_ms:
             return apply.revision  # a future time starts at the next event
         at = log.revision_at_or_after(apply.connection, start[1])
-        return _first_intact_revision(apply, pattern, at) - 1
+        return _floor_before(apply, pattern, at)
     if not is_count(start, 1) or start > apply.revision + 1:
         return malformed(
             'start: expected "latest", "earliest", ["time", wall_ms] or a revision from 1'
@@ -456,6 +458,13 @@ def _start_floor(apply: Apply, pattern: str, start: Any) -> int | Rejection:
     if start < oldest:
         return Rejection("compacted", f"the oldest retained revision is {oldest}")
     return int(start) - 1
+
+
+def _floor_before(apply: Apply, pattern: str, revision: int) -> int:
+    """Return the floor of a group that wants whatever is retained from `revision` on."""
+    if apply.version < losses.STARTS_BEFORE_GAPS_SINCE:
+        revision = _first_intact_revision(apply, pattern, revision)
+    return revision - 1
 
 
 def _first_intact_revision(apply: Apply, pattern: str, from_revision: int) -> int:

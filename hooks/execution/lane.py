@@ -39,6 +39,7 @@ class Lane:
         self.work = work
         self.progress = progress
         self.membership = Membership.OUT
+        self.has_checked_group = False  # see `Placement.needs_group`
         self.refusal: str | None = None  # why it could not join
         self.obstacle: str | None = None  # what a transition waits for before the lane can join
         self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
@@ -64,6 +65,12 @@ class Lane:
         return self.placement.is_member and not self.is_dropped
 
     @property
+    def must_check_group(self) -> bool:
+        """Whether this node, which stays out of the group, has yet to ensure that it exists."""
+        is_outside = not (self.placement.is_member or self.is_dropped)
+        return is_outside and self.placement.needs_group and not self.has_checked_group
+
+    @property
     def is_joining(self) -> bool:
         return self.membership is Membership.JOINING
 
@@ -79,6 +86,8 @@ class Lane:
     @property
     def is_settled(self) -> bool:
         """Whether the lane has joined its group, need not join it, or cannot join it now."""
+        if self.must_check_group:
+            return False
         if not self.is_wanted or self.refusal or self.obstacle:
             return True
         return self.membership is Membership.MEMBER

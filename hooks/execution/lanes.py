@@ -23,6 +23,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.group_state import inheritance
+from pubsub.group_state.group_tables import load_group
 from pubsub.history import is_paused
 
 _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
@@ -162,6 +163,9 @@ class Lanes:
                 if lane.is_wanted and lane.refusal is None and not self.is_retired:
                     lane.membership = Membership.JOINING
                     nursery.start_soon(self._join, lane)
+                elif lane.must_check_group and not self.is_retired:
+                    lane.membership = Membership.JOINING
+                    nursery.start_soon(self._ensure_group, lane)
             case Membership.MEMBER:
                 if not lane.is_wanted:
                     lane.drain(self._port.monotonic_ms())
@@ -235,6 +239,18 @@ class Lanes:
             await self._session.define(definition)
         except Unavailable:
             pass
+
+    async def _ensure_group(self, lane: Lane) -> None:
+        """Create the group of a handler that this node does not run. Otherwise it would start
+        when some node first runs it, and skip the events until then."""
+        try:
+            if load_group(self._port.connection, lane.placement.group) is None:
+                await self._session.define(lane.definition)  # a member reports any rejection
+            lane.has_checked_group = True
+        except Unavailable:
+            await trio.sleep(self._limits.rejected_pause_ms / 1000)
+        lane.membership = Membership.OUT
+        self._changed(lane)
 
     async def _join(self, lane: Lane) -> None:
         definition = lane.definition

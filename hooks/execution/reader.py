@@ -16,6 +16,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
+from pubsub.consumer_groups.losses import expected_from
 from pubsub.group_state.heirs import heirs_of
 from pubsub.log import has_gap, read_one
 from pubsub.pattern_index import PatternIndex
@@ -210,13 +211,14 @@ class EventReader:
         This happens if their groups are not protected, or if the log's overall cap overrode that.
         """
         for work in readers:
-            first, last = work.position + 1, found[-1].revision
-            lost = compacted(self._port.connection, work.definition.pattern.text, first)
+            connection, group = self._port.connection, work.definition.group_of(self._port.node)
+            first, last = expected_from(connection, group, work.position + 1), found[-1].revision
+            lost = compacted(connection, work.definition.pattern.text, first)
             revisions = ancestry.count_revisions(
                 ancestry.ancestors_of(self._port.cluster_id), first, last
             )
             missing = revisions - sum(event.revision >= first for event in found)
-            if lost is None or missing <= 0:
+            if lost is None or first > last or missing <= 0:
                 continue
             work.metrics.compacted += missing
             name = work.definition.name

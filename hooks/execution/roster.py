@@ -64,6 +64,7 @@ class Placement:
     definition: HandlerDefinition
     group: str
     is_member: bool  # whether this node should be in the handler's group
+    needs_group: bool = False  # the group must exist even if no node joins it, so that events wait
     jobs: tuple[HandlerDefinition, ...] = ()  # one for each kind of job that this node runs for it
     standby: str | None = None  # why it leaves the events to other code, and how to change that
     problem: str | None = None  # why this node cannot run the handler
@@ -100,6 +101,7 @@ def placement_of(
         definition=handler,
         group=handler.group_of(node_info.name),
         is_member=fits and handler.gets_events,
+        needs_group=handler.gets_events and not handler.is_stored,
         jobs=_job_handlers(handler, registration) if runs_jobs else (),
     )
 

@@ -23,7 +23,7 @@ from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_n
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups
 from pubsub.apply import Apply
-from pubsub.consumer_groups import group_control, sleeping
+from pubsub.consumer_groups import group_control, losses, sleeping
 from pubsub.group_state import group_tables
 from pubsub.group_state.group_tables import Group
 from pubsub.retention_rules import compacted
@@ -128,7 +128,7 @@ def _open_gap(connection: apsw.Connection, row: Group) -> tuple[int, int] | None
     floor = _floor(connection, row)
     if 0 < sleeping.newest_event(connection, row.id) <= floor:
         return None  # it has had no event since
-    lost = compacted(connection, row.pattern, floor + 1)
+    lost = compacted(connection, row.pattern, losses.expected_from(connection, row.name, floor + 1))
     return None if lost is None else (floor + 1, lost.first_revision - 1)
 
 

@@ -17,6 +17,7 @@ from pubsub.event_summaries import summarize
 from pubsub.group_state import inheritance
 from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_partitions
 from pubsub.log import Batch
+from pubsub.retention_rules import compacted
 from tremula.events.addressing import ADDRESSED
 from tremula.events.topics import Pattern
 from tremula.groups.assignment import partition_of
@@ -34,11 +35,18 @@ CREATE TABLE IF NOT EXISTS group_gaps(
     from_revision INTEGER,           -- where it had lost events when it was last released
     to_revision INTEGER
 ) STRICT;
+CREATE TABLE IF NOT EXISTS group_prior_gaps(
+    group_id INTEGER PRIMARY KEY,    -- of a group that started among partly removed events
+    intact_from INTEGER NOT NULL     -- the revision after the last of those
+) STRICT;
 """
-TABLES_BY_GROUP: Final = ("group_losses", "group_gaps")
+TABLES_BY_GROUP: Final = ("group_losses", "group_gaps", "group_prior_gaps")
 COUNTED_SINCE: Final = 4
 """The entry version that introduced this table."""
 REDELIVERIES_COUNTED_SINCE: Final = 13
+STARTS_BEFORE_GAPS_SINCE: Final = 13
+"""Before this entry version, a start at "earliest" or a time was moved past the newest matching
+event that retention had removed, and so skipped the retained events of other topics."""
 _ADD_SQL: Final = (
     "INSERT INTO group_losses VALUES(?1, ?2, ?3) ON CONFLICT(group_id)"
     " DO UPDATE SET events = events + ?2, steady_ms = ?3"
@@ -150,6 +158,25 @@ def count_lost_redelivery(apply: Apply, group_id: int) -> None:
     """Count an event that retention deleted while it waited for its next delivery."""
     if apply.version >= REDELIVERIES_COUNTED_SINCE:
         apply.connection.execute(_ADD_SQL, (group_id, 1, apply.steady_ms))
+
+
+def record_start(apply: Apply, group_id: int, pattern: str, floor: int) -> None:
+    """Record what retention removed before a group started at `floor`, which is not a loss."""
+    if apply.version < STARTS_BEFORE_GAPS_SINCE:
+        return
+    if (gap := compacted(apply.connection, pattern, floor + 1)) is not None:
+        query = "REPLACE INTO group_prior_gaps VALUES(?, ?)"
+        apply.connection.execute(query, (group_id, gap.first_revision))
+
+
+def expected_from(connection: apsw.Connection, group: str, revision: int) -> int:
+    """Return the first revision from `revision` on at which a gap may be a loss of the group."""
+    intact_from = connection.execute(
+        "SELECT intact_from FROM consumer_groups JOIN group_prior_gaps ON group_id = id"
+        " WHERE name = ? AND id NOT IN (SELECT group_id FROM group_losses)",
+        (group,),
+    ).get
+    return max(revision, int(intact_from or 0))
 
 
 def loss_of(connection: apsw.Connection, group_id: int) -> Loss | None:

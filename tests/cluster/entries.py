@@ -45,6 +45,7 @@ TABLES = (
     "group_leavers",
     "group_losses",
     "group_gaps",
+    "group_prior_gaps",
     "group_inheritances",
     "group_sources",
     "group_starts",

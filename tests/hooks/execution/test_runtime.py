@@ -188,7 +188,7 @@ async def test_handler_problem_is_reported_until_fixed(tmp_path: Path) -> None:
             if event.topic == "hooks.hook.load_failed"
         ]
         assert sorted(failed) == [(name, "a", why) for name, why in reasons.items()]
-        assert "members" not in cluster.describe_group("notify"), "left to a node that allows it"
+        assert not cluster.describe_group("notify").get("members"), "left to a node that allows it"
         folder.mkdir()
         await until(lambda: problems(hooks)["made"] is None)
         config, _ = parse_hooks({"handlers": [file_handler, shell_handler]})
