@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import apsw
 import typer
 
-from cluster.cli.members import PROBE_TIMEOUT_S, probe_all, request_all
+from cluster.cli.members import probe_all, request_all
 from cluster.cli.output import Output
 from cluster.cli.own_grants import has_action
 from cluster.cli.session import Cli
@@ -23,7 +23,7 @@ from cluster.core.node.installation import conflicts
 from cluster.core.security.certs import read_info
 from cluster.core.security.credentials import expiry_finding
 from cluster.core.system.file_permissions import permission_findings
-from cluster.core.system.findings import Finding, Level
+from cluster.core.system.findings import Finding, Level, not_checked
 from cluster.core.system.manual import command_for
 from cluster.core.system.runbooks import describe_finding, find_runbook
 from cluster.features.support.diagnosis import (
@@ -47,7 +47,7 @@ async def _doctor(
 ) -> None:
     """Diagnose problems with the installation and the cluster. Exits with 1 if any is found."""
     findings = [*check_installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
-    own = await request_all(cli, "doctor.node")
+    own = await request_all(cli, "doctor.node", timeout_ms=round(cli.timeout_s * 1000))
     if refusal := next((each for each in own if isinstance(each, Forbidden)), None):
         findings += await _check_own_handlers(cli, refusal)
     else:
@@ -59,7 +59,8 @@ async def _doctor(
 
 async def _check_cluster(cli: Cli, own: list[Any], *, deep: bool) -> list[Finding]:
     nodes = await probe_all(cli)
-    more = [] if find_lost_quorum(nodes) else await check_handlers(cli)
+    is_down = all("unreachable" in node for node in nodes) or find_lost_quorum(nodes)
+    more = [] if is_down else await check_handlers(cli)
     if deep:
         with cli.out.progress("scanning"):
             scans = await request_all(cli, "doctor.scan", timeout_ms=SCAN_TIMEOUT_MS)
@@ -120,11 +121,11 @@ def _certificate(cli: Cli) -> Iterator[Finding]:
 async def check_handlers(cli: Cli) -> list[Finding]:
     """Check the handlers, as reported by the first node that responds."""
     try:
-        async with cli.client(timeout_s=min(PROBE_TIMEOUT_S, cli.timeout_s)) as client:
+        async with cli.client() as client:
             settings = await client.hooks.settings()
             rows = await client.request("hooks.list", handler_list_arguments(settings))
-    except TremulaError:
-        return []  # the node is too old or unreachable, which the `node` check reports
+    except TremulaError as error:
+        return [not_checked("handlers", error)]
     return list(handler_findings(rows, settings))
 
 

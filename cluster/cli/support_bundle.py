@@ -133,7 +133,7 @@ async def _query(cli: Cli, node: _Node) -> None:
 
 async def _findings(cli: Cli, nodes: list[_Node]) -> list[Finding]:
     statuses = [node.as_status() for node in nodes]
-    own = [node.report.get("findings", []) for node in nodes]
+    own = [node.report.get("findings", node.error or []) for node in nodes]
     findings = [*check_installation(), *cluster_findings(statuses, own)]
     if any(node.status for node in nodes) and find_lost_quorum(statuses) is None:
         findings += [Finding(**safe_finding(asdict(each))) for each in await check_handlers(cli)]

@@ -16,7 +16,7 @@ import trio
 from starlette.responses import Response
 
 from cluster.core.net.network import TcpNetwork
-from cluster.core.system.findings import Finding
+from cluster.core.system.findings import Finding, not_checked
 from cluster.core.system.runbooks import describe_finding
 from cluster.features.support.diagnosis import (
     cluster_findings,
@@ -227,5 +227,5 @@ async def _handlers(call: Call) -> list[Finding]:
         settings = await call.send_request("hooks.settings")
         rows = await call.send_request("hooks.list", *handler_list_arguments(settings))
         return list(handler_findings(rows, settings))
-    except TremulaError:
-        return []  # the findings about the nodes say why
+    except TremulaError as error:
+        return [not_checked("handlers", error)]

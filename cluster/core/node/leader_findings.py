@@ -13,7 +13,7 @@ from cluster.core.node.group_findings import group_findings
 from cluster.core.node.token_findings import expiry_findings
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
-from cluster.core.system.findings import Finding
+from cluster.core.system.findings import Finding, not_checked
 from tremula.errors import Overloaded
 
 
@@ -31,5 +31,5 @@ async def leader_findings(node: ServedNode, clocks: Clocks) -> list[Finding]:
         try:
             found += await read_in_thread(node, check)
         except Overloaded as error:
-            found.append(Finding(name, "warning", f"not checked: {error.message()}"))
+            found.append(not_checked(name, error))
     return found

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
+from tremula.errors import TremulaError, UnknownRequest
+
 Level = Literal["ok", "warning", "problem"]
 
 
@@ -47,6 +49,14 @@ PAUSED = Finding(
 )
 
 Check = Callable[[], Iterable[Finding] | Awaitable[Iterable[Finding]]]
+
+
+def not_checked(check: str, error: TremulaError) -> Finding:
+    """Report a check that did not run. It is a problem, because it may hide one."""
+    if isinstance(error, UnknownRequest):
+        return Finding(check, "warning", "not checked: the node's release lacks this check")
+    remedy = "Run `cluster doctor` again, with a longer --timeout if the node is busy."
+    return Finding(check, "problem", f"not checked: {error.message()}", remedy)
 
 
 def format_seconds(seconds: float) -> str:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
-from cluster.core.system.findings import Finding, QuotingDetail
+from cluster.core.system.findings import Finding, QuotingDetail, not_checked
 from cluster.features.space.breakdown import TopicBreakdown, event_sizes
 from cluster.features.space.scans import SLICE_ROWS, event_page, in_slices
 from pubsub import retention_rules
@@ -30,11 +29,13 @@ async def retention_findings(node: ServedNode) -> list[Finding]:
     if any(rule.is_cap or rule.pattern == ">" for rule in rules):
         return [Finding("retention", "ok", "a rule or the cap applies to every event")]
     batches: dict[int, bytes] = {}
-    with suppress(Overloaded):  # the check of open files reports it
+    try:
         for order in ("ASC", "DESC"):
             batches |= await read_in_thread(
                 node, partial(event_page, 0, node.machine.revision, order)
             )
+    except Overloaded as error:
+        return [not_checked("retention", error)]
     found = TopicBreakdown(">")
     async for part in in_slices(event_sizes(batches.values()), SLICE_ROWS // (len(rules) + 1) + 1):
         for topic, size in part:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from cluster.core.system.findings import Finding, Level, format_seconds
+from cluster.core.system.findings import Finding, Level, format_seconds, not_checked
 from cluster.core.system.terminal import count_of
 from hooks.configuration.terms import Scope
 from tremula.errors import TremulaError
@@ -42,6 +42,7 @@ def cluster_findings(
     findings = [*agreement_findings(nodes)]
     for node, response in zip(nodes, own, strict=True):
         findings += own_findings(node, response)
+    findings += _absent_leader_findings(nodes)
     findings += more
     if lost is None:
         return findings
@@ -139,9 +140,21 @@ def find_removed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def own_findings(node: dict[str, Any], response: Any) -> Iterator[Finding]:
     """Yield a node's own findings. An unreachable node is reported by `agreement` instead."""
     if not isinstance(response, TremulaError):
-        for row in response:
-            finding = Finding(**row)
-            yield replace(finding, detail=f"{node.get('node', node['endpoint'])}: {finding.detail}")
+        findings = [Finding(**row) for row in response]
+    elif "unreachable" in node:
+        return
+    else:
+        findings = [not_checked("node", response)]
+    for finding in findings:
+        yield replace(finding, detail=f"{node.get('node', node['endpoint'])}: {finding.detail}")
+
+
+def _absent_leader_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report that the checks which only the leader runs are missing."""
+    leaders = {node["leader"] for node in nodes if node.get("leader")}
+    if leaders and leaders.isdisjoint(node.get("node") for node in nodes):
+        text = f"groups, jobs and tokens were not checked: that takes the leader, {min(leaders)}"
+        yield Finding("leader", "warning", text, "List all nodes in --endpoints.")
 
 
 def _agreement_on(

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster.core.system.findings import Finding
-from cluster.features.support.diagnosis import agreement_findings
+from cluster.features.support.diagnosis import agreement_findings, cluster_findings
+from tests.cluster.cli_node import run, running_node
+from tremula.errors import Malformed, Timeout, UnknownRequest
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:7471", "voter"] for name in "abc"]
 
@@ -61,3 +66,37 @@ def test_without_a_leader_no_node_counts_as_removed() -> None:
     """No node's member list is authoritative then."""
     nodes = [node(name, leader=None, members=[]) for name in "abc"]
     assert problem_findings(*nodes) == []
+
+
+def test_a_node_that_did_not_run_its_checks_is_a_problem() -> None:
+    """An unreachable node is reported once, and an older release only gets a warning."""
+    nodes = [node("a"), node("b"), node("c"), {"endpoint": "d:7470", "unreachable": "d is down"}]
+    own = [Timeout(2_000), UnknownRequest("doctor.node"), [], Timeout(2_000)]
+    found = [each for each in cluster_findings(nodes, own) if each.level != "ok"]
+    assert [(each.level, each.detail.rpartition(": ")[0]) for each in found] == [
+        ("problem", ""),
+        ("problem", "a: not checked"),
+        ("warning", "b: not checked"),
+    ]
+
+
+def test_the_checks_of_a_leader_that_was_not_queried_are_reported_as_missing() -> None:
+    """Only the leader checks groups, jobs and tokens."""
+    (finding,) = (each for each in cluster_findings([node("a")], [[]]) if each.level != "ok")
+    assert finding.detail == "groups, jobs and tokens were not checked: that takes the leader, b"
+
+
+def test_doctor_fails_if_it_cannot_list_the_handlers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node responds to everything else, so no other check would report it."""
+
+    def refuse(service: object) -> None:
+        raise Malformed("the request fails")
+
+    monkeypatch.setattr("hooks.control.queries.cluster_settings", refuse)
+    with running_node(tmp_path) as endpoint:
+        result = run("doctor", "--json", "--endpoints", endpoint)
+    problems = [each["check"] for each in result.json["findings"] if each["level"] == "problem"]
+    assert result.code == 1
+    assert "handlers" in problems
