@@ -19,6 +19,7 @@ from pubsub.group_state import (
     competing_tables,
     dead_letter_copies,
     deadlines,
+    event_jobs,
     group_settings,
     inheritance,
     job_definitions,
@@ -55,6 +56,7 @@ SCHEMA: Final = (
     + job_tables.SCHEMA
     + backoff.SCHEMA
     + deadlines.SCHEMA
+    + event_jobs.SCHEMA
     + rates.SCHEMA
     + job_definitions.SCHEMA
 )
@@ -68,6 +70,7 @@ _TABLES_BY_GROUP: Final = (
     *losses.TABLES_BY_GROUP,
     *inheritance.TABLES_BY_GROUP,
     *job_tables.TABLES_BY_GROUP,
+    *event_jobs.TABLES_BY_GROUP,
     *job_definitions.TABLES_BY_GROUP,
 )
 

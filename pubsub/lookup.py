@@ -38,11 +38,12 @@ class _CachedBatch(NamedTuple):
 class EventLookup:
     """A cache of the batches in which events were recently looked up."""
 
-    __slots__ = ("_cache", "_cached_bytes")
+    __slots__ = ("_cache", "_cached_bytes", "loaded_bytes")
 
     def __init__(self) -> None:
         self._cache: dict[tuple[int, int], _CachedBatch] = {}
         self._cached_bytes = 0
+        self.loaded_bytes = 0  # of all batches that were read
 
     def event_at(self, connection: apsw.Connection, revision: int) -> Event | None:
         """Like `log.event_at`: return None for a future or removed event. Hot path."""
@@ -80,6 +81,7 @@ class EventLookup:
         cached = _CachedBatch(blob, _offsets(blob), first_revision, log_index, wall_ms)
         self._cache[first_revision, size_bytes] = cached
         self._cached_bytes += size_bytes
+        self.loaded_bytes += size_bytes
         while len(self._cache) > (
             1 if self._cached_bytes > LOOKUP_BYTES_MAX else LOOKUP_BATCHES_MAX
         ):

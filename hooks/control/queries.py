@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
+from hooks.control.counts import Counts, job_queue_of, stored_counts
 from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
 from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
@@ -18,14 +19,15 @@ from hooks.webhooks import state as webhook_state
 from hooks.webhooks.failure_state import count_failing
 from pubsub import groups, history
 from pubsub.consumer_groups import sleeping
+from pubsub.group_state import event_jobs
 from tremula.events.topics import is_reserved
 from tremula.runtime.api.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from tremula.values.rejection import Rejection
 
 DEAD_LETTERS_LISTED_MAX: Final = 100
 FAILED_WEBHOOKS_LISTED_MAX: Final = 100
-Lags = Mapping[str, int]
-"""The backlog of each group. The caller counts it in a thread, because that can take long."""
+Counted = Mapping[str, Counts]
+"""The counts of the handlers that may have a lag. The caller gets them in a thread."""
 
 
 def handler_names(
@@ -53,15 +55,15 @@ def handler_names(
 
 
 def list_handlers(
-    service: HookService, lags: Lags, names: Iterable[str] | None = None
+    service: HookService, counted: Counted, names: Iterable[str] | None = None
 ) -> Iterator[dict[str, Any]]:
     """Yield one row for each of the named handlers, by default for all."""
     handlers = KnownHandlers(service, with_code=False)
     chosen = handlers.each(handlers if names is None else names)
-    return (_row(service, handler, lags) for handler in chosen)
+    return (_row(service, handler, counted) for handler in chosen)
 
 
-def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] | Rejection:
+def handler_info(service: HookService, name: str, counted: Counted) -> dict[str, Any] | Rejection:
     """Return a handler's policy, nodes, partition positions and dead letters."""
     handler = find_handler(service, name)
     if isinstance(handler, Rejection):
@@ -79,10 +81,13 @@ def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] 
         members |= dict.fromkeys(member["member"] for member in described["members"])
         found = groups.dead_letters(service.port.connection, group, limit=DEAD_LETTERS_LISTED_MAX)
         dead_letters += [{**extra, **dead_letter} for dead_letter in found]
+    if (queue := job_queue_of(service.port.connection, name)) is not None:
+        limit = DEAD_LETTERS_LISTED_MAX
+        dead_letters += event_jobs.dead_letters(service.port.connection, name, queue, limit)
     registration = handler.registration
     reports = [] if registration is None else registration.nodes.items()
     return {
-        **_row(service, handler, lags),
+        **_row(service, handler, counted),
         "definition": handler.definition.as_dict(),
         "local": None if handler.local is None else handler.local.as_dict(),
         "nodes": [
@@ -99,7 +104,7 @@ def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] 
 
 
 def handler_metrics(
-    service: HookService, name: str | None, lags: Lags, only: Iterable[str] | None = None
+    service: HookService, name: str | None, counted: Counted, only: Iterable[str] | None = None
 ) -> Iterator[dict[str, Any]] | Rejection:
     """Return the cluster-wide and local counters of one handler, or of all."""
     handlers = KnownHandlers(service, with_code=False)
@@ -107,11 +112,11 @@ def handler_metrics(
         return unknown_handler(name, handlers)
     every = handlers if only is None else only
     chosen = handlers.each(every if name is None else [name])
-    return (_metrics_row(service, each, lags) for each in chosen)
+    return (_metrics_row(service, each, counted) for each in chosen)
 
 
-def _metrics_row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, Any]:
-    row = _row(service, handler, lags)
+def _metrics_row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[str, Any]:
+    row = _row(service, handler, counted)
     counters = (
         "handler", "queue", "completed", "dead_letters", "dead_letters_held", "lag", "members",
     )  # fmt: skip
@@ -178,7 +183,7 @@ async def trigger(
     return {"revision": revision, "topic": topic, "handlers": list(handlers)}
 
 
-def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, Any]:
+def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[str, Any]:
     definition, registration = handler.definition, handler.registration
     is_elsewhere = handler.is_on_demand and service.lane_of(handler.name) is None
     describe = partial(groups.describe, service.port.connection, slowest_only=is_elsewhere)
@@ -187,6 +192,9 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
     members = [each["member"] for group in described for each in group["members"]]
     nodes = {member.rpartition("/")[0] for member in members}
     local_members = {each.member for each in (service, *service.worker_services)}
+    connection = service.port.connection
+    counts = counted.get(handler.name) or stored_counts(connection, handler.groups_in_use)
+    job_queue = job_queue_of(connection, handler.name) if definition.queue else None
     of_workers: dict[str, Any] = {}
     if (hook := handler.worker_hook) is not None:
         of_workers = {"owner": hook.owner, "workers": members, "key_prefixes": [*hook.key_prefixes]}
@@ -211,13 +219,14 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
         "nodes": sorted(nodes),  # as in earlier releases
         "node_names": sorted(nodes),
         "partitions_here": sum(each["owner"] in local_members for each in partitions),
-        "lag": max((lags.get(group["name"], 0) for group in described), default=0),
-        "completed": sum(group["completed"] for group in described),
-        "dead_letters": sum(group["dead"] for group in described),  # as in earlier releases
-        "dead_letters_ever": sum(group["dead"] for group in described),
-        "dead_letters_held": sum(group["dead_held"] for group in described),
+        "lag": counts.lag,
+        "completed": counts.completed,
+        "dead_letters": counts.dead_letters_ever,  # as in earlier releases
+        "dead_letters_ever": counts.dead_letters_ever,
+        "dead_letters_held": counts.dead_letters_held,
         "problem": "; ".join(_problems(service, handler, described)) or None,
         **of_workers,
+        **({"job_queue": job_queue} if job_queue else {}),
     }
 
 

@@ -133,7 +133,10 @@ class Progress:
             partition.attempt_records = dict(islice(partition.attempt_records.items(), count, None))
         work.forget_settled()
         metrics.checkpoints += 1
-        metrics.completed += len(sent.items) - dead_letters - refused_effects
+        if work.definition.submits_jobs:  # an event with a job is counted when that ends
+            metrics.completed += sum(not item.effects for item in sent.items) - dead_letters
+        else:
+            metrics.completed += len(sent.items) - dead_letters - refused_effects
         metrics.dead_letters += dead_letters + refused_effects
         metrics.effects_refused += refused_effects
 

@@ -23,6 +23,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
+from pubsub.group_state import job_tables
 from tremula.client.jobs.handle import Job
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
 from tremula.events.topics import Pattern
@@ -68,12 +69,16 @@ class JobAttempts:
                 await self._report_outcome(job, handler, outcome)
         except Rejected as error:
             assert handler is not None, "it returned effects"
+            self._history.metrics_of(handler.name).effects_refused += 1
             self._history.record_refused(handler.name, job.id, error.message())
             self._port.log.warning(
                 "effects refused", handler=handler.name, job=job.id, reason=error.message()
             )
         except TremulaError:
             self._port.log.warning("job lost to another worker", job=job.id, attempt=job.attempt)
+            return
+        if handler is not None and job_tables.is_dead(self._port.connection, job.id):
+            self._history.metrics_of(handler.name).dead_letters += 1
 
     async def _execute(self, job: Job, handler: HandlerDefinition) -> Outcome:
         port, metrics = self._port, self._history.metrics_of(handler.name)

@@ -449,6 +449,16 @@ def reset(connection: apsw.Connection, group_id: int, cursor: int) -> None:
     create(connection, group_id, cursor)
 
 
+def progress(connection: apsw.Connection, group_id: int) -> tuple[int, int]:
+    """Return a competing group's cursor, and how many events up to it are not completed."""
+    cursor, unsettled = connection.execute(
+        "SELECT cursor, in_flight + waiting + dying + held FROM competing_groups"
+        " WHERE group_id = ?",
+        (group_id,),
+    ).get
+    return cursor, unsettled
+
+
 def describe(connection: apsw.Connection, group_id: int) -> dict[str, Any]:
     """Return the counters of a competing group, and the number of leased events per member."""
     names = ("cursor", "in_flight", "waiting", "dying", "held")

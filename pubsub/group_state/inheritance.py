@@ -105,7 +105,7 @@ def latecomers(connection: apsw.Connection, groups: Sequence[Group]) -> list[Gro
     reached = min(starts.values(), default=0)
     for group in sorted(groups, key=starts.__getitem__):
         if starts[group] <= reached:
-            reached = max(reached, min(_stored_position(connection, group).floors))
+            reached = max(reached, min(stored_position(connection, group).floors))
     return [group for group in groups if starts[group] > reached]
 
 
@@ -115,7 +115,7 @@ def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group
     connection = apply.connection
     merged = [group, *sources(connection, group, pending_only=True)]
     counted = [each for each in merged if each not in ignored]
-    positions = [_stored_position(connection, each) for each in counted]
+    positions = [stored_position(connection, each) for each in counted]
     positions += [inherited(connection, each.name) for each in counted]
     # All counts are powers of two, so each of the finest partitions is part of one coarser one.
     finest = max(partitions, *(len(each.floors) for each in positions))
@@ -157,7 +157,8 @@ def _end_pending(apply: Apply, group: Group) -> None:
     apply.connection.execute(query, (group.id,))
 
 
-def _stored_position(connection: apsw.Connection, group: Group) -> Position:
+def stored_position(connection: apsw.Connection, group: Group) -> Position:
+    """Return what a group has completed itself, without what it has inherited."""
     floors = [partition.floor for partition in tables.load_partitions(connection, group.id)]
     rows: list[Any] = connection.execute(
         "SELECT revision FROM group_completions WHERE group_id = ?", (group.id,)

@@ -20,6 +20,7 @@ from tremula.groups.failures import Failure
 from tremula.jobs.states import (
     CANCELLED,
     COMPLETED,
+    DEAD,
     HELD,
     NAMES,
     READY,
@@ -212,6 +213,11 @@ def running_state(connection: apsw.Connection, job_id: int) -> tuple[bool, bool]
     return (False, False) if row is None else (bool(row[0]), bool(row[1]))
 
 
+def is_dead(connection: apsw.Connection, job_id: int) -> bool:
+    """Check whether a job is a dead letter."""
+    return bool(connection.execute("SELECT state FROM jobs WHERE id = ?", (job_id,)).get == DEAD)
+
+
 def waiting_names(connection: apsw.Connection, group: str) -> list[str]:
     """Return the names of a sample of the jobs that wait in a queue."""
     rows = connection.execute(
@@ -243,6 +249,15 @@ def backlog_of(connection: apsw.Connection, queue: str, wall_ms: int) -> Backlog
         (READY, HELD, wall_ms, QUEUE_PREFIX + queue),
     ).get
     return Backlog(*row)
+
+
+def count_due(connection: apsw.Connection, queue: str) -> int:
+    """Count the ready and held jobs of a queue. This reads only an index."""
+    query = (
+        "SELECT count(*) FROM jobs WHERE state IN (?, ?)"
+        " AND group_id = (SELECT id FROM consumer_groups WHERE name = ?)"
+    )
+    return int(connection.execute(query, (READY, HELD, QUEUE_PREFIX + queue)).get)
 
 
 class Content(NamedTuple):

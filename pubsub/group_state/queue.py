@@ -16,6 +16,7 @@ from pubsub.group_state import (
     backoff,
     deadlines,
     debounce_order,
+    event_jobs,
     fairness,
     group_tables,
     job_definitions,
@@ -391,6 +392,7 @@ class Queue(CompetingGroup):
         if job.limit_key is not None and self._apply.jobs.keeps_slot(job.id, job.limit_key):
             connection.execute("UPDATE jobs SET started_ms = NULL WHERE id = ?", (job.id,))
         deadlines.remove_expiry(self._apply, job.id)
+        event_jobs.count_retry(self._apply, job.name, job.order_key)
         self.make_ready(job)
         self.dead_held -= 1
         return True
@@ -504,6 +506,8 @@ class Queue(CompetingGroup):
             job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops = row
             if state == COMPLETED:
                 self._apply.job_statistics.record_completion(queue, name, started_ms, now_ms)
+            else:
+                event_jobs.count_end(self._apply, name, order_key, state)
             meta = tables.job_event_meta(actor, job_id, correlation, hops, traceparent)
             data = (queue, job_id, name, attempt, *details)
             self._apply.emit(topic, str(job_id), data, meta)

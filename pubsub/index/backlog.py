@@ -8,12 +8,14 @@ pending.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 from typing import Final, NamedTuple
 
 import apsw
 
 from pubsub import history, log
 from pubsub.event_summaries import summarize
+from pubsub.group_state.group_tables import Group
 from pubsub.index.event_query import Source, ranges
 from pubsub.index.event_terms import TOPIC, Term
 from pubsub.lookup import EventLookup
@@ -34,32 +36,83 @@ class Backlog(NamedTuple):
 EMPTY_BACKLOG: Final = Backlog(0, None)
 
 
+class _Matches(NamedTuple):
+    """The first events of a range that are for a group, and an estimate of the others."""
+
+    revisions: list[int]  # in order
+    more: int
+    oldest: int | None
+
+
 def backlog(
     state: apsw.Connection, parts: Sequence[Source], group: str, pattern: str, floor: int
 ) -> Backlog:
-    """Count the group's events after `floor`.
+    """Count the group's events after `floor`, whether or not it has completed them.
 
     The count is exact up to `BACKLOG_COUNTED_MAX` per topic and index part, and estimated above
     that.
     """
-    newest = log.last_revision(state)
-    if floor >= newest:
-        return EMPTY_BACKLOG
+    found = _find(state, parts, group, pattern, floor, None)
+    return Backlog(len(found.revisions) + found.more, found.oldest)
+
+
+def waiting_among(
+    state: apsw.Connection,
+    parts: Sequence[Source],
+    group: Group,
+    floor: int,
+    last: int | None,
+    *,
+    is_waiting: Callable[[int], bool],
+    may_examine: Callable[[], bool],
+) -> Backlog:
+    """Count the group's revisions after `floor`, and up to `last`, for which `is_waiting` holds.
+
+    Once `may_examine` is false, the rest is estimated from the later half of those examined,
+    because the earliest are the ones that hold the floor. An estimate is never 0.
+    """
+    found = _find(state, parts, group.name, group.pattern, floor, last)
+    waiting: list[bool] = []
+    for revision in found.revisions[:BACKLOG_COUNTED_MAX]:
+        if not may_examine():
+            break
+        waiting.append(is_waiting(revision))
+    count, oldest = sum(waiting), next(compress(found.revisions, waiting), None)
+    if not (rest := len(found.revisions) - len(waiting) + found.more):
+        return Backlog(count, oldest)
+    sample = waiting[len(waiting) // 2 :] or [True]
+    return Backlog(max(1, count + rest * sum(sample) // len(sample)), oldest or found.oldest)
+
+
+def _find(
+    state: apsw.Connection,
+    parts: Sequence[Source],
+    group: str,
+    pattern: str,
+    floor: int,
+    up_to: int | None,
+) -> _Matches:
+    high = log.last_revision(state) if up_to is None else up_to
+    if floor >= high:
+        return _Matches([], 0, None)
     matches = Pattern(pattern).matches
-    count, oldest = 0, None
+    revisions: list[int] = []
+    more, oldest = 0, None
     low = max(floor + 1, log.first_revision(state))
-    for first, last, source in ranges(parts, low, newest, descending=False):
+    for first, last, source in ranges(parts, low, high, descending=False):
         topics = None if source is None else source.topics()
         if source is None or topics is None:
-            found = _count_scanned(state, group, matches, first, last)
+            found = _find_scanned(state, group, matches, first, last)
         else:
-            found = _count_indexed(state, source, topics, group, matches, first, last)
-        count += found.events
+            found = _find_indexed(state, source, topics, group, matches, first, last)
+        kept = found.revisions[: BACKLOG_COUNTED_MAX - len(revisions)]
+        revisions += kept
+        more += found.more + len(found.revisions) - len(kept)
         oldest = oldest or found.oldest
-    return Backlog(count, oldest)
+    return _Matches(revisions, more, oldest)
 
 
-def _count_indexed(
+def _find_indexed(
     state: apsw.Connection,
     source: Source,
     topics: Sequence[str],
@@ -67,8 +120,9 @@ def _count_indexed(
     matches: Callable[[str], bool],
     first: int,
     last: int,
-) -> Backlog:
-    count, oldest, event_at = 0, last + 1, EventLookup().event_at
+) -> _Matches:
+    revisions: list[int] = []
+    more, event_at = 0, EventLookup().event_at
     for topic in topics:
         if topic not in ADDRESSED and not matches(topic):
             continue
@@ -77,23 +131,23 @@ def _count_indexed(
         if topic in ADDRESSED:
             found = [each for each in found if _is_for(event_at(state, each), group)]
         elif len(found) >= BACKLOG_COUNTED_MAX:
-            count += max(source.estimate(term, first, last) - len(found), 0)
-        if found:
-            count += len(found)
-            oldest = min(oldest, found[0])
-    return Backlog(count, oldest) if count else EMPTY_BACKLOG
+            more += max(source.estimate(term, first, last) - len(found), 0)
+        revisions += found
+    revisions.sort()
+    return _Matches(revisions, more, next(iter(revisions), None))
 
 
-def _count_scanned(
+def _find_scanned(
     state: apsw.Connection, group: str, matches: Callable[[str], bool], first: int, last: int
-) -> Backlog:
-    count, oldest, examined, size = 0, None, 0, 0
+) -> _Matches:
+    revisions: list[int] = []
+    examined, size = 0, 0
     for batch in log.batches(state, first):
         if batch.first_revision > last:
             break
         if examined >= BACKLOG_COUNTED_MAX or size >= BACKLOG_SCANNED_BYTES_MAX:
             rest = ancestry.count_revisions(history.load(state), batch.first_revision, last)
-            return Backlog(count + rest, oldest or batch.first_revision)
+            return _Matches(revisions, rest, next(iter(revisions), batch.first_revision))
         size += len(batch.blob)
         for revision, found in enumerate(summarize(batch.blob), batch.first_revision):
             examined += 1
@@ -101,9 +155,8 @@ def _count_scanned(
                 continue
             topic, _, addressee, _ = found
             if addressee == group if topic in ADDRESSED else matches(topic):
-                count += 1
-                oldest = oldest or revision
-    return Backlog(count, oldest)
+                revisions.append(revision)
+    return _Matches(revisions, 0, next(iter(revisions), None))
 
 
 def _is_for(event: Event | None, group: str) -> bool:

@@ -46,6 +46,7 @@ TABLES = (
     "group_losses",
     "group_gaps",
     "group_prior_gaps",
+    "group_job_failures",
     "group_inheritances",
     "group_sources",
     "group_starts",

@@ -112,7 +112,8 @@ async def _info(cli: Cli, name: HandlerName) -> None:
         ):
             if rows and rows[0]:
                 cli.out.line(f"\n{title}")
-                cli.out.table(tuple(rows[0]), _rows(rows, tuple(rows[0])))
+                columns = tuple(dict.fromkeys(name for row in rows for name in row))
+                cli.out.table(columns, _rows(rows, columns))
 
     cli.out.show(handler, print_text)
 

@@ -111,8 +111,7 @@ CORE_METRICS: Mapping[str, Sampled] = {
         "Partitions of the group that this node owns.", ("group",)
     ),
     "tremula_group_lag_events": Sampled(
-        "Events between the slowest partition's floor and the newest event. For a queue, its ready "
-        "and held jobs.",
+        "Events that the group has yet to finish. For a queue, its ready and held jobs.",
         ("group",),
     ),
     "tremula_group_dead_letters": Sampled("Dead letters kept for the group.", ("group",)),
@@ -155,7 +154,7 @@ CORE_METRICS: Mapping[str, Sampled] = {
         "Events that have been read and are running or waiting.", ("handler",)
     ),
     "tremula_handler_lag_events": Sampled(
-        "Events between the slowest partition that this node works on and the newest event.",
+        "Events that the handler has yet to finish, including those that became jobs.",
         ("handler",),
     ),
     "tremula_handler_partitions": Sampled(

@@ -10,7 +10,7 @@ from typing import Any
 import apsw
 
 from cluster.core.node.metrics.groups import GROUPS_SHOWN_MAX, age_s, furthest_behind
-from cluster.core.storage.backlogs import CountBacklog, OpenIndex, backlog_counter, group_backlog
+from cluster.core.storage.backlogs import CountBacklog, OpenIndex, backlog_counter
 from cluster.core.system.findings import Finding, format_seconds
 from hooks.configuration.definition import handler_of
 from pubsub import groups, retention
@@ -64,7 +64,7 @@ def _group_findings(
     has_consumer = group["members"] or sleeping.status(connection, group["name"]) is not None
     if not retained_patterns and (is_paused or not has_consumer):
         return  # paused on purpose, or its members may return
-    waiting = group_backlog(count_backlog, group)
+    waiting = count_backlog(group["name"])
     age = age_s(connection, waiting.oldest, now_ms)
     if not waiting.events or (not retained_patterns and age < STALLED_AFTER_S):
         return

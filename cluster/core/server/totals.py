@@ -7,7 +7,7 @@ from typing import Final
 import apsw
 
 from cluster.core.server.context import ReadContext
-from cluster.core.storage.backlogs import backlog_counter, group_backlog
+from cluster.core.storage.backlogs import backlog_counter
 from hooks.attempts.history import RECENT_S
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub import groups
@@ -22,9 +22,8 @@ def totals(context: ReadContext, connection: apsw.Connection) -> dict[str, int]:
     """Handle `totals`. A sleeping group has no lag, so it is not visited."""
     with backlog_counter(connection, context.node.open_index) as count_backlog:
         lag = sum(
-            group_backlog(count_backlog, described).events
+            count_backlog(name).events
             for name in (*groups.patterns(connection), *sleeping.awake(connection))
-            if (described := groups.describe(connection, name, slowest_only=True))
         )
     dead_letters, failed_events = connection.execute(
         f"SELECT total(dead_held), total(dead) FILTER (WHERE {_OTHER_GROUP}) FROM consumer_groups",

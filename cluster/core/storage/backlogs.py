@@ -4,31 +4,49 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import apsw
 
 from cluster.core.storage.indexing import IndexView
-from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog
+from hooks.configuration.definition import handler_of
+from hooks.control.selection import selector_of
+from pubsub.group_state import competing_tables, group_settings, inheritance, job_tables
+from pubsub.group_state.group_tables import Group, load_group
+from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog, waiting_among
+from pubsub.index.event_query import Source
+from pubsub.lookup import EventLookup
+from tremula.events.event import Event
+from tremula.jobs.validation import QUEUE_PREFIX
+
+EVENT_COST_BYTES: Final = 2_048  # examining an event costs as much as reading so many bytes
+GROUP_COST_MAX: Final = 8_192  # events examined for one group; the rest is estimated
+REQUEST_COST_MAX: Final = 32_768  # the same for all groups of a request
+GROUP_COST_MIN: Final = 8  # what each group may use even beyond that
 
 OpenIndex = Callable[[], IndexView]
-CountBacklog = Callable[[str, str, int], Backlog]
-"""Takes `(group, pattern, floor)` and returns the group's backlog after that floor."""
+CountBacklog = Callable[[str], Backlog]
+"""Returns the events that a group has yet to finish. A queue has none: it has jobs."""
 
 
 @contextmanager
 def backlog_counter(state: apsw.Connection, open_index: OpenIndex) -> Iterator[CountBacklog]:
     """Yield a function that counts backlogs. It opens the index once for all groups."""
     parts: IndexView | None = None
+    known: dict[str, Backlog] = {}
+    reader = _BudgetedReader(state)
 
-    def count_backlog(group: str, pattern: str, floor: int) -> Backlog:
+    def count_backlog(name: str) -> Backlog:
         nonlocal parts
-        parts = parts or open_index()
-        try:
-            return backlog(state, parts.sources, group, pattern, floor)
-        except apsw.Error as error:
-            parts.report_error(error)  # and count without the index
-            return backlog(state, [], group, pattern, floor)
+        if name not in known and (group := load_group(state, name)) is not None:
+            parts = parts or open_index()
+            try:
+                known[name] = _count(state, parts.sources, group, reader)
+            except apsw.Error as error:
+                parts.report_error(error)  # and count without the index
+                known[name] = _count(state, [], group, reader)
+        return known.get(name, EMPTY_BACKLOG)
 
     try:
         yield count_backlog
@@ -37,21 +55,84 @@ def backlog_counter(state: apsw.Connection, open_index: OpenIndex) -> Iterator[C
             parts.close()
 
 
-def group_backlog(count_backlog: CountBacklog, described: dict[str, Any]) -> Backlog:
-    """Return the backlog of a group from `groups.describe`, after its slowest partition."""
-    floors = [partition["floor"] for partition in described["partitions"]]
-    if not floors:
-        return EMPTY_BACKLOG
-    return count_backlog(described["name"], described["pattern"], min(floors))
-
-
 def with_lag(
     state: apsw.Connection, open_index: OpenIndex, described: Sequence[dict[str, Any] | None]
 ) -> list[dict[str, Any]]:
     """Add `lag` to each group description."""
     with backlog_counter(state, open_index) as count_backlog:
         return [
-            group | {"lag": group_backlog(count_backlog, group).events}
+            group | {"lag": lag_of(state, count_backlog, group["name"])}
             for group in described
             if group
         ]
+
+
+def lag_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -> int:
+    """Return the unfinished events of a group, or the ready and held jobs of a queue."""
+    if job_tables.is_queue(state, group):
+        return job_tables.count_due(state, group.removeprefix(QUEUE_PREFIX))
+    return count_backlog(group).events
+
+
+class _BudgetedReader:
+    """Reads single events, and limits what that costs for each group and for all together."""
+
+    def __init__(self, state: apsw.Connection) -> None:
+        self._state = state
+        self._lookup = EventLookup()
+        self._events = 0
+        self._cost_max = 0
+
+    @property
+    def _cost(self) -> int:
+        return self._events + self._lookup.loaded_bytes // EVENT_COST_BYTES
+
+    def begin_group(self) -> None:
+        allowance = min(GROUP_COST_MAX, REQUEST_COST_MAX - self._cost)
+        self._cost_max = self._cost + max(GROUP_COST_MIN, allowance)
+
+    def has_budget(self) -> bool:
+        return self._cost < self._cost_max
+
+    def event_at(self, revision: int) -> Event | None:
+        self._events += 1
+        return self._lookup.event_at(self._state, revision)
+
+
+def _count(
+    state: apsw.Connection, sources: Sequence[Source], group: Group, reader: _BudgetedReader
+) -> Backlog:
+    settings = group_settings.load(state, group.id)
+    if settings.is_queue:
+        return EMPTY_BACKLOG
+    own = inheritance.stored_position(state, group)
+    floor = min(own.floors)
+    count_after = partial(backlog, state, sources, group.name, group.pattern)
+    if settings.is_competing:
+        cursor, unsettled = competing_tables.progress(state, group.id)
+        unread = count_after(cursor)
+        return Backlog(unsettled + unread.events, floor + 1 if unsettled else unread.oldest)
+    if not (matching := count_after(floor)).events:
+        return EMPTY_BACKLOG
+    inherited = inheritance.inherited(state, group.name, floor)
+    handler = handler_of(group.name)
+    selects = None if handler is None else selector_of(state, handler)
+    # Without a filter, every matching event after the last completed one is waiting.
+    last = None if selects else max(own.last_revision, inherited.last_revision)
+    if last == floor:
+        return matching
+    reader.begin_group()
+
+    def is_waiting(revision: int) -> bool:
+        event = None if revision in own.completions else reader.event_at(revision)
+        if event is None:
+            return False
+        key = event.topic if event.key is None else event.key
+        is_completed = own.covers(key, revision) or inherited.covers(key, revision)
+        return not is_completed and (selects is None or selects(event))
+
+    found = waiting_among(
+        state, sources, group, floor, last, is_waiting=is_waiting, may_examine=reader.has_budget
+    )
+    later = EMPTY_BACKLOG if last is None else count_after(last)
+    return Backlog(found.events + later.events, found.oldest or later.oldest)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -22,14 +22,16 @@ from cluster.core.server import event_store
 from cluster.core.server.caller import Caller
 from cluster.core.server.listings import page_size
 from cluster.core.server.reads import read_in_thread
-from cluster.core.storage.backlogs import with_lag
+from cluster.core.storage.backlogs import backlog_counter, lag_of
 from cluster.features.handlers.permissions import own_handlers
 from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
 from hooks.control import queries as control_queries
+from hooks.control.counts import Counts, counts_of
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
+from hooks.replicated import registrations
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
 from tremula.errors import NoLeader, Overloaded, Timeout
@@ -63,21 +65,21 @@ async def list_(
         omit_quiet=bool(omit_quiet),
         only=_visible(node, caller),
     )
-    lags = await _count_lags(node, set(names))
-    return await _collect(control_queries.list_handlers(require_hook_service(node), lags, names))
+    counted = await _count(node, set(names))
+    return await _collect(control_queries.list_handlers(require_hook_service(node), counted, names))
 
 
 async def info(node: Node, handler: str) -> object:
     """`hooks.info [handler]`."""
-    lags = await _count_lags(node, {handler})
-    return control_queries.handler_info(require_hook_service(node), handler, lags)
+    counted = await _count(node, {handler})
+    return control_queries.handler_info(require_hook_service(node), handler, counted)
 
 
 async def metrics(node: Node, caller: Caller, handler: str | None) -> object:
     """`hooks.metrics [handler or nil]`."""
-    lags = await _count_lags(node, None if handler is None else {handler})
+    counted = await _count(node, None if handler is None else {handler})
     rows = control_queries.handler_metrics(
-        require_hook_service(node), handler, lags, _visible(node, caller)
+        require_hook_service(node), handler, counted, _visible(node, caller)
     )
     return rows if isinstance(rows, Rejection) else await _collect(rows)
 
@@ -169,16 +171,19 @@ def _visible(node: Node, caller: Caller, *further: Need) -> list[str] | None:
     return own_handlers(grants, node.machine.connection)
 
 
-async def _count_lags(node: Node, handlers: set[str] | None) -> control_queries.Lags:
-    """Count the backlogs of the groups of some handlers, or of all, in a thread."""
+async def _count(node: Node, handlers: set[str] | None) -> control_queries.Counted:
+    """Count the events of some handlers, or of all, in a thread. Sleeping webhooks are omitted."""
 
-    def count(reader: apsw.Connection) -> dict[str, int]:
-        awake = {
-            name: handler_of(name) for name in (*groups.patterns(reader), *sleeping.awake(reader))
-        }
-        names = [name for name, of in awake.items() if of and (handlers is None or of in handlers)]
-        described = [groups.describe(reader, name, slowest_only=True) for name in names]
-        return {each["name"]: each["lag"] for each in with_lag(reader, node.open_index, described)}
+    def count(reader: apsw.Connection) -> dict[str, Counts]:
+        awake = map(handler_of, (*groups.patterns(reader), *sleeping.awake(reader)))
+        names = dict.fromkeys((*filter(None, awake), *registrations.resident_names(reader)))
+        with backlog_counter(reader, node.open_index) as count_backlog:
+            lag = cache(partial(lag_of, reader, count_backlog))  # handlers share queues
+            return {
+                name: counts_of(reader, name, lag)
+                for name in names
+                if handlers is None or name in handlers
+            }
 
     return await read_in_thread(node, count) if handlers != set() else {}
 

@@ -251,6 +251,7 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
 
 def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
     """Report the handlers that do not run, or have dead letters."""
+    reported: set[Finding] = set()  # the handlers of one queue share its dead letters
     for row in rows:
         name = row["handler"]
         if row["problem"]:
@@ -268,13 +269,21 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
             yield Finding("handlers", "warning", text, remedy)
         elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
             yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
-        if row["dead_letters_held"]:
-            count = row["dead_letters_held"]
-            text = f"{name}: {count_of(count, 'dead letter')}"
-            remedy = f"cluster dlq list hook.{name}"
-            if row["scope"] == Scope.NODE:  # it has one group per node; `info` lists them
-                remedy = f"cluster hook info {name}"
-            yield Finding("handlers", "warning", text, remedy)
+        if row["dead_letters_held"] and (finding := _dead_letter_finding(row)) not in reported:
+            reported.add(finding)
+            yield finding
+
+
+def _dead_letter_finding(row: dict[str, Any]) -> Finding:
+    name, count = row["handler"], count_of(row["dead_letters_held"], "dead letter")
+    if queue := row.get("queue"):  # the count is that of the whole queue
+        return Finding(
+            "handlers", "warning", f"queue {queue}: {count}", f"cluster dlq list {queue}"
+        )
+    remedy = f"cluster dlq list hook.{name}"
+    if row["scope"] == Scope.NODE or "job_queue" in row:  # `info` lists those of all its groups
+        remedy = f"cluster hook info {name}"
+    return Finding("handlers", "warning", f"{name}: {count}", remedy)
 
 
 def format_load_problem(item: dict[str, Any]) -> str:

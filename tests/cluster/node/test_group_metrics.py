@@ -61,3 +61,16 @@ async def test_labels_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         found = measure(machine)
         assert found["tremula_group_members"] == {("x",): 1, (OTHERS,): 2}
         assert found["tremula_group_lag_events"] == {("x",): 1, (OTHERS,): 1}
+
+
+async def test_an_unacknowledged_event_does_not_make_later_ones_lag() -> None:
+    """It holds the floor of a competing group, but the others are completed."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        group = client.group("c")
+        await group.create("t.>", mode="competing")
+        await client.publish_batch([["t.a", None, b"", None, None]] * 5)
+        async with group.consume(auto_ack=False) as consumer:
+            _, *later = [await anext(consumer) for _ in range(5)]
+            for delivery in later:
+                await delivery.ack()
+            assert measure(cluster.node.machine)["tremula_group_lag_events"] == {("c",): 1}

@@ -7,6 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks.control import queries as control_queries
+from hooks.control.counts import counts_of
 from hooks.control.failing import FAILURES_MIN, failing_events
 from tests.hooks.fleet import returns_immediately, running_fleet
 from tests.waiting import until
@@ -123,9 +124,8 @@ async def test_any_node_reports_the_status_of_every_handler(clock: MockClock) ->
             fleet.cluster.put(f"k{number}")
         await fleet.until_done("h")
         await trio.sleep(6)
-        rows = {
-            row["handler"]: row for row in control_queries.list_handlers(a.service, {"hook.h": 3})
-        }
+        counted = {"h": counts_of(fleet.cluster.connection, "h", lambda group: 3)}
+        rows = {row["handler"]: row for row in control_queries.list_handlers(a.service, counted)}
         assert sorted(rows) == ["elsewhere", "h", "off"]
         assert (rows["h"]["members"], rows["h"]["partitions_here"], rows["h"]["lag"]) == (2, 8, 3)
         assert (rows["h"]["completed"], rows["h"]["dead_letters"]) == (19, 1)

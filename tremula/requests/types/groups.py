@@ -93,7 +93,7 @@ class Group(TypedDict):
     members: list[GroupMember]
     partitions: list[Partition]
     competing: CompetingState | None
-    lag: Annotated[int, Doc("Matching events after the floor of the slowest partition.")]
+    lag: Annotated[int, Doc("Unfinished events, or the ready and held jobs of a queue.")]
 
 
 class GroupDetails(Group):

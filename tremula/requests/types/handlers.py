@@ -28,7 +28,7 @@ class _HandlerFields(TypedDict):
     members: int
     node_names: list[str]
     partitions_here: int
-    lag: int
+    lag: Annotated[int, Doc("The events that it has yet to finish, also as jobs.")]
     completed: int
     dead_letters_ever: Annotated[int, Doc("All dead letters so far, including removed ones.")]
     dead_letters_held: Annotated[int, Doc("The dead letters that are stored now.")]
@@ -37,6 +37,7 @@ class _HandlerFields(TypedDict):
     owner: NotRequired[Annotated[str, Doc("If workers run it: their principal.")]]
     workers: NotRequired[Annotated[list[str], Doc("Those that run it now, as `NODE/WORKER`.")]]
     key_prefixes: NotRequired[Annotated[list[str], Doc("If any, it gets only these keys.")]]
+    job_queue: NotRequired[Annotated[str, Doc("The queue in which its events become jobs.")]]
 
 
 class Handler(_HandlerFields):
@@ -61,7 +62,7 @@ class HandlerPartition(Partition):
 
 
 class HandlerDeadLetter(DeadLetterSummary):
-    """A dead letter of a handler. It names its group if the handler has several."""
+    """A dead letter of a handler. It names its group if that is one of several, or a queue."""
 
     group: NotRequired[str]
 

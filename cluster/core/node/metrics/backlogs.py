@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from heapq import nsmallest
-from operator import itemgetter
 from typing import Final
 
 import apsw
@@ -21,14 +20,14 @@ from cluster.core.node.metrics.handlers import shown_handlers
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
 from cluster.core.storage.backlogs import backlog_counter
+from hooks.configuration.definition import group_name
+from hooks.control.counts import job_counts
 from hooks.execution.runtime import HookRuntime
 from hooks.limits import HOOKS_MAX
 from tremula.errors import Overloaded
 from tremula.requests.features import load_plugins
 
 HANDLER_LAG: Final = "tremula_handler_lag_events"
-Position = tuple[str, str, int]
-"""A handler's group, its pattern, and the lowest floor of its partitions on this node."""
 Sample = tuple[str, tuple[str, ...], float]
 """A metric, its labels and its value."""
 Collect = Callable[[apsw.Connection, int, int], Iterable[Sample]]
@@ -44,7 +43,7 @@ def publish_backlog_metrics(metrics: NodeMetrics, node: ServedNode, hooks: HookR
         # The state's clocks stand still between entries, but ages must keep growing.
         idle_ms = max(0, node.wall_ms() - node.machine.wall_ms)
         clocks = node.machine.wall_ms + idle_ms, node.machine.elapsed_ms + idle_ms
-        collect = partial(_collect, node, _positions(node.name, hooks), *clocks)
+        collect = partial(_collect, node, _handler_groups(node.name, hooks), *clocks)
         # A node that is out of file descriptors repeats these values, and serves all others.
         with suppress(Overloaded):
             latest.update(await read_in_thread(node, collect))
@@ -54,33 +53,34 @@ def publish_backlog_metrics(metrics: NodeMetrics, node: ServedNode, hooks: HookR
         metrics.sample(metric, partial(latest.__getitem__, metric))
 
 
-def _positions(node_name: str, hooks: HookRuntime) -> dict[str, list[Position]]:
-    """Return the positions of the handlers that have partitions on this node, by label."""
+def _handler_groups(node_name: str, hooks: HookRuntime) -> dict[str, list[str]]:
+    """Return this node's groups of handlers, by label."""
     if (service := hooks.service) is None:
         return {}
-    found: dict[str, list[Position]] = {name: [] for name in shown_handlers(service)}
-    for work in service.works:
-        definition = work.definition
-        if floors := [partition.floor for partition in work.partitions.values()]:
-            label = definition.name if definition.name in found else groups.OTHERS
-            position = definition.group_of(node_name), definition.pattern.text, min(floors)
-            found.setdefault(label, []).append(position)
-    if groups.OTHERS in found:  # counting thousands of backlogs would take seconds
-        found[groups.OTHERS] = nsmallest(HOOKS_MAX, found[groups.OTHERS], key=itemgetter(2))
+    own = {handler.name: handler.group_of(node_name) for handler in service.handlers}
+    found = {name: [own.get(name, group_name(name))] for name in shown_handlers(service)}
+    others = [
+        (min(each.floor for each in work.partitions.values()), work.definition.group_of(node_name))
+        for work in service.works
+        if work.partitions and work.definition.name not in found
+    ]
+    if others:  # counting thousands of backlogs would take seconds
+        found[groups.OTHERS] = [group for _, group in nsmallest(HOOKS_MAX, others)]
     return found
 
 
 def _collect(
     node: ServedNode,
-    positions: dict[str, list[Position]],
+    handler_groups: dict[str, list[str]],
     now_ms: int,
     elapsed_ms: int,
     reader: apsw.Connection,
 ) -> dict[str, Values]:
     with backlog_counter(reader, node.open_index) as count_backlog:
         lags: Values = {
-            (name,): max((count_backlog(*each).events for each in own), default=0)
-            for name, own in positions.items()
+            (name,): max(count_backlog(group).events for group in own)
+            + job_counts(reader, name).unfinished
+            for name, own in handler_groups.items()
         }
         return {
             HANDLER_LAG: lags,

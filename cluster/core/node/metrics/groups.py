@@ -15,7 +15,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.metrics.registry import CORE_METRICS
-from cluster.core.storage.backlogs import CountBacklog, group_backlog
+from cluster.core.storage.backlogs import CountBacklog
 from hooks.configuration.definition import group_name, handler_of
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
@@ -131,7 +131,7 @@ def _backlog(
     if tables.is_queue(connection, described["name"]):
         jobs = tables.backlog_of(connection, described["name"].removeprefix(QUEUE_PREFIX), now_ms)
         return jobs.ready + jobs.held, jobs.oldest_ms / 1000
-    waiting = group_backlog(count_backlog, described)
+    waiting = count_backlog(described["name"])
     return waiting.events, age_s(connection, waiting.oldest, now_ms)
 
 

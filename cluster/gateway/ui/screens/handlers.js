@@ -115,7 +115,8 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
   const commandWords = (from, to) => ["hook", "replay", name, `${from}..${to}`];
   const lastFailure = history?.attempts?.find((item) => item.error);
   const group = handler.queue ? `job.${handler.queue}` : `hook.${name}`;
-  const lettersUrl = `#/groups?${new URLSearchParams({ group })}`;
+  const lettersGroup = handler.letters?.[0]?.group ?? group;
+  const lettersUrl = `#/groups?${new URLSearchParams({ group: lettersGroup })}`;
   const needs = [handler.owner ? manageGroupNeed(group) : "handlers"];
   return detailCard(
     { key: name, label: `Handler ${name}` },
@@ -136,6 +137,7 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
       ["pattern", h("code", {}, handler.pattern)],
       ["condition", handler.filter && h("code", {}, handler.filter)],
       ["type", handler.type],
+      ["runs as jobs in", handler.job_queue],
       ["owner", handler.owner],
       ["workers", handler.workers && (handler.workers.join(", ") || "none, so its events wait")],
       ["key prefixes", handler.key_prefixes?.length > 0 && handler.key_prefixes.join(", ")],
